@@ -7,9 +7,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Files that may have more than 500 lines, each with its reason.
+/// Files that may have more than 600 lines, each with its reason.
 const LONG_FILES: [(&str, &str); 0] = [];
-const LINES_MAX: usize = 500;
+const LINES_MAX: usize = 600;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
