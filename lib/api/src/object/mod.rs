@@ -19,6 +19,7 @@ mod header;
 pub mod meta;
 mod parts;
 mod prepare;
+mod projections;
 mod sections;
 mod split;
 mod validate;
@@ -37,6 +38,7 @@ pub use parts::Parts;
 pub use prepare::{
     before_create, before_update, count_generation, dedup_owners, forget_system_fields,
 };
+pub use projections::{Identity, Metadata};
 pub use sections::{Section, SectionName};
 pub use split::Templates;
 pub(crate) use validate::{STANDARD_FINALIZERS, annotations_fit};
