@@ -51,7 +51,6 @@ pub mod patch;
 mod path;
 mod pointer;
 pub mod protobuf;
-pub mod quantity;
 pub mod quota;
 pub mod records;
 pub mod registry;
@@ -73,3 +72,5 @@ mod bad_input;
 mod layer_tests;
 #[cfg(test)]
 mod reference;
+
+pub use kontiki_quantity as quantity;

@@ -65,7 +65,7 @@ pub fn compare(left: &Value, right: &Value) -> Option<Ordering> {
         (Value::Bytes(left), Value::Bytes(right)) => Some(left.cmp(right)),
         (Value::Timestamp(left, _), Value::Timestamp(right, _)) => Some(left.cmp(right)),
         (Value::Duration(left), Value::Duration(right)) => Some(left.cmp(right)),
-        (Value::Quantity(left), Value::Quantity(right)) => Some(left.compare(right)),
+        (Value::Quantity(left), Value::Quantity(right)) => Some(left.quantity.cmp(&right.quantity)),
         (Value::Semver(left), Value::Semver(right)) => Some(left.compare(right)),
         _ => None,
     }

@@ -8,7 +8,7 @@ use crate::{
     error::EvalError,
     instant::Instant,
     list::{List, ListType},
-    quantity::Quantity,
+    quantity::QuantityValue,
     semver::Semver,
     url::Url,
 };
@@ -34,7 +34,7 @@ pub enum Value {
     /// A type value, by name.
     Type(Arc<str>),
     /// `kubernetes.Quantity`.
-    Quantity(Quantity),
+    Quantity(QuantityValue),
     /// `net.IP`.
     Ip(IpAddr),
     /// `net.CIDR`: address and length of the prefix.
@@ -88,7 +88,7 @@ impl Value {
     /// Parses a quantity, such as `1Gi`.
     #[must_use]
     pub fn quantity(text: &str) -> Option<Self> {
-        Quantity::parse(text).map(Self::Quantity)
+        QuantityValue::parse(text).map(Self::Quantity)
     }
 
     /// Parses a semantic version strictly.

@@ -2,23 +2,18 @@
 
 use std::sync::Arc;
 
+use kontiki_quantity::{Quantity, QuantityError};
+
 use super::Result;
-use crate::{error::EvalError, quantity::Quantity, semver::Semver, value::Value};
+use crate::{error::EvalError, semver::Semver, value::Value};
 
 /// Calls a function of this library. Returns `None` if it does not handle the call.
 pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Option<Result> {
     match (target, arguments) {
         (None, [Value::String(text)]) => Some(match function {
-            "quantity" => {
-                let wrong = || {
-                    EvalError::new(
-                        "quantities must match the regular expression \
-                         '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'",
-                    )
-                };
-                Quantity::parse(text).map(Value::Quantity).ok_or_else(wrong)
-            }
-            "isQuantity" => Ok(Value::Bool(Quantity::parse(text).is_some())),
+            "quantity" => Value::quantity(text)
+                .ok_or_else(|| EvalError::new(QuantityError::Format.to_string())),
+            "isQuantity" => Ok(Value::Bool(Quantity::parse_in_range(text).is_some())),
             "semver" => parse_semver(text, false),
             "isSemver" => Ok(Value::Bool(Semver::parse(text, false).is_some())),
             _ => return None,
@@ -29,12 +24,14 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
             _ => return None,
         }),
         // Unlike the other operations on quantities, `sign` is a global function.
-        (None, [Value::Quantity(quantity)]) if function == "sign" => {
-            Some(Ok(Value::Int(quantity.sign())))
+        (None, [Value::Quantity(value)]) if function == "sign" => {
+            Some(Ok(Value::Int(value.quantity.cmp(&Quantity::default()) as i64)))
         }
-        (Some(Value::Quantity(quantity)), arguments) => of_quantity(function, quantity, arguments),
+        (Some(Value::Quantity(value)), arguments) => {
+            quantity_method(function, value.quantity, arguments)
+        }
         (Some(Value::Semver(version)), arguments) => {
-            of_semver(function, version, arguments).map(Ok)
+            semver_method(function, version, arguments).map(Ok)
         }
         _ => None,
     }
@@ -49,40 +46,33 @@ fn parse_semver(text: &str, lenient: bool) -> Result {
     })
 }
 
-fn of_quantity(function: &str, quantity: &Quantity, arguments: &[Value]) -> Option<Result> {
-    let whole = |number: i64| Quantity::from_int(number);
-    let overflow = || EvalError::new("quantity overflow");
+fn quantity_method(function: &str, quantity: Quantity, arguments: &[Value]) -> Option<Result> {
+    let checked = |result: Option<Quantity>| {
+        result
+            .map(|quantity| Value::Quantity(quantity.into()))
+            .ok_or_else(|| EvalError::new("quantity overflow"))
+    };
     Some(match (function, arguments) {
         ("isInteger", []) => Ok(Value::Bool(quantity.as_integer().is_some())),
         ("asInteger", []) => quantity
             .as_integer()
             .map(Value::Int)
             .ok_or_else(|| EvalError::new("cannot convert value to integer")),
-        ("asApproximateFloat", []) => Ok(Value::Double(quantity.as_float())),
-        ("add", [Value::Quantity(other)]) => {
-            quantity.plus(other).map(Value::Quantity).ok_or_else(overflow)
+        ("asApproximateFloat", []) => Ok(Value::Double(quantity.to_f64())),
+        ("add", [Value::Quantity(other)]) => checked(quantity.checked_add(other.quantity)),
+        ("add", [Value::Int(other)]) => checked(quantity.checked_add(Quantity::from_whole(*other))),
+        ("sub", [Value::Quantity(other)]) => checked(quantity.checked_sub(other.quantity)),
+        ("sub", [Value::Int(other)]) => checked(quantity.checked_sub(Quantity::from_whole(*other))),
+        ("isGreaterThan", [Value::Quantity(other)]) => Ok(Value::Bool(quantity > other.quantity)),
+        ("isLessThan", [Value::Quantity(other)]) => Ok(Value::Bool(quantity < other.quantity)),
+        ("compareTo", [Value::Quantity(other)]) => {
+            Ok(Value::Int(quantity.cmp(&other.quantity) as i64))
         }
-        ("add", [Value::Int(other)]) => {
-            quantity.plus(&whole(*other)).map(Value::Quantity).ok_or_else(overflow)
-        }
-        ("sub", [Value::Quantity(other)]) => {
-            quantity.minus(other).map(Value::Quantity).ok_or_else(overflow)
-        }
-        ("sub", [Value::Int(other)]) => {
-            quantity.minus(&whole(*other)).map(Value::Quantity).ok_or_else(overflow)
-        }
-        ("isGreaterThan", [Value::Quantity(other)]) => {
-            Ok(Value::Bool(quantity.compare(other).is_gt()))
-        }
-        ("isLessThan", [Value::Quantity(other)]) => {
-            Ok(Value::Bool(quantity.compare(other).is_lt()))
-        }
-        ("compareTo", [Value::Quantity(other)]) => Ok(Value::Int(quantity.compare(other) as i64)),
         _ => return None,
     })
 }
 
-fn of_semver(function: &str, version: &Semver, arguments: &[Value]) -> Option<Value> {
+fn semver_method(function: &str, version: &Semver, arguments: &[Value]) -> Option<Value> {
     let number = |number: u64| Value::Int(i64::try_from(number).unwrap_or(i64::MAX));
     Some(match (function, arguments) {
         ("major", []) => number(version.major),

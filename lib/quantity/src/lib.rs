@@ -43,6 +43,12 @@ impl Quantity {
         Self { nano: i128::from(whole) * NANO }
     }
 
+    /// Parses like [`FromStr`], but returns `None` where that saturates.
+    #[must_use]
+    pub fn parse_in_range(text: &str) -> Option<Self> {
+        parse(text).ok().filter(|parsed| !parsed.is_saturated).map(|parsed| parsed.quantity)
+    }
+
     /// The value in milli-units, rounded away from zero and clamped to `i64`.
     #[must_use]
     pub fn milli(self) -> i64 {
@@ -53,6 +59,41 @@ impl Quantity {
     #[must_use]
     pub fn whole(self) -> i64 {
         clamp(ceiling(self.nano, NANO))
+    }
+
+    /// The value, if it is an integer that fits in an `i64`.
+    #[must_use]
+    pub fn as_integer(self) -> Option<i64> {
+        if self.nano % NANO == 0 { i64::try_from(self.nano / NANO).ok() } else { None }
+    }
+
+    #[must_use]
+    pub fn to_f64(self) -> f64 {
+        self.nano as f64 / NANO as f64
+    }
+
+    /// Returns `None` on overflow, where `+` saturates.
+    #[must_use]
+    pub fn checked_add(self, other: Self) -> Option<Self> {
+        self.nano.checked_add(other.nano).map(|nano| Self { nano })
+    }
+
+    /// Returns `None` on overflow, where `-` saturates.
+    #[must_use]
+    pub fn checked_sub(self, other: Self) -> Option<Self> {
+        self.nano.checked_sub(other.nano).map(|nano| Self { nano })
+    }
+
+    /// Formats without a suffix, as in `1500` or `0.25`.
+    #[must_use]
+    pub fn to_plain_decimal(self) -> String {
+        let whole = self.nano / NANO;
+        let fraction = (self.nano % NANO).unsigned_abs();
+        if fraction == 0 {
+            return whole.to_string();
+        }
+        let sign = if self.nano < 0 && whole == 0 { "-" } else { "" };
+        format!("{sign}{whole}.{}", format!("{fraction:09}").trim_end_matches('0'))
     }
 
     /// Formats with the largest binary suffix that gives an integer. Falls back to decimal for
@@ -125,33 +166,46 @@ impl FromStr for Quantity {
     type Err = QuantityError;
 
     fn from_str(text: &str) -> Result<Self, QuantityError> {
-        let (negative, rest) = match text.as_bytes().first() {
-            Some(b'-') => (true, &text[1..]),
-            Some(b'+') => (false, &text[1..]),
-            _ => (false, text),
-        };
-        let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let (number, suffix) = rest.split_at(end);
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
-            return Err(QuantityError::Format);
-        }
-        let (multiplier, exponent) = scale(suffix)?;
-        let digits = format!("{whole}{fraction}");
-        let mantissa: i128 = digits.parse().map_err(|_| QuantityError::Suffix)?;
-        let places = i32::try_from(fraction.len()).map_err(|_| QuantityError::Format)?;
-        let power = exponent.saturating_add(9 - places);
-        let value = mantissa.checked_mul(multiplier).ok_or(QuantityError::Suffix)?;
-        let magnitude = 10_i128.checked_pow(power.unsigned_abs());
-        let nano = match (magnitude, power >= 0) {
-            _ if value == 0 => 0,
-            (Some(factor), true) => value.checked_mul(factor).unwrap_or(i128::MAX),
-            (Some(factor), false) => ceiling(value, factor),
-            (None, true) => i128::MAX,
-            (None, false) => 1,
-        };
-        Ok(Self { nano: if negative { -nano } else { nano } })
+        parse(text).map(|parsed| parsed.quantity)
     }
+}
+
+struct Parsed {
+    quantity: Quantity,
+    /// The value or its power of ten is out of range, and `quantity` is the nearest that exists.
+    is_saturated: bool,
+}
+
+fn parse(text: &str) -> Result<Parsed, QuantityError> {
+    let (negative, rest) = match text.as_bytes().first() {
+        Some(b'-') => (true, &text[1..]),
+        Some(b'+') => (false, &text[1..]),
+        _ => (false, text),
+    };
+    let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
+    let (number, suffix) = rest.split_at(end);
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
+        return Err(QuantityError::Format);
+    }
+    let (multiplier, exponent) = scale(suffix)?;
+    let digits = format!("{whole}{fraction}");
+    let mantissa: i128 = digits.parse().map_err(|_| QuantityError::Suffix)?;
+    let places = i32::try_from(fraction.len()).map_err(|_| QuantityError::Format)?;
+    let power = exponent.saturating_add(9 - places);
+    let value = mantissa.checked_mul(multiplier).ok_or(QuantityError::Suffix)?;
+    let magnitude = 10_i128.checked_pow(power.unsigned_abs());
+    let in_range = magnitude.and_then(|factor| {
+        if power >= 0 { value.checked_mul(factor) } else { Some(ceiling(value, factor)) }
+    });
+    let nano = match in_range {
+        Some(nano) => nano,
+        None if value == 0 => 0,
+        None if power >= 0 => i128::MAX,
+        None => 1,
+    };
+    let quantity = Quantity { nano: if negative { -nano } else { nano } };
+    Ok(Parsed { quantity, is_saturated: in_range.is_none() })
 }
 
 /// Binary multiplier and decimal exponent of a suffix.
@@ -176,14 +230,14 @@ fn scale(suffix: &str) -> Result<(i128, i32), QuantityError> {
         other => {
             let exponent =
                 other.strip_prefix(['e', 'E']).and_then(|exponent| exponent.parse().ok());
-            (1, exponent.ok_or_else(|| refuse_suffix(other))?)
+            (1, exponent.ok_or_else(|| suffix_error(other))?)
         }
     })
 }
 
 /// Classifies an invalid suffix: `Suffix` if it matches the quantity syntax, otherwise `Format`.
-fn refuse_suffix(suffix: &str) -> QuantityError {
-    let exponent = suffix.trim_start_matches(|letter| "eEinumkKMGTP".contains(letter));
+fn suffix_error(suffix: &str) -> QuantityError {
+    let exponent = suffix.trim_start_matches(|character| "eEinumkKMGTP".contains(character));
     let exponent = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
     if exponent.bytes().all(|digit| digit.is_ascii_digit()) {
         QuantityError::Suffix
@@ -261,6 +315,21 @@ mod tests {
             [("1e2147483647", i64::MAX), ("0.0000000001e-2147483648", 1), ("0e40", 0)]
         {
             assert_eq!(text.parse::<Quantity>().unwrap().whole(), whole, "{text}");
+        }
+    }
+
+    #[test]
+    fn parse_in_range_rejects_what_would_saturate() {
+        assert_eq!(Quantity::parse_in_range("1Ki"), Some(Quantity::from_whole(1024)));
+        for text in ["1e40", "1e-100", "1Kib", "--1"] {
+            assert_eq!(Quantity::parse_in_range(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn plain_decimal_has_no_suffix_or_trailing_zeros() {
+        for (text, expected) in [("50k", "50000"), ("-250m", "-0.25"), ("1500m", "1.5")] {
+            assert_eq!(text.parse::<Quantity>().unwrap().to_plain_decimal(), expected);
         }
     }
 
