@@ -49,7 +49,7 @@ pub fn clear(headers: &mut HeaderMap) {
         offered(headers).filter(|protocol| !protocol.starts_with(PREFIX)).collect();
     match HeaderValue::from_str(&others.join(", ")) {
         Ok(others) if !others.is_empty() => {
-            drop(headers.insert(header::SEC_WEBSOCKET_PROTOCOL, others))
+            headers.insert(header::SEC_WEBSOCKET_PROTOCOL, others);
         }
         _ => drop(headers.remove(header::SEC_WEBSOCKET_PROTOCOL)),
     }

@@ -348,7 +348,7 @@ impl Worker {
             match mounted {
                 ImageVolume::MountedOnNode => drop(directories.insert(volume.name.clone(), at)),
                 ImageVolume::MountedByRuntime => {
-                    drop(left_to_runtime.insert(volume.name.clone(), image))
+                    left_to_runtime.insert(volume.name.clone(), image);
                 }
             }
         }

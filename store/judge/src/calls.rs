@@ -55,7 +55,7 @@ pub fn remember(seen: &mut Seen, call: &Call, answer: &Answer) {
             (Step::Put(key, _), _) => drop(seen.insert(*key, answer.revision)),
             (Step::Delete(key), _) => drop(seen.remove(key)),
             (Step::Get(key), Outcome::Got(found)) => {
-                drop(seen.insert(*key, found.map_or(0, |entry| entry.modified)))
+                seen.insert(*key, found.map_or(0, |entry| entry.modified));
             }
             _ => {}
         }

@@ -127,7 +127,7 @@ impl Arguments {
         {
             match session.get(&ResourceType::builtin(&DAEMON_SETS), namespace, name).await {
                 Err(error) if error::is_not_found(&error) => {
-                    drop(missing.insert((namespace, name)))
+                    missing.insert((namespace, name));
                 }
                 result => drop(result?),
             }

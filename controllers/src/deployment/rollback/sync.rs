@@ -89,7 +89,7 @@ async fn attempts(context: &Context, pods: &[Arc<Pod>]) -> Attempts {
         };
         match context.client().list(EVENTS, &meta.namespace, &params).await {
             Ok(events) => {
-                drop(attempts.insert(meta.name.clone(), health::count_attempts(&events.items)))
+                attempts.insert(meta.name.clone(), health::count_attempts(&events.items));
             }
             // Continue without the count: the other failure checks, including the progress
             // deadline, still apply.

@@ -177,7 +177,7 @@ fn sync_pod_cidrs(spec: &mut Map<String, Value>) {
     let first = spec.get("podCIDRs").and_then(|all| all.get(0)).cloned();
     match (single, first) {
         (Some(single), first) if first.as_ref() != Some(&single) => {
-            drop(spec.insert("podCIDRs".into(), json!([single])))
+            spec.insert("podCIDRs".into(), json!([single]));
         }
         (None, Some(first)) => drop(spec.insert("podCIDR".into(), first)),
         _ => {}

@@ -48,7 +48,7 @@ impl Baseline {
                         .uids
                         .extend(list.items.iter().map(|object| object.uid().to_owned())),
                     Err(_) => {
-                        drop(baseline.unknown.insert((namespace.to_owned(), key.kind.to_owned())))
+                        baseline.unknown.insert((namespace.to_owned(), key.kind.to_owned()));
                     }
                 }
             }
