@@ -89,7 +89,7 @@ def lint_python() -> Results:
     tools = shlex.quote(output("tools/client-tools.sh"))
     lint = 'python3 -m ruff check --no-cache && python3 -m ruff format --no-cache --check && python3 -m mypy --cache-dir="$cache"'
     enter = f'export PYTHONPATH={tools} PYTHONDONTWRITEBYTECODE=1 && cache="$CARGO_TARGET_DIR/mypy" && cd'
-    of_tools = (f"{enter} tools/{directory} && {lint}" for directory in ("test", "bench"))
+    of_tools = (f"{enter} tools/{directory} && {lint}" for directory in ("test", "bench", "schema"))
     return commands(f"{enter} clients/python && python3 hatch_build.py && {lint}", *of_tools)
 
 
@@ -107,7 +107,10 @@ def unit_tests() -> Results:
     if omitted := results.skipped.count(NEEDS_REFERENCE):
         print(f"{omitted} comparisons with Kubernetes did not run, because {reference} does not exist", flush=True)
         results = Results(results.passed, results.failed, [reason for reason in results.skipped if reason != NEEDS_REFERENCE])
-    others = ["cargo test --locked --workspace --doc --quiet", "python3 -B -m unittest discover --quiet tools/test"]
+    others = ["cargo test --locked --workspace --doc --quiet"]
+    others += [f"python3 -B -m unittest discover --quiet tools/{directory}" for directory in ("test", "schema")]
+    if NEEDS_REFERENCE in met:
+        others.append(shlex.join(["python3", "-B", "tools/schema/generate.py", "--check", str(reference / "openapi-v3")]))
     return results if os.environ.get("FILTER") else results + commands(*others)
 
 
