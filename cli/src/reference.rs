@@ -1,6 +1,9 @@
 //! Generates `docs/configuration.md` from the flag definitions, and tests that the file is current.
 
-use std::path::Path;
+use std::{
+    collections::{BTreeMap, HashMap},
+    path::Path,
+};
 
 use clap::{Arg, Args, Command};
 use kontiki_ctl::{CONNECTION_HEADING, Connection};
@@ -13,7 +16,8 @@ use crate::{
 const INTRODUCTION: &str = "\
 # Configuration reference
 
-Every command with its flags. `make docs` generates this page from the flag definitions.
+Every command with its flags. A flag that commands share is described under the first of them.
+`make docs` generates this page from the flag definitions.
 
 `kontiki server`, `agent`, `scheduler` and `controllers` take a setting from the command line, from the YAML file that `--config`
 names, or from the environment, in that order of precedence.
@@ -89,7 +93,37 @@ fn table_sections(table: &Table) -> String {
     text
 }
 
-fn command_sections(path: &str, command: &Command) -> String {
+/// The command under which each flag's table row first appears, by that row.
+type FirstCommands = HashMap<String, String>;
+
+/// The table of a command's own arguments, and links to the flags that earlier commands share.
+fn argument_table(path: &str, arguments: &[&Arg], first_commands: &mut FirstCommands) -> String {
+    let mut rows = String::new();
+    let mut shared: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for argument in arguments {
+        let row = argument_row(argument);
+        match (argument.get_long(), first_commands.get(&row)) {
+            (Some(long), Some(first)) => {
+                shared.entry(first.clone()).or_default().push(format!("`--{long}`"))
+            }
+            _ => {
+                rows += &row;
+                first_commands.insert(row, path.to_owned());
+            }
+        }
+    }
+    let mut text = String::new();
+    if !rows.is_empty() {
+        text += &format!("\n| Flag | Default | Variable | Description |\n|--|--|--|--|\n{rows}");
+    }
+    for (first, flags) in shared {
+        let anchor = first.replace(' ', "-");
+        text += &format!("\nAs for [`{first}`](#{anchor}): {}.\n", flags.join(", "));
+    }
+    text
+}
+
+fn command_sections(path: &str, command: &Command, first_commands: &mut FirstCommands) -> String {
     let mut text = String::new();
     let table = match path {
         "kontiki apiserver" => Some(&apiserver::flags::TABLE),
@@ -99,8 +133,8 @@ fn command_sections(path: &str, command: &Command) -> String {
     // `kontiki install ROLE` takes the same flags as `kontiki ROLE`, so they are listed only once.
     let is_listed =
         |argument: &&Arg| !argument.is_hide_set() && !path.starts_with("kontiki install ");
-    let rows: String = command.get_arguments().filter(is_listed).map(argument_row).collect();
-    if !command.has_subcommands() || !rows.is_empty() {
+    let arguments: Vec<&Arg> = command.get_arguments().filter(is_listed).collect();
+    if !command.has_subcommands() || !arguments.is_empty() {
         text += &format!(
             "\n## {path}\n\n{}.\n",
             command.get_about().map(ToString::to_string).unwrap_or_default()
@@ -112,11 +146,15 @@ fn command_sections(path: &str, command: &Command) -> String {
             table.variable("some-flag")
         );
         text += &table_sections(table);
-    } else if !rows.is_empty() {
-        text += &format!("\n| Flag | Default | Variable | Description |\n|--|--|--|--|\n{rows}");
+    } else {
+        text += &argument_table(path, &arguments, first_commands);
     }
     for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
-        text += &command_sections(&format!("{path} {}", subcommand.get_name()), subcommand);
+        text += &command_sections(
+            &format!("{path} {}", subcommand.get_name()),
+            subcommand,
+            first_commands,
+        );
     }
     text
 }
@@ -145,8 +183,9 @@ fn the_configuration_reference_is_current() {
         if flag.get_help_heading() == Some(CONNECTION_HEADING) { flag.hide(true) } else { flag }
     };
     let program = crate::program().mut_subcommands(|command| command.mut_args(hide_shared));
-    let mut page =
-        INTRODUCTION.to_owned() + &connection_section() + &command_sections("kontiki", &program);
+    let mut page = INTRODUCTION.to_owned()
+        + &connection_section()
+        + &command_sections("kontiki", &program, &mut FirstCommands::new());
     for (name, table) in
         [("gateway", &store::gateway::TABLE), ("grpc-proxy", &store::grpc_proxy::TABLE)]
     {
