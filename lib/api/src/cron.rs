@@ -10,6 +10,35 @@ use jiff::{SignedDuration, Timestamp, ToSpan, tz::TimeZone};
 
 use crate::time_zone;
 
+/// An invalid schedule. `part` is the comma-separated part of a field that has the error.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseError {
+    #[error("too many hyphens: {part}")]
+    TooManyHyphens { part: String },
+    #[error("too many slashes: {part}")]
+    TooManySlashes { part: String },
+    #[error("beginning of range ({start}) below minimum ({min}): {part}")]
+    BelowMinimum { start: i64, min: i64, part: String },
+    #[error("end of range ({end}) above maximum ({max}): {part}")]
+    AboveMaximum { end: i64, max: i64, part: String },
+    #[error("beginning of range ({start}) beyond end of range ({end}): {part}")]
+    ReversedRange { start: i64, end: i64, part: String },
+    #[error("step of range should be a positive number: {part}")]
+    ZeroStep { part: String },
+    #[error("failed to parse int from {text}: strconv.Atoi: parsing {text:?}: {reason}")]
+    InvalidInteger { text: String, reason: &'static str },
+    #[error("negative number ({number}) not allowed: {text}")]
+    NegativeInteger { number: i64, text: String },
+    #[error("failed to parse duration @every {text}: time: {reason} {text:?}")]
+    InvalidInterval { text: String, reason: String },
+    #[error("provided bad location {0}: unknown time zone {0}")]
+    UnknownTimeZone(String),
+    #[error("unrecognized descriptor: {0}")]
+    UnknownDescriptor(String),
+    #[error("expected exactly 5 fields, found {count}: [{fields}]")]
+    FieldCount { count: usize, fields: String },
+}
+
 #[derive(Clone, Debug, PartialEq)]
 pub enum Schedule {
     /// Fires when the local time in the zone matches the fields.
@@ -18,20 +47,26 @@ pub enum Schedule {
     Every(Duration),
 }
 
-/// The five cron fields, each as a bit set of matching values.
+/// The five fields of a schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fields {
-    minutes: u64,
-    hours: u64,
-    days: u64,
-    months: u64,
-    weekdays: u64,
-    /// Whether the day-of-month and day-of-week fields are wildcards.
-    any_day: (bool, bool),
+    minutes: Field,
+    hours: Field,
+    days: Field,
+    months: Field,
+    weekdays: Field,
+}
+
+/// The values that a field matches.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Field {
+    /// Bit `n` is set if the value `n` matches.
+    bits: u64,
+    is_wildcard: bool,
 }
 
 /// Search horizon. A schedule with no match within it is treated as never firing.
-const YEARS: i32 = 5;
+const SEARCH_YEARS: i16 = 5;
 
 /// The inclusive bounds of a cron field, and the names that it accepts in place of numbers.
 struct Range {
@@ -51,9 +86,8 @@ const RANGES: [Range; 5] = [
     Range { min: 0, max: 6, names: DAYS },
 ];
 
-/// Parses one of the parts between commas: `*`, `3`, `mon-fri`, `*/15`. Returns its bit set and
-/// whether it is a wildcard.
-fn parse_part(part: &str, range: &Range) -> Result<(u64, bool), String> {
+/// Parses one of the parts between commas: `*`, `3`, `mon-fri`, `*/15`.
+fn parse_part(part: &str, range: &Range) -> Result<Field, ParseError> {
     let mut slashed = part.split('/');
     let limits: Vec<&str> = slashed.next().unwrap_or_default().split('-').collect();
     let (first, mut last) = match limits.as_slice() {
@@ -61,7 +95,10 @@ fn parse_part(part: &str, range: &Range) -> Result<(u64, bool), String> {
         ["*" | "?", ..] | [] => (range.min, range.max),
         [only] => (number(only, range)?, number(only, range)?),
         [first, last] => (number(first, range)?, number(last, range)?),
-        [first, ..] => return number(first, range).and(Err(format!("too many hyphens: {part}"))),
+        [first, ..] => {
+            return number(first, range)
+                .and(Err(ParseError::TooManyHyphens { part: part.to_owned() }));
+        }
     };
     let step = match slashed.collect::<Vec<_>>().as_slice() {
         [] => 1,
@@ -71,26 +108,26 @@ fn parse_part(part: &str, range: &Range) -> Result<(u64, bool), String> {
             }
             integer(step)?
         }
-        _ => return Err(format!("too many slashes: {part}")),
+        _ => return Err(ParseError::TooManySlashes { part: part.to_owned() }),
     };
     if first < range.min {
-        Err(format!("beginning of range ({first}) below minimum ({}): {part}", range.min))
+        Err(ParseError::BelowMinimum { start: first, min: range.min, part: part.to_owned() })
     } else if last > range.max {
-        Err(format!("end of range ({last}) above maximum ({}): {part}", range.max))
+        Err(ParseError::AboveMaximum { end: last, max: range.max, part: part.to_owned() })
     } else if first > last {
-        Err(format!("beginning of range ({first}) beyond end of range ({last}): {part}"))
+        Err(ParseError::ReversedRange { start: first, end: last, part: part.to_owned() })
     } else if step == 0 {
-        Err(format!("step of range should be a positive number: {part}"))
+        Err(ParseError::ZeroStep { part: part.to_owned() })
     } else {
         let values = (first..=last).step_by(usize::try_from(step).unwrap_or(usize::MAX));
-        Ok((
-            values.fold(0, |bits, value| bits | (1 << value)),
-            step == 1 && matches!(limits[..], ["*" | "?", ..]),
-        ))
+        Ok(Field {
+            bits: values.fold(0, |bits, value| bits | (1 << value)),
+            is_wildcard: step == 1 && matches!(limits[..], ["*" | "?", ..]),
+        })
     }
 }
 
-fn number(text: &str, range: &Range) -> Result<i64, String> {
+fn number(text: &str, range: &Range) -> Result<i64, ParseError> {
     let name = range.names.iter().position(|name| *name == text.to_lowercase());
     match name.and_then(|index| i64::try_from(index).ok()) {
         Some(index) => Ok(index + range.min),
@@ -98,12 +135,12 @@ fn number(text: &str, range: &Range) -> Result<i64, String> {
     }
 }
 
-fn integer(text: &str) -> Result<i64, String> {
-    let invalid = |why: &str| {
-        format!("failed to parse int from {text}: strconv.Atoi: parsing {text:?}: {why}")
-    };
+fn integer(text: &str) -> Result<i64, ParseError> {
+    let invalid = |reason| ParseError::InvalidInteger { text: text.to_owned(), reason };
     match text.parse::<i64>() {
-        Ok(number) if number < 0 => Err(format!("negative number ({number}) not allowed: {text}")),
+        Ok(number) if number < 0 => {
+            Err(ParseError::NegativeInteger { number, text: text.to_owned() })
+        }
         Ok(number) => Ok(number),
         Err(error)
             if matches!(error.kind(), IntErrorKind::PosOverflow | IntErrorKind::NegOverflow) =>
@@ -115,9 +152,9 @@ fn integer(text: &str) -> Result<i64, String> {
 }
 
 /// Parses the duration after `@every` and truncates it to seconds. The minimum is one second.
-fn interval(text: &str) -> Result<Duration, String> {
+fn interval(text: &str) -> Result<Duration, ParseError> {
     let nanos = kontiki_duration::parse_nanos(text).map_err(|error| {
-        format!("failed to parse duration @every {text}: time: {error} {text:?}")
+        ParseError::InvalidInterval { text: text.to_owned(), reason: error.to_string() }
     })?;
     Ok(Duration::from_secs((nanos / 1_000_000_000).max(1).unsigned_abs()))
 }
@@ -132,23 +169,24 @@ fn split_zone(text: &str) -> (Option<&str>, &str) {
 
 /// Returns the syntax error of a schedule, if any. Its time zone is not looked up.
 pub(crate) fn syntax_error(text: &str) -> Option<String> {
-    Schedule::parse_in(split_zone(text).1, TimeZone::UTC).err()
+    Schedule::parse_in(split_zone(text).1, TimeZone::UTC).err().map(|error| error.to_string())
 }
 
 impl Schedule {
     /// Parses a schedule; `zone` is the CronJob's `spec.timeZone`.
-    pub fn parse(text: &str, zone: Option<&str>) -> Result<Self, String> {
+    pub fn parse(text: &str, zone: Option<&str>) -> Result<Self, ParseError> {
         let (prefix, text) = split_zone(text.trim());
-        let unknown =
-            |name: &str| format!("provided bad location {name}: unknown time zone {name}");
+
         let zone = match prefix.or(zone) {
             None | Some("" | "UTC") => TimeZone::UTC,
-            Some(name) => time_zone::find(name).ok_or_else(|| unknown(name))?,
+            Some(name) => {
+                time_zone::find(name).ok_or_else(|| ParseError::UnknownTimeZone(name.to_owned()))?
+            }
         };
         Self::parse_in(text, zone)
     }
 
-    fn parse_in(text: &str, zone: TimeZone) -> Result<Self, String> {
+    fn parse_in(text: &str, zone: TimeZone) -> Result<Self, ParseError> {
         let fields = match text {
             "@yearly" | "@annually" => "0 0 1 1 *",
             "@monthly" => "0 0 1 * *",
@@ -158,40 +196,25 @@ impl Schedule {
             _ => match text.strip_prefix("@every ") {
                 Some(every) => return Ok(Self::Every(interval(every)?)),
                 None if text.starts_with('@') => {
-                    return Err(format!("unrecognized descriptor: {text}"));
+                    return Err(ParseError::UnknownDescriptor(text.to_owned()));
                 }
                 None => text,
             },
         };
         let fields: Vec<_> = fields.split_whitespace().collect();
         if fields.len() != RANGES.len() {
-            return Err(format!(
-                "expected exactly 5 fields, found {}: [{}]",
-                fields.len(),
-                fields.join(" ")
-            ));
+            return Err(ParseError::FieldCount { count: fields.len(), fields: fields.join(" ") });
         }
-        let mut parsed = [(0, false); 5];
-        for ((field, range), (bits, any)) in fields.iter().zip(&RANGES).zip(&mut parsed) {
-            for part in field.split(',').filter(|part| !part.is_empty()) {
-                let (values, is_wildcard) = parse_part(part, range)?;
-                *bits |= values;
-                *any |= is_wildcard;
+        let mut parsed = [Field::default(); 5];
+        for ((text, range), field) in fields.iter().zip(&RANGES).zip(&mut parsed) {
+            for part in text.split(',').filter(|part| !part.is_empty()) {
+                let Field { bits, is_wildcard } = parse_part(part, range)?;
+                field.bits |= bits;
+                field.is_wildcard |= is_wildcard;
             }
         }
-        let [(minutes, _), (hours, _), (days, any_day), (months, _), (weekdays, any_weekday)] =
-            parsed;
-        Ok(Self::Clock(
-            Box::new(Fields {
-                minutes,
-                hours,
-                days,
-                months,
-                weekdays,
-                any_day: (any_day, any_weekday),
-            }),
-            zone,
-        ))
+        let [minutes, hours, days, months, weekdays] = parsed;
+        Ok(Self::Clock(Box::new(Fields { minutes, hours, days, months, weekdays }), zone))
     }
 
     /// The next scheduled time after `after`, if any.
@@ -206,36 +229,42 @@ impl Schedule {
     }
 }
 
-fn has(bits: u64, value: i8) -> bool {
-    u32::try_from(value).is_ok_and(|value| bits & (1 << value) != 0)
+impl Field {
+    fn matches(self, value: i8) -> bool {
+        u32::try_from(value).is_ok_and(|value| self.bits & (1 << value) != 0)
+    }
 }
 
 impl Fields {
     fn has_day(&self, day: i8, weekday: i8) -> bool {
-        let day = has(self.days, day);
-        let weekday = has(self.weekdays, weekday);
+        let day = self.days.matches(day);
+        let weekday = self.weekdays.matches(weekday);
         // If both day fields are restricted, either may match.
-        if self.any_day.0 || self.any_day.1 { day && weekday } else { day || weekday }
+        if self.days.is_wildcard || self.weekdays.is_wildcard {
+            day && weekday
+        } else {
+            day || weekday
+        }
     }
 
     fn next(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         // A lone comma matches no minute; avoid scanning years of minutes.
-        if self.minutes == 0 {
+        if self.minutes.bits == 0 {
             return None;
         }
         let minute = after.as_second().div_euclid(60) + 1;
         let mut at = Timestamp::from_second(minute * 60).ok()?.to_zoned(zone.clone());
-        let last = at.year() + i16::try_from(YEARS).unwrap_or(0);
+        let last = at.year() + SEARCH_YEARS;
         while at.year() <= last {
             let date = at.date();
-            if !has(self.months, at.month()) {
+            if !self.months.matches(at.month()) {
                 let month = date.first_of_month().checked_add(1.month()).ok()?;
                 at = month.to_zoned(zone.clone()).ok()?;
             } else if !self.has_day(at.day(), at.weekday().to_sunday_zero_offset()) {
                 at = date.tomorrow().ok()?.to_zoned(zone.clone()).ok()?;
-            } else if !has(self.hours, at.hour()) {
+            } else if !self.hours.matches(at.hour()) {
                 at = at.checked_add((60 - i64::from(at.minute())).minutes()).ok()?;
-            } else if !has(self.minutes, at.minute()) {
+            } else if !self.minutes.matches(at.minute()) {
                 at = at.checked_add(1.minute()).ok()?;
             } else {
                 return Some(at.timestamp());

@@ -19,6 +19,17 @@ const COST_MAX: u64 = 1_000_000;
 const DEVICE: &str = "device";
 const QUANTITY: &str = "kubernetes.Quantity";
 
+/// An error from matching a selector against a device.
+#[derive(Debug, thiserror::Error)]
+pub enum MatchError {
+    #[error("CEL compile error: {0}")]
+    Compile(CompileError),
+    #[error("CEL runtime error: {0}")]
+    Runtime(EvalError),
+    #[error("CEL runtime error: expected a bool, got {type_name}")]
+    NotBool { type_name: String },
+}
+
 /// The value of a device attribute. Exactly one field should be set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
@@ -81,7 +92,9 @@ impl Selector {
     pub fn new(expression: &str) -> Self {
         Self(compile(expression, &ENVIRONMENT, |type_| match type_ {
             Type::Bool | Type::Dyn => Ok(()),
-            other => Err(format!("must evaluate to bool or the unknown type, not {other}")),
+            other => Err(CompileError::invalid(format!(
+                "must evaluate to bool or the unknown type, not {other}"
+            ))),
         }))
     }
 
@@ -105,18 +118,16 @@ impl Selector {
     ///
     /// # Errors
     /// The expression did not compile or fails at run time, for example on a missing attribute.
-    pub fn matches(&self, device: &Device<'_>, spent: &mut u64) -> Result<bool, String> {
-        let program = self.0.as_ref().map_err(|problem| format!("CEL compile error: {problem}"))?;
+    pub fn matches(&self, device: &Device<'_>, spent: &mut u64) -> Result<bool, MatchError> {
+        let program = self.0.as_ref().map_err(|error| MatchError::Compile(error.clone()))?;
         let variables = BTreeMap::from([(DEVICE.to_owned(), device.value())]);
         let mut budget = Budget::new(COST_MAX);
-        let answer = program.evaluate(&variables, &mut budget);
+        let result = program.evaluate(&variables, &mut budget);
         *spent += budget.spent();
-        match answer {
-            Ok(Value::Bool(answer)) => Ok(answer),
-            Ok(other) => {
-                Err(format!("CEL runtime error: expected a bool, got {}", other.type_name()))
-            }
-            Err(error) => Err(format!("CEL runtime error: {error}")),
+        match result {
+            Ok(Value::Bool(is_match)) => Ok(is_match),
+            Ok(other) => Err(MatchError::NotBool { type_name: other.type_name().to_owned() }),
+            Err(error) => Err(MatchError::Runtime(error)),
         }
     }
 }
@@ -226,7 +237,9 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                Selector::new(expression).matches(&device, &mut 0),
+                Selector::new(expression)
+                    .matches(&device, &mut 0)
+                    .map_err(|error| error.to_string()),
                 expected,
                 "{expression}"
             );

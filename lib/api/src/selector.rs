@@ -13,6 +13,26 @@ mod text;
 
 pub use fields::{FieldSelector, FieldTerm};
 
+/// An invalid label or field selector, with Kubernetes' message.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseError {
+    #[error("found '{token}', expected: {expected}")]
+    UnexpectedToken { token: String, expected: &'static str },
+    #[error("found '{token}' expected: '('")]
+    MissingValueList { token: String },
+    #[error("{path}: Invalid value: {value:?}: {detail}")]
+    InvalidValue { path: String, value: String, detail: String },
+    #[error("unable to parse requirement: {0}")]
+    InvalidRequirement(Box<ParseError>),
+    /// A term of a field selector has no operator.
+    #[error("invalid selector: '{selector}'; can't understand '{term}'")]
+    InvalidTerm { selector: String, term: String },
+    #[error("invalid field selector: invalid escape sequence: {0}")]
+    InvalidEscape(String),
+    #[error("invalid field selector: unescaped character in value: {code_point}")]
+    UnescapedCharacter { code_point: u32 },
+}
+
 /// A set of labels that a selector can be matched against.
 pub trait LabelSource {
     fn label(&self, key: &str) -> Option<&str>;
@@ -75,10 +95,7 @@ pub struct LabelSelector {
 
 impl LabelSelector {
     /// Parses the text form: `a=b,c!=d,e in (f,g),h notin (i),j,!k`.
-    ///
-    /// # Errors
-    /// Returns Kubernetes' error message if the selector is invalid.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, ParseError> {
         text::parse(text).map(|requirements| Self { requirements })
     }
 

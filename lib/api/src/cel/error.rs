@@ -18,6 +18,11 @@ pub struct CompileError {
 }
 
 impl CompileError {
+    /// An error in the expression itself.
+    pub(crate) fn invalid(message: String) -> Self {
+        Self { message, is_internal: false }
+    }
+
     /// Adds this error to the field errors of the object that contains the expression.
     pub fn report(&self, expression: &At<'_>, errors: &mut Errors) {
         if self.is_internal {
@@ -39,12 +44,11 @@ impl CompileError {
 pub fn compile(
     source: &str,
     environment: &Environment,
-    check_type: impl Fn(&Type) -> Result<(), String>,
+    check_type: impl Fn(&Type) -> Result<(), CompileError>,
 ) -> Result<Program, CompileError> {
-    let invalid = |message: String| CompileError { message, is_internal: false };
     let program = Program::compile(source, environment)
-        .map_err(|issues| invalid(format!("compilation failed: {issues}")))?;
-    check_type(program.type_()).map_err(invalid)?;
+        .map_err(|issues| CompileError::invalid(format!("compilation failed: {issues}")))?;
+    check_type(program.type_())?;
     match program.instantiate() {
         Ok(()) => Ok(program),
         Err(why) => Err(CompileError {

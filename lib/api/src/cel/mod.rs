@@ -147,7 +147,10 @@ impl Scope {
     pub fn check(&self, source: &str, returns: Returns) -> Result<Type, CompileError> {
         let judge = |type_: &Type| match returns.allows(type_) {
             true => Ok(()),
-            false => Err(format!("must evaluate to {} but got {type_}", returns.type_name())),
+            false => Err(CompileError::invalid(format!(
+                "must evaluate to {} but got {type_}",
+                returns.type_name()
+            ))),
         };
         compile(source, &self.environment(), judge).map(|program| program.type_().clone())
     }

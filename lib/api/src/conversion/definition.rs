@@ -37,7 +37,7 @@ pub fn from_v1beta1(mut definition: Value) -> Value {
     let first = spec.remove("version");
     let shared = SHARED.map(|(beside, within)| (within, spec.remove(beside)));
     let has_none = members(spec, "versions").next().is_none();
-    if let (true, Some(name)) = (has_none, first) {
+    if has_none && let Some(name) = first {
         spec.insert(
             "versions".to_owned(),
             json!([{ "name": name, "served": true, "storage": true }]),

@@ -24,11 +24,11 @@ pub fn problem(conversion: &Value) -> Option<String> {
     let mut rest = &*text;
     let mut first_problem = None;
     while !rest.is_empty() {
-        let Some((label, contents, behind)) = next_block(rest) else {
+        let Some(PemBlock { label, contents, remainder }) = next_block(rest) else {
             first_problem = first_problem.or(Some("unable to parse bytes as PEM block"));
             break;
         };
-        rest = behind;
+        rest = remainder;
         if label == "CERTIFICATE" && !contents.contains(':') {
             if is_certificate(contents) {
                 return None;
@@ -41,9 +41,15 @@ pub fn problem(conversion: &Value) -> Option<String> {
     Some(format!("unable to load root certificates: {problem}"))
 }
 
-/// The label and contents of the next PEM block, and the remaining text. Skips text between blocks,
-/// and blocks with a mismatched END label.
-fn next_block(text: &str) -> Option<(&str, &str, &str)> {
+struct PemBlock<'a> {
+    label: &'a str,
+    contents: &'a str,
+    /// The text after the block.
+    remainder: &'a str,
+}
+
+/// Finds the next PEM block. Skips text between blocks, and blocks with a mismatched END label.
+fn next_block(text: &str) -> Option<PemBlock<'_>> {
     let mut rest = text;
     loop {
         let begin = rest.find(BEGIN)?;
@@ -56,11 +62,8 @@ fn next_block(text: &str) -> Option<(&str, &str, &str)> {
         let (contents, end) = after.split_once(END)?;
         rest = end;
         if let Some(behind) = end.strip_prefix(label).and_then(|end| end.strip_prefix(DASHES)) {
-            return Some((
-                label,
-                contents,
-                behind.split_once('\n').map_or("", |(_, behind)| behind),
-            ));
+            let remainder = behind.split_once('\n').map_or("", |(_, remainder)| remainder);
+            return Some(PemBlock { label, contents, remainder });
         }
     }
 }

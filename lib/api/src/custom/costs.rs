@@ -35,27 +35,38 @@ const ADVICE: &str = "(try simplifying the rule, or adding maxItems, maxProperti
 /// rules must compile.
 #[must_use]
 pub fn check(schema: &Schema, path: &str) -> Vec<FieldError> {
-    let Some((extent, _)) = extent(schema, true) else { return Vec::new() };
+    let Some(SizeBounds { extent, .. }) = size_bounds(schema, true) else { return Vec::new() };
     let mut types = TypeTable::default();
     declare(schema, "self", true, &mut types);
-    let mut costs = Costs { types: Arc::new(types), found: Vec::new() };
+    let mut costs = Costs { types: Arc::new(types), estimates: Vec::new() };
     costs.node(schema, "self", path, Some(1), &extent);
-    check_limits(costs.found, path)
+    check_limits(costs.estimates, path)
 }
 
-/// An expression's estimated cost, field path and description.
-type Cost = (u64, String, &'static str);
+/// The estimated cost of one expression.
+struct Estimate {
+    cost: u64,
+    path: String,
+    /// The start of the error message.
+    description: &'static str,
+}
 
-fn check_limits(mut found: Vec<Cost>, path: &str) -> Vec<FieldError> {
-    let dear = found.iter().filter(|(cost, ..)| *cost > RULE_MAX);
-    let mut errors: Vec<FieldError> = dear
-        .map(|(cost, at, what)| FieldError::forbidden(at, exceeds(what, *cost, RULE_MAX)))
+fn check_limits(mut estimates: Vec<Estimate>, path: &str) -> Vec<FieldError> {
+    let mut errors: Vec<FieldError> = estimates
+        .iter()
+        .filter(|estimate| estimate.cost > RULE_MAX)
+        .map(|Estimate { cost, path, description }| {
+            FieldError::forbidden(path, exceeds(description, *cost, RULE_MAX))
+        })
         .collect();
-    let total = found.iter().fold(0_u64, |sum, (cost, ..)| sum.saturating_add(*cost));
+    let total = estimates.iter().fold(0_u64, |sum, estimate| sum.saturating_add(estimate.cost));
     if total > SCHEMA_MAX {
-        found.sort_by_key(|(cost, ..)| Reverse(*cost));
-        let named = found.iter().filter(|(cost, ..)| *cost >= SCHEMA_MAX / 100).take(REPORTED_MAX);
-        errors.extend(named.map(|(_, at, _)| FieldError::forbidden(at, SHARE)));
+        estimates.sort_by_key(|estimate| Reverse(estimate.cost));
+        let contributors = estimates
+            .iter()
+            .filter(|estimate| estimate.cost >= SCHEMA_MAX / 100)
+            .take(REPORTED_MAX);
+        errors.extend(contributors.map(|estimate| FieldError::forbidden(&estimate.path, SHARE)));
         let what = "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
         errors.push(FieldError::forbidden(path, exceeds(what, total, SCHEMA_MAX)));
     }
@@ -74,7 +85,7 @@ fn exceeds(what: &str, cost: u64, limit: u64) -> String {
 
 struct Costs {
     types: Arc<TypeTable>,
-    found: Vec<Cost>,
+    estimates: Vec<Estimate>,
 }
 
 impl Costs {
@@ -112,7 +123,9 @@ impl Costs {
                 Some(inner) => self.node(field, &name, &path, times, inner),
                 // A property that its parent's rules cannot access may still have its own rules.
                 None => {
-                    if let Some((inner, _)) = self::extent(field, field.embedded_resource) {
+                    if let Some(SizeBounds { extent: inner, .. }) =
+                        size_bounds(field, field.embedded_resource)
+                    {
                         self.node(field, &name, &path, times, &inner);
                     }
                 }
@@ -142,18 +155,17 @@ impl Costs {
                     .map_or(0, |program| program.cost(&environment, Sizes::Same(extent)))
             };
             let path = format!("{path}.x-kubernetes-validations[{index}]");
-            self.found.push((
-                cost(&rule.rule).saturating_mul(times),
-                format!("{path}.rule"),
-                "estimated rule cost",
-            ));
+            self.estimates.push(Estimate {
+                cost: cost(&rule.rule).saturating_mul(times),
+                path: format!("{path}.rule"),
+                description: "estimated rule cost",
+            });
             if !rule.message_expression.is_empty() {
-                let own = cost(&rule.message_expression);
-                self.found.push((
-                    own,
-                    format!("{path}.messageExpression"),
-                    "estimated messageExpression cost",
-                ));
+                self.estimates.push(Estimate {
+                    cost: cost(&rule.message_expression),
+                    path: format!("{path}.messageExpression"),
+                    description: "estimated messageExpression cost",
+                });
             }
         }
     }
@@ -169,63 +181,81 @@ fn multiplied(schema: &Schema) -> Option<u64> {
 }
 
 fn least_bytes(schema: &Schema) -> u64 {
-    extent(schema, false).map_or(0, |(_, bytes)| bytes)
+    size_bounds(schema, false).map_or(0, |bounds| bounds.min_bytes)
 }
 
-/// The maximum sizes of a schema's values and their minimum JSON length; `None` if they are not
-/// exposed to CEL.
-fn extent(schema: &Schema, is_resource: bool) -> Option<(Extent, u64)> {
-    let sized = |size: u64| Extent { size, ..Extent::default() };
+/// The size limits of a schema's values.
+struct SizeBounds {
+    /// Maximum sizes, for CEL's cost estimator.
+    extent: Extent,
+    /// Minimum length as JSON.
+    min_bytes: u64,
+}
+
+/// `None` if the schema's values are not exposed to CEL.
+fn size_bounds(schema: &Schema, is_resource: bool) -> Option<SizeBounds> {
+    let scalar =
+        |size, min_bytes| SizeBounds { extent: Extent { size, ..Extent::default() }, min_bytes };
+    let collection = |size, items| SizeBounds {
+        extent: Extent { size, items: Some(Box::new(items)), ..Extent::default() },
+        min_bytes: 2,
+    };
     let checks = &schema.checks;
     // A character takes up to four bytes. The 2 subtracted below accounts for the quotes.
-    let letters = checks.max_length.map(|max| max.saturating_mul(4));
+    let max_bytes = checks.max_length.map(|max| max.saturating_mul(4));
     if schema.int_or_string {
-        return Some((sized(letters.unwrap_or(REQUEST_BYTES - 2)), 1));
+        return Some(scalar(max_bytes.unwrap_or(REQUEST_BYTES - 2), 1));
     }
     Some(match schema.type_.as_str() {
         "array" => {
             let items = schema.items.as_ref()?;
-            let (items, bytes) = extent(items, items.embedded_resource)?;
-            let size = checks.max_items.unwrap_or((REQUEST_BYTES - 2) / (bytes + 1));
-            (Extent { items: Some(Box::new(items)), ..sized(size) }, 2)
+            let items = size_bounds(items, items.embedded_resource)?;
+            let size = checks.max_items.unwrap_or((REQUEST_BYTES - 2) / (items.min_bytes + 1));
+            collection(size, items.extent)
         }
         "object" => match &schema.additional {
             Additional::Schema(values) => {
-                let (values, bytes) = extent(values, values.embedded_resource)?;
-                let size = checks.max_properties.unwrap_or((REQUEST_BYTES - 2) / (bytes + 6));
-                (Extent { items: Some(Box::new(values)), ..sized(size) }, 2)
+                let values = size_bounds(values, values.embedded_resource)?;
+                let size =
+                    checks.max_properties.unwrap_or((REQUEST_BYTES - 2) / (values.min_bytes + 6));
+                collection(size, values.extent)
             }
             Additional::Unset | Additional::Any(_) => {
-                object(schema, is_resource || schema.embedded_resource)
+                object_size_bounds(schema, is_resource || schema.embedded_resource)
             }
         },
         "string" => match checks.format.as_str() {
-            "byte" => (sized(checks.max_length.unwrap_or(REQUEST_BYTES - 2)), 2),
-            "duration" => (sized(32), 3),
-            "date" => (sized(12), 12),
-            "date-time" => (sized(32), 21),
+            "byte" => scalar(checks.max_length.unwrap_or(REQUEST_BYTES - 2), 2),
+            "duration" => scalar(32, 3),
+            "date" => scalar(12, 12),
+            "date-time" => scalar(32, 21),
             _ => {
-                let longest = checks.enum_.iter().filter_map(Value::as_str).map(str::len).max();
-                let longest = longest.map(|length| u64::try_from(length).unwrap_or(u64::MAX));
-                (sized(letters.or(longest).unwrap_or(REQUEST_BYTES - 2)), 2)
+                let max_enum_bytes = checks
+                    .enum_
+                    .iter()
+                    .filter_map(Value::as_str)
+                    .map(str::len)
+                    .max()
+                    .map(|length| u64::try_from(length).unwrap_or(u64::MAX));
+                scalar(max_bytes.or(max_enum_bytes).unwrap_or(REQUEST_BYTES - 2), 2)
             }
         },
-        "boolean" => (Extent::default(), 4),
-        "number" | "integer" => (Extent::default(), 1),
+        "boolean" => SizeBounds { extent: Extent::default(), min_bytes: 4 },
+        "number" | "integer" => SizeBounds { extent: Extent::default(), min_bytes: 1 },
         _ => return None,
     })
 }
 
-fn object(schema: &Schema, is_resource: bool) -> (Extent, u64) {
+fn object_size_bounds(schema: &Schema, is_resource: bool) -> SizeBounds {
     let mut fields = BTreeMap::new();
-    let mut bytes = 2;
+    let mut min_bytes = 2;
     for (property, field) in &schema.properties {
-        let Some((inner, least)) = extent(field, field.embedded_resource) else { continue };
+        let Some(bounds) = size_bounds(field, field.embedded_resource) else { continue };
         if schema.checks.required.contains(property) && field.default.is_none() {
-            bytes += u64::try_from(property.len()).unwrap_or_default() + least + 4;
+            min_bytes += u64::try_from(property.len()).unwrap_or_default() + bounds.min_bytes + 4;
         }
         if let Some(escaped) = escape(property) {
-            fields.insert(escaped, inner);
+            fields.insert(escaped, bounds.extent);
         }
     }
     if is_resource {
@@ -234,7 +264,7 @@ fn object(schema: &Schema, is_resource: bool) -> (Extent, u64) {
         fields.insert("metadata".into(), Extent { fields: names.into(), ..Extent::default() });
         fields.extend(["kind", "apiVersion"].map(|field| (field.to_owned(), name())));
     }
-    (Extent { fields, ..Extent::default() }, bytes)
+    SizeBounds { extent: Extent { fields, ..Extent::default() }, min_bytes }
 }
 
 #[cfg(test)]

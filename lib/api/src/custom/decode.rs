@@ -7,6 +7,7 @@
 use serde_json::{Map, Value};
 
 use super::{definition::Version, prune, schema::Schema};
+use crate::decode::DecodeError;
 use crate::{
     decode::{
         self, Decoded, Dialect, FieldValidation, go_syntax_error, go_value, strict_error,
@@ -43,10 +44,14 @@ pub fn decode(
     version: &Version,
     validation: FieldValidation,
 ) -> Result<Decoded, Status> {
-    let unrecognized = |error: String| decode::unrecognized(kind, body, &error);
+    let unrecognized = |error: DecodeError| decode::unrecognized(kind, body, &error.to_string());
     let (mut object, repeated) = match decode::parse(body) {
         Ok(parsed) => parsed,
-        Err(error) => return Err(unrecognized(not_json(&go_syntax_error(&error, body)))),
+        Err(error) => {
+            return Err(unrecognized(
+                DecodeError::Syntax(go_syntax_error(&error, body)).in_type_meta(),
+            ));
+        }
     };
     let (found_kind, found_version) = type_of(&object, body).map_err(unrecognized)?;
     if found_version != api_version {
@@ -57,7 +62,8 @@ pub fn decode(
         return Err(Status::bad_request(message));
     }
     let refuse = |error: String| decode::unhandled((&found_kind, api_version), kind, &error);
-    let strict = clean(&mut object, version, Nulls::Drop, repeated).map_err(refuse)?;
+    let strict = clean(&mut object, version, Nulls::Drop, repeated)
+        .map_err(|error| refuse(error.to_string()))?;
     if found_kind != kind {
         let error =
             FieldError::invalid("kind", &found_kind.as_str().into(), format!("must be {kind}"));
@@ -74,30 +80,25 @@ pub fn decode(
     }
 }
 
-fn not_json(error: &str) -> String {
-    format!("couldn't get version/kind; json parse error: {error}")
-}
-
 /// The `kind` and `apiVersion` of a body.
 ///
 /// # Errors
 /// The body is not an object, `kind` is missing, or either field is not a string.
-fn type_of(object: &Value, body: &[u8]) -> Result<(String, String), String> {
+fn type_of(object: &Value, body: &[u8]) -> Result<(String, String), DecodeError> {
     if !matches!(object, Value::Object(_) | Value::Null) {
-        return Err(not_json(&decode::not_an_object(object)));
+        return Err(decode::not_an_object_error(object).in_type_meta());
     }
-    let text = |field: &str| match &object[field] {
+    let text = |field: &'static str| match &object[field] {
         Value::Null => Ok(String::new()),
         Value::String(text) => Ok(text.clone()),
-        other => Err(not_json(&format!(
-            "json: cannot unmarshal {} into Go struct field .{field} of type string",
-            go_value(other)
-        ))),
+        other => {
+            Err(DecodeError::NonStringTypeMeta { json_type: go_value(other), field }.in_type_meta())
+        }
     };
     let version = text("apiVersion")?;
     let kind = text("kind")?;
     match kind.as_str() {
-        "" => Err(format!("Object 'Kind' is missing in '{}'", String::from_utf8_lossy(body))),
+        "" => Err(DecodeError::MissingKind { body: String::from_utf8_lossy(body).into_owned() }),
         _ => Ok((kind, version)),
     }
 }
@@ -109,7 +110,7 @@ pub fn clean(
     version: &Version,
     nulls: Nulls,
     mut notes: Vec<String>,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, DecodeError> {
     let mut unknown = Vec::new();
     if let Some(metadata) = object.get_mut("metadata") {
         unknown.extend(clean_metadata(metadata, "metadata")?);
@@ -129,20 +130,21 @@ pub fn clean(
 }
 
 /// Normalizes metadata as ObjectMeta, and returns the paths of its unknown fields.
-fn clean_metadata(metadata: &mut Value, path: &str) -> Result<Vec<String>, String> {
-    let type_: &'static Type = schema::find(OBJECT_META).ok_or("no type for ObjectMeta")?;
+fn clean_metadata(metadata: &mut Value, path: &str) -> Result<Vec<String>, DecodeError> {
+    let type_: &'static Type =
+        schema::find(OBJECT_META).ok_or(DecodeError::MissingObjectMetaType)?;
     if metadata.is_null() {
         *metadata = Value::Object(Map::new());
     }
     if !metadata.is_object() {
-        return Err(format!(
-            "json: cannot unmarshal {} into Go value of type v1.ObjectMeta",
-            go_value(metadata)
-        ));
+        return Err(DecodeError::WrongType {
+            json_type: go_value(metadata),
+            go_type: "v1.ObjectMeta",
+        });
     }
     let (cleaned, findings) = walk_value(metadata.take(), type_, Dialect::Json);
     if let Some(error) = findings.error {
-        return Err(error);
+        return Err(DecodeError::InvalidMetadata(error));
     }
     *metadata = cleaned;
     let strip = |finding: &String| {
@@ -159,11 +161,11 @@ fn clean_embedded_resource(
     object: &mut Map<String, Value>,
     path: &Path<'_>,
     unknown: &mut Vec<String>,
-) -> Result<(), String> {
+) -> Result<(), DecodeError> {
     for name in ["apiVersion", "kind"] {
         if let Some(other) = object.get(name).filter(|value| !value.is_string()) {
-            return Err(FieldError::invalid(format!("{path}.{name}"), other, "must be a string")
-                .to_string());
+            let error = FieldError::invalid(format!("{path}.{name}"), other, "must be a string");
+            return Err(DecodeError::InvalidEmbeddedResource(error));
         }
     }
     if let Some(metadata) = object.get_mut("metadata") {
@@ -172,11 +174,11 @@ fn clean_embedded_resource(
         match clean_metadata(metadata, &path) {
             Ok(found) => unknown.extend(found),
             Err(error) => {
-                let refusal = FieldError::invalid(path, &sent, error).to_string();
+                let error = FieldError::invalid(path, &sent, error.to_string());
                 // Restore the original metadata, so that `repair_embedded` can keep its valid
                 // fields.
                 *metadata = sent;
-                return Err(refusal);
+                return Err(DecodeError::InvalidEmbeddedResource(error));
             }
         }
     }
@@ -189,7 +191,7 @@ fn embedded(
     schema: &Schema,
     path: &Path<'_>,
     unknown: &mut Vec<String>,
-) -> Result<(), String> {
+) -> Result<(), DecodeError> {
     match value {
         Value::Object(map) => {
             if schema.embedded_resource {

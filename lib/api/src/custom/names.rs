@@ -35,18 +35,20 @@ impl Taken {
     }
 }
 
-/// Returns the accepted names, and the reason and message of a conflict, if any.
-fn accept(
-    requested: &Names,
-    accepted: &Names,
-    taken: &Taken,
-) -> (Names, Option<(&'static str, String)>) {
+/// The reason and message of a false `NamesAccepted` condition.
+struct Conflict {
+    reason: &'static str,
+    message: String,
+}
+
+/// Returns the accepted names, and the conflict if any requested name is in use.
+fn accept(requested: &Names, accepted: &Names, taken: &Taken) -> (Names, Option<Conflict>) {
     let mut names = accepted.clone();
     let in_use = |name: &str| format!("{name:?} is already in use");
     let one =
         |requested: &str, accepted: &mut String, taken: &BTreeSet<String>, reason: &'static str| {
             if requested != accepted && taken.contains(requested) {
-                return Some((reason, in_use(requested)));
+                return Some(Conflict { reason, message: in_use(requested) });
             }
             requested.clone_into(accepted);
             None
@@ -63,8 +65,15 @@ fn accept(
         .collect();
     match conflicts.as_slice() {
         [] => names.short_names.clone_from(&requested.short_names),
-        [one] => problem = Some(("ShortNamesConflict", one.clone())),
-        many => problem = Some(("ShortNamesConflict", format!("[{}]", many.join(", ")))),
+        [message] => {
+            problem = Some(Conflict { reason: "ShortNamesConflict", message: message.clone() })
+        }
+        many => {
+            problem = Some(Conflict {
+                reason: "ShortNamesConflict",
+                message: format!("[{}]", many.join(", ")),
+            })
+        }
     }
     problem = one(&requested.kind, &mut names.kind, &taken.kinds, "KindConflict").or(problem);
     problem = one(&requested.list_kind, &mut names.list_kind, &taken.kinds, "ListKindConflict")
@@ -80,7 +89,7 @@ pub fn reconcile(object: &Value, taken: &Taken, now: Timestamp) -> Value {
     let accepted = Names::parse(object.at("/status/acceptedNames").unwrap_or(&Value::Null));
     let (names, problem) = accept(&Names::parse(&object["spec"]["names"]), &accepted, taken);
     match &problem {
-        Some((reason, message)) => {
+        Some(Conflict { reason, message }) => {
             set_condition(&mut next, "NamesAccepted", "False", reason, message, now)
         }
         None => set_condition(

@@ -115,7 +115,10 @@ fn limit(
 /// Whether a number is a multiple of `factor`, within floating-point tolerance.
 fn is_multiple(value: &Value, factor: f64) -> bool {
     const TOLERANCE: f64 = 1e-9;
-    if let (Some(number), true) = (value.as_i64(), factor.fract() == 0.0 && factor >= 1.0) {
+    if let Some(number) = value.as_i64()
+        && factor.fract() == 0.0
+        && factor >= 1.0
+    {
         return number % factor as i64 == 0;
     }
     let number = value.as_f64().unwrap_or_default();

@@ -21,11 +21,14 @@ pub fn validate_status(object: &Value, scale: &Scale) -> Vec<FieldError> {
     let selector = match find(object, &scale.label_selector) {
         _ if scale.label_selector.is_empty() => None,
         Ok(None | Some(Value::String(_))) => None,
-        Ok(Some(other)) => Some(mismatch(&dotted(&scale.label_selector), other, "string")),
+        Ok(Some(other)) => {
+            Some(AccessorError::new(&dotted(&scale.label_selector), other, "string"))
+        }
         Err(error) => Some(error),
     };
-    let selector =
-        selector.map(|error| FieldError::invalid(dotted(&scale.label_selector), &"".into(), error));
+    let selector = selector.map(|error| {
+        FieldError::invalid(dotted(&scale.label_selector), &"".into(), error.to_string())
+    });
     replicas(object, &scale.status_replicas).into_iter().chain(selector).collect()
 }
 
@@ -42,8 +45,10 @@ fn replicas(object: &Value, pointer: &str) -> Option<FieldError> {
             refuse(count, format!("should be less than or equal to {}", i32::MAX))
         }
         Ok(Some((_, Some(_)))) => None,
-        Ok(Some((other, None))) => refuse(0, mismatch(&dotted(pointer), other, "int64")),
-        Err(error) => refuse(0, error),
+        Ok(Some((other, None))) => {
+            refuse(0, AccessorError::new(&dotted(pointer), other, "int64").to_string())
+        }
+        Err(error) => refuse(0, error.to_string()),
     }
 }
 
@@ -52,19 +57,32 @@ fn dotted(pointer: &str) -> String {
     pointer.replace('/', ".")
 }
 
-fn mismatch(path: &str, found: &Value, wanted: &str) -> String {
-    format!(
-        "{path} accessor error: {} is of the type {}, expected {wanted}",
-        go::print(found),
-        go_type(found)
-    )
+/// A value of an unexpected type, with the message of Kubernetes' unstructured accessors.
+#[derive(Debug, thiserror::Error)]
+#[error("{path} accessor error: {value} is of the type {actual_type}, expected {expected_type}")]
+struct AccessorError {
+    path: String,
+    value: String,
+    actual_type: &'static str,
+    expected_type: &'static str,
+}
+
+impl AccessorError {
+    fn new(path: &str, value: &Value, expected_type: &'static str) -> Self {
+        Self {
+            path: path.to_owned(),
+            value: go::print(value),
+            actual_type: go_type(value),
+            expected_type,
+        }
+    }
 }
 
 /// The value at a JSON pointer.
 ///
 /// # Errors
 /// An intermediate value is not an object.
-fn find<'v>(object: &'v Value, pointer: &str) -> Result<Option<&'v Value>, String> {
+fn find<'v>(object: &'v Value, pointer: &str) -> Result<Option<&'v Value>, AccessorError> {
     let mut here = object;
     let mut path = String::new();
     for name in pointer.split('/').skip(1) {
@@ -72,7 +90,7 @@ fn find<'v>(object: &'v Value, pointer: &str) -> Result<Option<&'v Value>, Strin
         let next = match here {
             Value::Object(members) => members.get(name),
             Value::Null => None,
-            other => return Err(mismatch(&path, other, "map[string]interface{}")),
+            other => return Err(AccessorError::new(&path, other, "map[string]interface{}")),
         };
         let Some(next) = next else { return Ok(None) };
         here = next;

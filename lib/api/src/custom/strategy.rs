@@ -97,8 +97,8 @@ impl Served {
             Ok(patched) => patch::refuse(&patched.to_string(), error),
             Err(status) => status,
         };
-        let strict =
-            decode::clean(&mut patched, self.version(), Nulls::Drop, notes).map_err(refused)?;
+        let strict = decode::clean(&mut patched, self.version(), Nulls::Drop, notes)
+            .map_err(|error| refused(error.to_string()))?;
         match validation {
             FieldValidation::Strict if !strict.is_empty() => Err(refused(strict_error(&strict))),
             FieldValidation::Warn => Ok(Patched { object: patched, warnings: strict }),
@@ -128,7 +128,8 @@ impl Served {
 
     /// Prunes unknown fields and returns a warning for each.
     pub fn prune(&self, object: &mut Value) -> Result<Vec<String>, Status> {
-        decode::clean(object, self.version(), Nulls::Drop, Vec::new()).map_err(Status::bad_request)
+        decode::clean(object, self.version(), Nulls::Drop, Vec::new())
+            .map_err(|error| Status::bad_request(error.to_string()))
     }
 
     /// Prunes and defaults an object after a mutation.
@@ -159,7 +160,7 @@ impl Served {
     /// validation rejects them.
     pub fn clean_applied(&self, object: &mut Value) -> Result<(), Status> {
         decode::clean(object, self.version(), Nulls::Keep, Vec::new())
-            .map_err(Status::bad_request)?;
+            .map_err(|error| Status::bad_request(error.to_string()))?;
         self.set_defaults(object);
         Ok(())
     }
@@ -239,10 +240,8 @@ enum Part {
 
 /// Validates only the status, since a status update cannot fix other fields.
 fn validate_status(object: &Value, old: Option<&Value>, schema: &Schema) -> Vec<FieldError> {
-    let (Some(status), Some(schema)) = (object.get("status"), schema.properties.get("status"))
-    else {
-        return Vec::new();
-    };
+    let Some(status) = object.get("status") else { return Vec::new() };
+    let Some(schema) = schema.properties.get("status") else { return Vec::new() };
     let mut errors = validate::validate(status, old.and_then(|old| old.get("status")), schema);
     errors.iter_mut().for_each(|error| error.field = within("status", &error.field));
     errors

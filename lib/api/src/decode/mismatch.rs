@@ -3,6 +3,7 @@
 
 use serde_json::Value;
 
+use super::DecodeError;
 use crate::schema::{Scalar, Shape};
 
 /// Embedded Go structs, whose names appear in the paths of Kubernetes' decoder errors: outer type,
@@ -46,8 +47,12 @@ pub(super) fn embedded(owner: &str, field: &str) -> Option<&'static str> {
 /// The error message for a body that is not a JSON object.
 #[must_use]
 pub fn not_an_object(value: &Value) -> String {
-    const WANTED: &str = r#"struct { APIVersion string "json:\"apiVersion,omitempty\""; Kind string "json:\"kind,omitempty\"" }"#;
-    format!("json: cannot unmarshal {} into Go value of type {WANTED}", go_value(value))
+    not_an_object_error(value).to_string()
+}
+
+pub(crate) fn not_an_object_error(value: &Value) -> DecodeError {
+    const TYPE_META: &str = r#"struct { APIVersion string "json:\"apiVersion,omitempty\""; Kind string "json:\"kind,omitempty\"" }"#;
+    DecodeError::WrongType { json_type: go_value(value), go_type: TYPE_META }
 }
 
 /// The name of a value's JSON type in Go's decoder errors.

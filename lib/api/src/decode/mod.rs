@@ -7,6 +7,7 @@
 //! Invariant: a decoded object contains only fields of its type, each with the declared shape.
 
 mod any;
+mod error;
 mod mismatch;
 mod scalar;
 mod syntax;
@@ -19,8 +20,9 @@ use crate::schema::{self, Type};
 use crate::status::Status;
 
 pub(crate) use any::{parse, parse_with};
-pub(crate) use mismatch::go_value;
+pub use error::{DecodeError, TimeError};
 pub use mismatch::not_an_object;
+pub(crate) use mismatch::{go_value, not_an_object_error};
 pub(crate) use scalar::is_zero;
 pub use scalar::{read_base64, read_time};
 pub use syntax::go_syntax_error;
@@ -103,7 +105,7 @@ pub fn decode(
         Ok(walked) => into_decoded(walked, expected, validation),
         // Go decodes `null`, which an empty YAML document converts to, as an object without fields.
         Err(_) if body.trim_ascii() == b"null" => decode_object(Map::new(), expected, validation),
-        Err(error) => Err(unparsable(expected.kind, body, &error)),
+        Err(error) => Err(unparsable(expected.kind, body, &error.to_string())),
     }
 }
 
@@ -155,10 +157,9 @@ pub fn decode_delete_options(body: &[u8]) -> Result<Value, Status> {
     if body.trim_ascii() == b"null" {
         return Ok(Value::Object(Map::new()));
     }
-    let unread = |error: String| {
-        Status::bad_request(format!("couldn't get version/kind; json parse error: {error}"))
-    };
-    let (object, findings) = walk_text(body, type_).map_err(unread)?;
+
+    let (object, findings) = walk_text(body, type_)
+        .map_err(|error| Status::bad_request(error.in_type_meta().to_string()))?;
     if let Some(error) = findings.error {
         return Err(Status::bad_request(error));
     }

@@ -9,6 +9,7 @@ use base64::{
 use kontiki_cel::Instant;
 use serde_json::{Map, Value};
 
+use super::TimeError;
 use super::mismatch::{go_number, go_value};
 use crate::schema::{self, Scalar, Shape};
 
@@ -52,7 +53,7 @@ pub(super) fn convert(scalar: Scalar, value: Value) -> Result<Value, ScalarError
         (Scalar::Time | Scalar::MicroTime, Value::String(text)) => {
             read_time(text, scalar == Scalar::MicroTime)
                 .map(Value::String)
-                .map_err(ScalarError::Text)
+                .map_err(|error| ScalarError::Text(error.to_string()))
         }
         (Scalar::Time | Scalar::MicroTime, other) => Err(ScalarError::Text(format!(
             "json: cannot unmarshal {} into Go value of type string",
@@ -120,26 +121,30 @@ fn illegal_byte(text: &[u8]) -> usize {
 ///
 /// # Errors
 /// The time is invalid. The message matches Go's.
-pub fn read_time(text: &str, micro: bool) -> Result<String, String> {
+pub fn read_time(text: &str, micro: bool) -> Result<String, TimeError> {
     let layout =
         if micro { "2006-01-02T15:04:05.000000Z07:00" } else { "2006-01-02T15:04:05Z07:00" };
+    let mismatch = |rest: &str, element| TimeError::LayoutMismatch {
+        text: text.to_owned(),
+        layout,
+        rest: rest.to_owned(),
+        element,
+    };
     let Some((time, _)) = Instant::parse(text) else {
         if let Some((time, rest)) = text.split_once('Z')
             && Instant::parse(&format!("{time}Z")).is_some()
         {
-            return Err(format!("parsing time {text:?}: extra text: {rest:?}"));
+            return Err(TimeError::ExtraText { text: text.to_owned(), rest: rest.to_owned() });
         }
-        return Err(format!(
-            "parsing time {text:?} as {layout:?}: cannot parse {text:?} as \"2006\""
-        ));
+        return Err(mismatch(text, "2006"));
     };
     if text.as_bytes().get(10) != Some(&b'T') {
         let rest = text.get(10..).unwrap_or_default();
-        return Err(format!("parsing time {text:?} as {layout:?}: cannot parse {rest:?} as \"T\""));
+        return Err(mismatch(rest, "T"));
     }
     if !(0..=9999).contains(&time.utc().year()) {
         // Such a time could be stored but not parsed again.
-        return Err(format!("parsing time {text:?}: year outside of range [0,9999] in UTC"));
+        return Err(TimeError::YearOutOfRange { text: text.to_owned() });
     }
     let format = if micro { "%Y-%m-%dT%H:%M:%S.%6fZ" } else { "%Y-%m-%dT%H:%M:%SZ" };
     Ok(time.utc().strftime(format).to_string())

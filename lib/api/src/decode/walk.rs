@@ -11,8 +11,9 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
+use super::{DecodeError, not_an_object_error};
 use super::{
-    mismatch::{converter_mismatch, embedded, go_number, go_type_of_field, go_value},
+    mismatch::{converter_mismatch, embedded, go_number, go_type_of_field},
     scalar::{ScalarError, convert, is_zero, zero},
     syntax::go_syntax_error,
 };
@@ -59,7 +60,10 @@ struct Context {
 ///
 /// # Errors
 /// The text is not a JSON object. The message matches Go's decoder.
-pub(crate) fn walk_text(text: &[u8], type_: &'static Type) -> Result<(Value, Findings), String> {
+pub(crate) fn walk_text(
+    text: &[u8],
+    type_: &'static Type,
+) -> Result<(Value, Findings), DecodeError> {
     let mut parser = serde_json::Deserializer::from_slice(text);
     let mut context = Context::new(Dialect::Json, type_);
     let walked = Walk {
@@ -71,14 +75,10 @@ pub(crate) fn walk_text(text: &[u8], type_: &'static Type) -> Result<(Value, Fin
     }
     .deserialize(&mut parser)
     .and_then(|value| parser.end().map(|()| value))
-    .map_err(|error| go_syntax_error(&error, text))?;
+    .map_err(|error| DecodeError::Syntax(go_syntax_error(&error, text)))?;
     match walked {
         Some(value @ Value::Object(_)) => Ok((value, context.findings)),
-        other => Err(format!(
-            "json: cannot unmarshal {} into Go value of type struct {{ APIVersion string \
-             \"json:\\\"apiVersion,omitempty\\\"\"; Kind string \"json:\\\"kind,omitempty\\\"\" }}",
-            go_value(&other.unwrap_or(Value::Null))
-        )),
+        other => Err(not_an_object_error(&other.unwrap_or(Value::Null))),
     }
 }
 

@@ -2,15 +2,18 @@
 //!
 //! <https://kubernetes.io/docs/reference/kubectl/jsonpath/>
 
+mod error;
 mod parser;
 
-use std::{cmp::Ordering, fmt::Display};
+use std::cmp::Ordering;
 
 use serde_json::Value;
 
 use self::parser::{Node, Operator, Step};
 
-type Result<T, E = String> = std::result::Result<T, E>;
+pub use error::Error;
+
+type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Limit on the values that one step of a CRD's path yields.
 const VALUES_MAX: usize = 10_000;
@@ -62,8 +65,8 @@ impl Template {
     }
 }
 
-fn ensure(condition: bool, message: impl Display) -> Result<()> {
-    if condition { Ok(()) } else { Err(message.to_string()) }
+fn ensure(condition: bool, error: Error) -> Result<()> {
+    if condition { Ok(()) } else { Err(error) }
 }
 
 #[derive(Clone, Copy)]
@@ -118,10 +121,9 @@ impl Evaluator {
         match step {
             Step::Field(name) => {
                 found.extend(present.filter_map(|value| value.get(name)));
-                ensure(
-                    self.allow_missing || values.is_empty() || !found.is_empty(),
-                    format_args!("{name} is not found"),
-                )?;
+                if !self.allow_missing && !values.is_empty() && found.is_empty() {
+                    return Err(Error::FieldNotFound(name.clone()));
+                }
             }
             Step::Wildcard => found.extend(present.flat_map(children)),
             Step::Descendants => present.for_each(|value| self.descendants(value, &mut found)),
@@ -139,9 +141,9 @@ impl Evaluator {
                     let items = array(value)?;
                     let item =
                         position(*index, items.len()).and_then(|position| items.get(position));
-                    found.push(item.ok_or_else(|| {
-                        format!("array index out of bounds: index {index}, length {}", items.len())
-                    })?);
+                    found.push(
+                        item.ok_or(Error::IndexOutOfBounds { index: *index, length: items.len() })?,
+                    );
                 }
             }
             Step::Slice { start, end, step } => {
@@ -185,7 +187,7 @@ impl Evaluator {
             bounds.and_then(
                 |(start, end)| if start == end { Some(&items[..0]) } else { items.get(start..end) },
             );
-        slice.ok_or_else(|| format!("array index out of bounds: length {length}"))
+        slice.ok_or(Error::SliceOutOfBounds { length })
     }
 
     fn accepts(
@@ -204,8 +206,8 @@ impl Evaluator {
                 Some(order) => order,
                 None => return Ok(*operator == Operator::NotEqual),
             },
-            ([left], [right]) => compare(left, right).ok_or("incompatible types for comparison")?,
-            _ => return Err("can only compare one element at a time".to_owned()),
+            ([left], [right]) => compare(left, right).ok_or(Error::IncomparableTypes)?,
+            _ => return Err(Error::MultipleOperands),
         };
         Ok(match operator {
             Operator::Equal => order.is_eq(),
@@ -239,7 +241,7 @@ fn children(value: &Value) -> impl Iterator<Item = &Value> {
 }
 
 fn array(value: &Value) -> Result<&[Value]> {
-    value.as_array().map(Vec::as_slice).ok_or_else(|| "the value is not an array".to_owned())
+    value.as_array().map(Vec::as_slice).ok_or(Error::NotAnArray)
 }
 
 /// A negative index counts from the end.

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use super::Error;
 use super::{Result, ensure};
 
 /// Maximum number of steps in a CRD's path.
@@ -65,7 +66,7 @@ pub fn crd_path(source: &str) -> Result<Path> {
     let mut parser =
         Parser { rest: source.strip_prefix(['$', '@']).unwrap_or(source), is_crd: true };
     let path = parser.path(0)?;
-    parser.next().map_or(Ok(path), |character| Err(format!("unexpected character {character:?}")))
+    parser.next().map_or(Ok(path), |character| Err(Error::UnexpectedCharacter(character)))
 }
 
 struct Parser<'a> {
@@ -106,16 +107,16 @@ impl<'a> Parser<'a> {
                 continue;
             }
             self.skip_spaces();
-            let (is_range, is_end) =
-                if self.eat("range") { (true, false) } else { (false, self.eat("end")) };
+            let is_range = self.eat("range");
+            let is_end = !is_range && self.eat("end");
             let path = self.path(depth)?;
             match self.next() {
                 Some('}') => {}
-                Some(other) => return Err(format!("unrecognized character in action: {other:?}")),
-                None => return Err("unclosed action".to_owned()),
+                Some(other) => return Err(Error::UnrecognizedCharacter(other)),
+                None => return Err(Error::UnclosedAction),
             }
             if is_end {
-                ensure(depth > 0, "not in range, nothing to end")?;
+                ensure(depth > 0, Error::EndWithoutRange)?;
                 break;
             }
             nodes.push(if is_range {
@@ -129,11 +130,11 @@ impl<'a> Parser<'a> {
 
     /// Parses steps up to the first character that cannot start one.
     fn path(&mut self, depth: usize) -> Result<Path> {
-        ensure(depth < DEPTH_MAX, "the template is nested too deeply")?;
+        ensure(depth < DEPTH_MAX, Error::TooDeep)?;
         let mut path = Vec::new();
         loop {
             if self.is_crd {
-                ensure(path.len() <= STEPS_MAX, "path is too long")?;
+                ensure(path.len() <= STEPS_MAX, Error::PathTooLong)?;
             } else {
                 // As in kubectl, both `$` and `@` are the current value.
                 self.take_while(|character| character.is_whitespace() || "$@".contains(character));
@@ -142,7 +143,7 @@ impl<'a> Parser<'a> {
                 let field = self.field(depth);
                 ensure(
                     !self.is_crd || field.is_some() || self.rest.starts_with('['),
-                    "empty field name",
+                    Error::EmptyFieldName,
                 )?;
                 path.push(Step::Descendants);
                 path.extend(field);
@@ -191,12 +192,12 @@ impl<'a> Parser<'a> {
                     .parse::<i64>()
                     .map(Value::from)
                     .or_else(|_| number.parse::<f64>().map(Value::from));
-                parsed.map_err(|_| format!("cannot parse number {number}")).map(Some)
+                parsed.map_err(|_| Error::InvalidNumber(number.to_owned())).map(Some)
             }
             Some(first) if first.is_alphabetic() => match self.take_while(char::is_alphanumeric) {
                 "true" => Ok(Some(true.into())),
                 "false" => Ok(Some(false.into())),
-                other => Err(format!("unrecognized identifier {other}")),
+                other => Err(Error::UnknownIdentifier(other.to_owned())),
             },
             _ => Ok(None),
         }
@@ -210,7 +211,7 @@ impl<'a> Parser<'a> {
         self.next();
         let mut text = String::new();
         loop {
-            text.push(match self.next().ok_or("unterminated quoted string")? {
+            text.push(match self.next().ok_or(Error::UnterminatedString)? {
                 character if character == quote && (!self.is_crd || is_delimited(self.rest)) => {
                     return Ok(text);
                 }
@@ -223,7 +224,7 @@ impl<'a> Parser<'a> {
     /// Parses a Go escape sequence, after its backslash.
     fn escape(&mut self) -> Result<char> {
         let start = self.rest;
-        let name = self.next().ok_or("unterminated quoted string")?;
+        let name = self.next().ok_or(Error::UnterminatedString)?;
         let (digits, length, radix) = match name {
             _ if self.is_crd => return Ok(name),
             'x' => (self.rest, 2, 16),
@@ -234,17 +235,15 @@ impl<'a> Parser<'a> {
                 let named = "abfnrtv\\'\""
                     .chars()
                     .zip("\x07\x08\x0c\n\r\t\x0b\\'\"".chars())
-                    .find(|pair| pair.0 == name);
-                return named
-                    .map(|pair| pair.1)
-                    .ok_or_else(|| format!("invalid escape sequence \\{name}"));
+                    .find(|(escape, _)| *escape == name);
+                return named.map(|(_, character)| character).ok_or(Error::InvalidEscape(name));
             }
         };
         let character = digits.split_at_checked(length).and_then(|(digits, rest)| {
             self.rest = rest;
             char::from_u32(u32::from_str_radix(digits, radix).ok()?)
         });
-        character.ok_or_else(|| format!("invalid escape sequence \\{name}"))
+        character.ok_or(Error::InvalidEscape(name))
     }
 
     fn operand(&mut self, depth: usize) -> Result<Path> {
@@ -256,7 +255,7 @@ impl<'a> Parser<'a> {
         } else {
             let text = self.take_while(|character| !"<>=!)".contains(character));
             vec![Step::Literal(
-                serde_json::from_str(text).map_err(|_| format!("unrecognized operand {text}"))?,
+                serde_json::from_str(text).map_err(|_| Error::UnknownOperand(text.to_owned()))?,
             )]
         };
         self.skip_spaces();
@@ -269,7 +268,7 @@ impl<'a> Parser<'a> {
         let comparison = operator
             .map(|(_, operator)| self.operand(depth).map(|right| (operator, right)))
             .transpose()?;
-        ensure(self.eat(terminator), "unterminated filter")?;
+        ensure(self.eat(terminator), Error::UnterminatedFilter)?;
         Ok(Step::Filter(left, comparison))
     }
 
@@ -282,7 +281,7 @@ impl<'a> Parser<'a> {
             if self.eat("]") {
                 return Ok(Step::Union(alternatives));
             }
-            ensure(self.eat(","), "unterminated array")?;
+            ensure(self.eat(","), Error::UnterminatedArray)?;
         }
     }
 
@@ -293,7 +292,7 @@ impl<'a> Parser<'a> {
             } else if self.eat("*") {
                 return Ok(vec![Step::Wildcard]);
             } else if self.eat("?(") {
-                ensure(depth == 1, "nested filters are not supported")?;
+                ensure(depth == 1, Error::NestedFilter)?;
                 return Ok(vec![self.filter(depth, ")")?]);
             }
         } else if let Some(quote) = ["'", "\""].into_iter().find(|quote| self.eat(quote)) {
@@ -302,11 +301,13 @@ impl<'a> Parser<'a> {
             let key = self.take_while(|character| !quote.starts_with(character));
             let mut parser = Parser { rest: &format!(".{key}"), is_crd: false };
             let path = parser.path(depth)?;
-            ensure(self.eat(quote) && parser.rest.is_empty(), format_args!("invalid key {key}"))?;
+            if !self.eat(quote) || !parser.rest.is_empty() {
+                return Err(Error::InvalidKey(key.to_owned()));
+            }
             return Ok(path);
         }
         let text = self.take_while(|character| !matches!(character, ',' | ']')).trim();
-        let invalid = || format!("invalid array index {text}");
+        let invalid = || Error::InvalidIndex(text.to_owned());
         let bounds = if text == "*" { ":" } else { text }
             .split(':')
             .map(|bound| if self.is_crd { bound.trim() } else { bound });
@@ -321,7 +322,7 @@ impl<'a> Parser<'a> {
                 step: usize::try_from(step)
                     .ok()
                     .filter(|step| *step > 0)
-                    .ok_or("step must be > 0")?,
+                    .ok_or(Error::InvalidStep)?,
             },
             _ => return Err(invalid()),
         };

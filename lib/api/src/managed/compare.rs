@@ -178,8 +178,8 @@ fn visit_items(list: &dyn ListShape, old: &[Value], new: &[Value]) -> Comparison
         old.iter().map(|item| (false, item)).chain(new.iter().map(|item| (true, item)))
     {
         if let Ok(Step::Item(element)) = item_step(list, item) {
-            let pair = pairs.entry(element).or_default();
-            if is_new { pair.1.push(item) } else { pair.0.push(item) }
+            let (old_items, new_items) = pairs.entry(element).or_default();
+            if is_new { new_items.push(item) } else { old_items.push(item) }
         }
     }
     let mut found = Comparison::default();
@@ -209,7 +209,7 @@ fn visit_items(list: &dyn ListShape, old: &[Value], new: &[Value]) -> Comparison
 /// Merges an applied configuration into the live value.
 #[must_use]
 pub fn merge(node: Node<'_>, live: Option<&Value>, config: Option<&Value>) -> Option<Value> {
-    let (Some(_), Some(new)) = (live, config) else { return config.or(live).cloned() };
+    let Some(new) = config.filter(|_| live.is_some()) else { return config.or(live).cloned() };
     if node.is_granular_object() && is_object_or_none(live) && is_object_or_none(config) {
         let left = members(live);
         let right = members(config);

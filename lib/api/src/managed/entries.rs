@@ -4,6 +4,7 @@ use std::{cmp::Ordering, collections::HashMap};
 
 use serde_json::{Map, Value, json};
 
+use super::ManagedFieldsError;
 use super::fields::FieldSet;
 use crate::object::meta;
 
@@ -72,7 +73,7 @@ impl Entry {
     }
 
     /// Parses and validates an entry sent by a client.
-    fn decode(value: &Value) -> Result<Self, String> {
+    fn decode(value: &Value) -> Result<Self, ManagedFieldsError> {
         let entry = Self::without_fields(value)?;
         Ok(Self { fields: FieldSet::decode(&value["fieldsV1"])?, ..entry })
     }
@@ -84,20 +85,20 @@ impl Entry {
         Some(Self { fields, ..Self::without_fields(&value).ok()? })
     }
 
-    fn without_fields(value: &Value) -> Result<Self, String> {
+    fn without_fields(value: &Value) -> Result<Self, ManagedFieldsError> {
         let text = |name: &str| value.get(name).and_then(Value::as_str).unwrap_or_default();
         let operation = match text("operation") {
             "Apply" => Operation::Apply,
             "Update" => Operation::Update,
-            _ => return Err("operation must be `Apply` or `Update`".to_owned()),
+            _ => return Err(ManagedFieldsError::InvalidOperation),
         };
         if text("apiVersion").is_empty() {
-            return Err("apiVersion must not be empty".to_owned());
+            return Err(ManagedFieldsError::MissingApiVersion);
         }
         match text("fieldsType") {
             "FieldsV1" => {}
-            "" => return Err("missing fieldsType in managed fields entry".to_owned()),
-            other => return Err(format!("invalid fieldsType {other:?} in managed fields entry")),
+            "" => return Err(ManagedFieldsError::MissingFieldsType),
+            other => return Err(ManagedFieldsError::InvalidFieldsType(other.to_owned())),
         }
         Ok(Self {
             manager: text("manager").to_owned(),
@@ -145,27 +146,37 @@ fn trusted(stored: Value) -> Vec<Entry> {
     stored.into_iter().map(Entry::trusted).collect::<Option<_>>().unwrap_or_default()
 }
 
-/// Removes `managedFields` from `new` and returns the initial entries for the write, and whether
-/// they came from the client. The client's entries are used if `may_name` is set and they are
-/// valid; otherwise the live object's are used. `[]` or `[{}]` clears all ownership.
-pub fn take(live: &Value, new: &mut Value, may_name: bool) -> (Vec<Entry>, bool) {
+/// The entries that a write starts from.
+pub struct InitialEntries {
+    pub entries: Vec<Entry>,
+    pub from_client: bool,
+}
+
+/// Removes `managedFields` from `new` and returns the initial entries for the write. The client's
+/// entries are used if `client_may_set` is true and they are valid; otherwise the live object's are
+/// used. `[]` or `[{}]` clears all ownership.
+pub fn take(live: &Value, new: &mut Value, client_may_set: bool) -> InitialEntries {
     let sent = meta::remove(new, "managedFields").unwrap_or_default();
     if meta::get(live, "managedFields") == Some(&sent) {
-        return (deduplicate(trusted(sent)), false);
+        return InitialEntries { entries: deduplicate(trusted(sent)), from_client: false };
     }
-    let named: Option<Vec<Entry>> = match sent.as_array().map(Vec::as_slice).filter(|_| may_name) {
-        Some([only]) if *only == json!({}) => Some(Vec::new()),
-        Some(sent) => sent.iter().map(|entry| Entry::decode(entry).ok()).collect(),
-        None => None,
-    };
-    named.map_or_else(|| (of_stored(live), false), |named| (deduplicate(named), true))
+    let named: Option<Vec<Entry>> =
+        match sent.as_array().map(Vec::as_slice).filter(|_| client_may_set) {
+            Some([only]) if *only == json!({}) => Some(Vec::new()),
+            Some(sent) => sent.iter().map(|entry| Entry::decode(entry).ok()).collect(),
+            None => None,
+        };
+    match named {
+        Some(entries) => InitialEntries { entries: deduplicate(entries), from_client: true },
+        None => InitialEntries { entries: of_stored(live), from_client: false },
+    }
 }
 
 /// Restores `managedFields` from `before` if a mutation has made them invalid.
 ///
 /// # Errors
 /// The decoding error, if the entries had to be restored.
-pub fn keep_readable(object: &mut Value, before: &Value) -> Result<(), String> {
+pub fn keep_readable(object: &mut Value, before: &Value) -> Result<(), ManagedFieldsError> {
     let now = meta::get(object, "managedFields");
     let before = meta::get(before, "managedFields");
     if now == before {

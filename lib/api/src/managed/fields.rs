@@ -9,6 +9,7 @@
 
 mod tree;
 
+use super::ManagedFieldsError;
 use serde_json::{Map, Value};
 
 const SELF: &str = ".";
@@ -20,6 +21,13 @@ pub struct FieldSet(Map<String, Value>);
 /// The subtree of one path element, including whether the element itself is a member.
 #[derive(Debug)]
 pub(super) struct Subtree(Value);
+
+/// What a set contains at and below one path element.
+#[derive(Default)]
+pub(super) struct Child {
+    pub is_member: bool,
+    pub descendants: FieldSet,
+}
 
 /// One element of a field path.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -41,11 +49,11 @@ impl Step<'_> {
 
 impl FieldSet {
     /// Parses `fieldsV1`, skipping path elements of unknown type.
-    pub fn decode(value: &Value) -> Result<Self, String> {
+    pub fn decode(value: &Value) -> Result<Self, ManagedFieldsError> {
         match value {
             Value::Null => Ok(Self::default()),
             Value::Object(members) => Ok(Self(decode(members, 0)?)),
-            _ => Err("fieldsV1 is not an object".to_owned()),
+            _ => Err(ManagedFieldsError::NotAnObject),
         }
     }
 
@@ -105,15 +113,15 @@ impl FieldSet {
         !path.is_empty() && tree::is_member(at)
     }
 
-    /// Returns whether the element is a member, and the set of its descendants.
+    /// Looks up a top-level element.
     #[must_use]
-    pub(super) fn descend(&self, step: &Step<'_>) -> (bool, Self) {
+    pub(super) fn descend(&self, step: &Step<'_>) -> Child {
         match self.0.get(&step.element()).and_then(tree::node) {
-            None => (false, Self::default()),
+            None => Child::default(),
             Some(found) => {
                 let children = tree::below(found)
                     .map(|(element, node)| (element.clone(), Value::Object(node.clone())));
-                (tree::is_member(found), Self(children.collect()))
+                Child { is_member: tree::is_member(found), descendants: Self(children.collect()) }
             }
         }
     }
@@ -185,10 +193,13 @@ impl FieldSet {
     }
 }
 
-fn decode(members: &Map<String, Value>, depth: usize) -> Result<Map<String, Value>, String> {
+fn decode(
+    members: &Map<String, Value>,
+    depth: usize,
+) -> Result<Map<String, Value>, ManagedFieldsError> {
     const DEPTH_MAX: usize = 200;
     if depth > DEPTH_MAX {
-        return Err("fieldsV1 is nested too deeply".to_owned());
+        return Err(ManagedFieldsError::TooDeep);
     }
     let mut set = Map::new();
     for (key, value) in members {
@@ -197,8 +208,9 @@ fn decode(members: &Map<String, Value>, depth: usize) -> Result<Map<String, Valu
             continue;
         }
         let Some(element) = canonical(key)? else { continue };
-        let below =
-            value.as_object().ok_or_else(|| format!("the value of {key:?} is not an object"))?;
+        let below = value
+            .as_object()
+            .ok_or_else(|| ManagedFieldsError::ChildNotAnObject { key: key.clone() })?;
         let below = decode(below, depth + 1)?;
         match set.get_mut(&element).and_then(Value::as_object_mut) {
             Some(known) => {
@@ -231,17 +243,19 @@ pub(super) fn to_go_json(value: &impl serde::Serialize) -> String {
 }
 
 /// Returns the canonical form of a path element, or `None` if its type is unknown.
-fn canonical(key: &str) -> Result<Option<String>, String> {
+fn canonical(key: &str) -> Result<Option<String>, ManagedFieldsError> {
     let Some((kind, content)) = key.split_once(':') else {
-        return Err(format!("missing colon: {key}"));
+        return Err(ManagedFieldsError::MissingColon { key: key.to_owned() });
     };
-    let wrong = |error: serde_json::Error| format!("parsing key {key:?} as path element: {error}");
+    let wrong = |error| ManagedFieldsError::InvalidPathElement { key: key.to_owned(), error };
     Ok(match kind {
         "f" => Some(key.to_owned()),
-        "i" => Some(format!(
-            "i:{}",
-            content.parse::<i64>().map_err(|error| format!("{key:?}: {error}"))?
-        )),
+        "i" => {
+            let index: i64 = content
+                .parse()
+                .map_err(|error| ManagedFieldsError::InvalidIndex { key: key.to_owned(), error })?;
+            Some(format!("i:{index}"))
+        }
         "k" => Some(format!(
             "k:{}",
             to_go_json(&Value::Object(serde_json::from_str(content).map_err(wrong)?))

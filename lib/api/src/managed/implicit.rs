@@ -19,10 +19,17 @@ use crate::{
 pub struct ImplicitFields {
     /// Granular structs, lists and maps, whose children are owned individually.
     containers: FieldSet,
-    /// Atomic fields, which are unowned while they have their zero value. Each tuple holds the JSON
-    /// pointer, the field's path as a set, and whether the zero value is null. If the zero value is
-    /// null, an empty value counts as explicitly set.
-    values: Vec<(String, FieldSet, bool)>,
+    /// Atomic fields, which are unowned while they have their zero value.
+    atomic_fields: Vec<AtomicField>,
+}
+
+#[derive(Debug)]
+struct AtomicField {
+    pointer: String,
+    /// A set with only this field.
+    set: FieldSet,
+    /// Whether the zero value is null, so that an empty value counts as explicitly set.
+    zero_is_null: bool,
 }
 
 /// Lazily filled cache, keyed by built-in type name.
@@ -57,12 +64,17 @@ impl ImplicitFields {
             if is_atomic(field) {
                 let mut set = FieldSet::default();
                 set.insert(&steps);
-                self.values.push((format!("/{}", path.join("/")), set, field.null));
+                self.atomic_fields.push(AtomicField {
+                    pointer: format!("/{}", path.join("/")),
+                    set,
+                    zero_is_null: field.null,
+                });
             } else {
                 self.containers.insert(&steps);
             }
-            if let (Shape::Object(name), true, false) =
-                (&field.shape, field.by_value, is_atomic(field))
+            if let Shape::Object(name) = &field.shape
+                && field.by_value
+                && !is_atomic(field)
                 && let Some(inner) = schema::find(name)
             {
                 self.add(inner, path);
@@ -75,11 +87,10 @@ impl ImplicitFields {
     #[must_use]
     pub fn taken_from(&self, mut added: FieldSet, new: &Value) -> FieldSet {
         added = added.difference(&self.containers);
-        for (pointer, set, is_null) in &self.values {
-            if new
-                .at(pointer)
-                .is_some_and(|value| if *is_null { value.is_null() } else { is_empty_value(value) })
-            {
+        for AtomicField { pointer, set, zero_is_null } in &self.atomic_fields {
+            if new.at(pointer).is_some_and(|value| {
+                if *zero_is_null { value.is_null() } else { is_empty_value(value) }
+            }) {
                 added = added.difference(set);
             }
         }

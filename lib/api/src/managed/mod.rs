@@ -17,6 +17,7 @@
 mod apply;
 mod compare;
 mod entries;
+mod error;
 mod fields;
 mod implicit;
 mod last_applied;
@@ -30,6 +31,7 @@ mod walk;
 
 pub use apply::{Application, apply, refuse_result};
 pub use entries::keep_readable;
+pub use error::{ManagedFieldsError, MutateError, ValidationErrors};
 pub use fields::FieldSet;
 pub use implicit::ImplicitFields;
 pub use manager::{default_manager, validate_manager};

@@ -3,6 +3,7 @@
 
 use serde_json::Value;
 
+use super::MutateError;
 use super::{Owned, compare::merge, shape::Node, walk::check};
 
 /// Merges a policy's configuration into an object.
@@ -10,16 +11,16 @@ use super::{Owned, compare::merge, shape::Node, walk::check};
 /// # Errors
 /// The configuration violates the schema, or sets an atomic value, which would overwrite its
 /// existing content. Messages match Kubernetes'.
-pub fn mutate(owned: &Owned<'_>, object: &Value, configuration: &Value) -> Result<Value, String> {
-    check(owned.node, configuration)
-        .map_err(|error| format!("failed to convert patch object to typed object: {error}"))?;
+pub fn mutate(
+    owned: &Owned<'_>,
+    object: &Value,
+    configuration: &Value,
+) -> Result<Value, MutateError> {
+    check(owned.node, configuration).map_err(MutateError::Invalid)?;
     let mut wholes = Vec::new();
     find_atomic(owned.node, configuration, "", &mut wholes);
     if !wholes.is_empty() {
-        let wholes = wholes.join(", ");
-        return Err(format!(
-            "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {wholes}"
-        ));
+        return Err(MutateError::Atomic { paths: wholes });
     }
     Ok(merge(owned.node, Some(object), Some(configuration)).unwrap_or_else(|| object.clone()))
 }
@@ -89,7 +90,7 @@ mod tests {
                  declared in schema",
             ),
         ] {
-            assert_eq!(set(spec).unwrap_err(), error);
+            assert_eq!(set(spec).unwrap_err().to_string(), error);
         }
         let owned = Owned::of(
             schema::find("io.k8s.api.certificates.v1.CertificateSigningRequest").unwrap(),

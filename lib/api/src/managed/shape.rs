@@ -9,6 +9,7 @@ use std::{borrow::Cow, collections::BTreeMap};
 
 use serde_json::Value;
 
+use super::error::ListKeyError;
 use super::fields::{Step, to_go_json};
 use crate::schema::{self, Field, Shape, Type};
 
@@ -116,28 +117,21 @@ impl<'s> Node<'s> {
 ///
 /// # Errors
 /// The item has no valid key. The message matches Kubernetes'.
-pub(super) fn item_step(list: &dyn ListShape, item: &Value) -> Result<Step<'static>, String> {
+pub(super) fn item_step(list: &dyn ListShape, item: &Value) -> Result<Step<'static>, ListKeyError> {
     if list.list_type() == ListType::Set {
         return match item {
-            Value::Object(_) => {
-                Err("associative list without keys has an element that's a map type".to_owned())
-            }
-            Value::Array(_) => {
-                Err("not supported: associative list with lists as elements".to_owned())
-            }
-            Value::Null => {
-                Err("associative list without keys has an element that's an explicit null"
-                    .to_owned())
-            }
+            Value::Object(_) => Err(ListKeyError::MapInSet),
+            Value::Array(_) => Err(ListKeyError::ListInSet),
+            Value::Null => Err(ListKeyError::NullInSet),
             scalar => Ok(Step::Item(format!("v:{}", to_go_json(scalar)))),
         };
     }
     let members = match item {
         Value::Object(members) => members,
         Value::Null => {
-            return Err("associative list with keys may not have a null element".to_owned());
+            return Err(ListKeyError::NullInMapList);
         }
-        _ => return Err("associative list with keys may not have non-map elements".to_owned()),
+        _ => return Err(ListKeyError::NonMapInMapList),
     };
     let keys = list.keys();
     let value = |key: &str| {
@@ -147,11 +141,7 @@ pub(super) fn item_step(list: &dyn ListShape, item: &Value) -> Result<Step<'stat
         keys.iter().filter_map(|key| Some((*key, value(key)?))).collect();
     if found.is_empty() {
         let names: Vec<String> = keys.iter().map(|key| format!("{key:?}")).collect();
-        return Err(format!(
-            "associative list with keys has an element that omits all key fields [{}] (and \
-             doesn't have default values for any key fields)",
-            names.join(" ")
-        ));
+        return Err(ListKeyError::MissingKeys(names.join(" ")));
     }
     Ok(Step::Item(["k:", &to_go_json(&found)].concat()))
 }

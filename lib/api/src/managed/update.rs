@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+use super::entries::InitialEntries;
 use super::{
     Owned, Versions,
     entries::{self, Entry, Operation},
@@ -73,7 +74,7 @@ pub fn created(
     ignored: &FieldSet,
     writer: &Writer<'_>,
 ) -> Vec<FieldError> {
-    let (mut entries, are_sent) = entries::take(&Value::Null, new, true);
+    let InitialEntries { mut entries, from_client } = entries::take(&Value::Null, new, true);
     let own =
         owned.compare(&json!({}), new).without(ignored).into_changed().difference(unowned_fields());
     // A copied or restored object may already have managers. They keep the fields that this write
@@ -82,13 +83,13 @@ pub fn created(
         .iter_mut()
         .for_each(|entry| entry.fields = std::mem::take(&mut entry.fields).difference(&own));
     entries.retain(|entry| !entry.fields.is_empty());
-    finish(new, entries::cap(give(entries, own, writer)), are_sent)
+    finish(new, entries::cap(give(entries, own, writer)), from_client)
 }
 
 /// Sets `managedFields`, then validates the remaining entries if the client supplied them.
-fn finish(new: &mut Value, entries: Vec<Entry>, are_sent: bool) -> Vec<FieldError> {
+fn finish(new: &mut Value, entries: Vec<Entry>, from_client: bool) -> Vec<FieldError> {
     entries::set(new, entries);
-    if are_sent { validate_names(new) } else { Vec::new() }
+    if from_client { validate_names(new) } else { Vec::new() }
 }
 
 /// Sets `managedFields` for an update from `live` to `new`, both in the writer's version. Changes
@@ -109,17 +110,17 @@ pub fn update(
         meta::copy(new, live, "managedFields");
         return Vec::new();
     }
-    let (mut entries, are_sent) = entries::take(live, new, !by_subresource);
+    let InitialEntries { mut entries, from_client } = entries::take(live, new, !by_subresource);
     // For an object without `managedFields`, tracking starts only with the first apply.
     if is_same || entries.is_empty() {
-        return finish(new, entries, are_sent);
+        return finish(new, entries, from_client);
     }
     reconcile(versions, &mut entries);
     let own = comparison.clone().into_changed().difference(unowned_fields());
     let mut comparisons =
         Comparisons::new(versions, (live, new), ignored, (writer.api_version, comparison));
     take(&mut entries, &mut comparisons, None);
-    finish(new, entries::cap(give(entries, own, writer)), are_sent)
+    finish(new, entries::cap(give(entries, own, writer)), from_client)
 }
 
 /// Restores the old entry timestamps if nothing else changed, so that the write is a no-op.

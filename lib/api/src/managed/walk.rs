@@ -5,6 +5,7 @@ use std::collections::HashMap;
 
 use serde_json::{Map, Value};
 
+use super::ValidationErrors;
 use super::{
     fields::{FieldSet, Step, print},
     shape::{Kind, ListShape, Node, Scalar, item_step},
@@ -62,11 +63,12 @@ pub fn remove(node: Node<'_>, value: Value, fields: &FieldSet) -> Value {
     match value {
         Value::Object(members) if node.is_granular_object() => {
             let kept = members.into_iter().filter_map(|(name, member)| {
-                let (gone, below) = fields.descend(&Step::Field(&name));
-                if gone {
+                let child = fields.descend(&Step::Field(&name));
+                if child.is_member {
                     return None;
                 }
-                let member = remove(node.member(&name).unwrap_or(Node::ANY), member, &below);
+                let member =
+                    remove(node.member(&name).unwrap_or(Node::ANY), member, &child.descendants);
                 Some((name, member))
             });
             Value::Object(kept.collect())
@@ -83,8 +85,8 @@ pub fn remove(node: Node<'_>, value: Value, fields: &FieldSet) -> Value {
 
 fn remove_item(list: &dyn ListShape, item: Value, fields: &FieldSet) -> Option<Value> {
     let Ok(step) = item_step(list, &item) else { return Some(item) };
-    let (gone, below) = fields.descend(&step);
-    (!gone).then(|| remove(list.item(), item, &below))
+    let child = fields.descend(&step);
+    (!child.is_member).then(|| remove(list.item(), item, &child.descendants))
 }
 
 /// The child schema node for a path element.
@@ -122,17 +124,10 @@ pub fn close_wholes(node: Node<'_>, set: &mut FieldSet) {
 
 /// Validates an applied configuration against its schema: undeclared fields, wrong types, and
 /// missing or duplicate list keys.
-///
-/// # Errors
-/// The violations joined into one message, formatted as in Kubernetes.
-pub fn check(node: Node<'_>, value: &Value) -> Result<(), String> {
+pub fn check(node: Node<'_>, value: &Value) -> Result<(), ValidationErrors> {
     let mut errors = Vec::new();
     check_into(node, value, &mut String::new(), &mut errors);
-    match errors.as_slice() {
-        [] => Ok(()),
-        [one] => Err(one.clone()),
-        many => Err(format!("errors:\n  {}", many.join("\n  "))),
-    }
+    if errors.is_empty() { Ok(()) } else { Err(ValidationErrors(errors)) }
 }
 
 /// Maximum number of reported errors.
@@ -196,7 +191,7 @@ fn check_list(
                     }
                 }
                 Ok(Step::Field(_)) => {}
-                Err(text) => return note(errors, path, &format!("element {index}: {text}")),
+                Err(error) => return note(errors, path, &format!("element {index}: {error}")),
             }
         }
         path.push_str(&name);

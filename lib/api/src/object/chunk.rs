@@ -25,6 +25,16 @@ enum Source {
     Split(Arc<Sections>, i64, Portion),
 }
 
+/// See [`Chunk::identity`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct ChunkIdentity<'a>(IdentityKey<'a>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum IdentityKey<'a> {
+    Content(&'a [u8]),
+    Allocation { address: usize, len: usize, resource_version: i64 },
+}
+
 impl From<Bytes> for Chunk {
     fn from(bytes: Bytes) -> Self {
         Self(Source::Bytes(bytes))
@@ -72,14 +82,20 @@ impl Chunk {
 
     /// Equal only for chunks with equal bytes, provided that both are still allocated.
     #[must_use]
-    pub fn identity(&self) -> (usize, usize, i64, &[u8]) {
-        match &self.0 {
-            Source::Bytes(bytes) if bytes.len() <= SHORT_BYTES => (bytes.len(), 0, 0, bytes),
-            Source::Bytes(bytes) => (bytes.len(), bytes.as_ptr().addr(), 0, &[]),
-            Source::Split(sections, version, _) => {
-                (self.size(), Arc::as_ptr(sections).addr(), *version, &[])
-            }
-        }
+    pub fn identity(&self) -> ChunkIdentity<'_> {
+        ChunkIdentity(match &self.0 {
+            Source::Bytes(bytes) if bytes.len() <= SHORT_BYTES => IdentityKey::Content(bytes),
+            Source::Bytes(bytes) => IdentityKey::Allocation {
+                address: bytes.as_ptr().addr(),
+                len: bytes.len(),
+                resource_version: 0,
+            },
+            Source::Split(sections, version, _) => IdentityKey::Allocation {
+                address: Arc::as_ptr(sections).addr(),
+                len: self.size(),
+                resource_version: *version,
+            },
+        })
     }
 
     /// The bytes of consecutive chunks. A single chunk of contiguous bytes is not copied.

@@ -25,7 +25,7 @@ mod split;
 mod validate;
 
 pub use crate::pointer::{Pointer, field, items, items_mut, keep, text};
-pub use chunk::{Chunk, list_chunks};
+pub use chunk::{Chunk, ChunkIdentity, list_chunks};
 pub use conditions::{condition, set_condition};
 pub use encoded::{
     Encoded, ObjectError, is_of_version, readable_bytes, readable_bytes_with, stored_bytes,

@@ -74,7 +74,9 @@ pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
         let key = resource.key;
         let own = (key.group, key.version);
         kinds.extend(resource.type_().map(|type_| (type_, group_version_kind(own, key.kind))));
-        if let (Some(served), Some(name)) = (resource.strategy.custom(), type_name(resource)) {
+        if let Some(served) = resource.strategy.custom()
+            && let Some(name) = type_name(resource)
+        {
             let metadata = style.extensible_reference(&meta_type_name("ObjectMeta"));
             schemas.insert(name, custom::schema(&served, &metadata, style == Style::V2));
         }
@@ -246,7 +248,9 @@ fn property(type_: &Type, field: &Field, style: Style) -> Value {
         property["x-kubernetes-list-map-keys"] = json!(field.list_keys);
     }
     // Kubernetes omits defaults from its OpenAPI v2 document.
-    if let (Style::V3, Some(default)) = (style, field.default_value()) {
+    if style == Style::V3
+        && let Some(default) = field.default_value()
+    {
         property["default"] = default;
     }
     let words = field.words();

@@ -51,7 +51,7 @@ impl From<JsonPatchError> for Status {
 /// # Errors
 /// The patch is malformed, exceeds a limit or has a failing operation, including a failed `test`.
 pub fn json_patch(object: &Value, body: &[u8]) -> Result<Value, JsonPatchError> {
-    run(object, body).map_err(|(error, _)| error)
+    run(object, body).map_err(|failure| failure.error)
 }
 
 /// Applies a JSON patch, or returns `None` if a `test` operation fails.
@@ -61,8 +61,8 @@ pub fn json_patch_if_tests_hold(
 ) -> Result<Option<Value>, JsonPatchError> {
     match run(object, body) {
         Ok(patched) => Ok(Some(patched)),
-        Err((_, true)) => Ok(None),
-        Err((error, false)) => Err(error),
+        Err(failure) if failure.is_failed_test => Ok(None),
+        Err(failure) => Err(failure.error),
     }
 }
 
@@ -92,9 +92,14 @@ fn operations(body: &[u8]) -> Result<Vec<Value>, JsonPatchError> {
     Ok(operations)
 }
 
-/// Applies a patch. The flag in the error is true for a failed `test` operation.
-fn run(object: &Value, body: &[u8]) -> Result<Value, (JsonPatchError, bool)> {
-    let refuse = |error| (error, false);
+struct Failure {
+    error: JsonPatchError,
+    /// Whether a `test` operation found a different or missing value.
+    is_failed_test: bool,
+}
+
+fn run(object: &Value, body: &[u8]) -> Result<Value, Failure> {
+    let refuse = |error| Failure { error, is_failed_test: false };
     let operations = operations(body).map_err(refuse)?;
     let unknown = operations.iter().find_map(|operation| {
         let kind = operation["op"].as_str().unwrap_or("unknown");
@@ -119,10 +124,10 @@ fn run(object: &Value, body: &[u8]) -> Result<Value, (JsonPatchError, bool)> {
     let mut work = Work::default();
     for operation in patch.iter() {
         if change(&mut patched, operation, &mut work).is_none() {
-            return Err((
-                JsonPatchError::Unfit(reason(&patched, operation)),
-                fails_test(&patched, operation),
-            ));
+            return Err(Failure {
+                error: JsonPatchError::Unfit(reason(&patched, operation)),
+                is_failed_test: fails_test(&patched, operation),
+            });
         }
         if work.moved_items > MOVED_ITEMS_MAX {
             let what = format!("items that a JSON patch moves is {MOVED_ITEMS_MAX}");

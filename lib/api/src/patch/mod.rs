@@ -18,6 +18,7 @@ mod warnings;
 
 use serde_json::Value;
 
+use crate::decode::{DecodeError, go_value};
 use crate::decode::{
     Dialect, FieldValidation, go_syntax_error, parse_with, strict_error, walk_changes,
 };
@@ -86,7 +87,8 @@ pub fn apply(
             (patched, duplicates, Dialect::Json)
         }
         PatchType::Strategic => {
-            let (patch, duplicates) = parse_object(body).map_err(Status::bad_request)?;
+            let (patch, duplicates) =
+                parse_object(body).map_err(|error| Status::bad_request(error.to_string()))?;
             (strategic_merge(object.clone(), patch, type_)?, duplicates, Dialect::Converter)
         }
     };
@@ -173,23 +175,16 @@ pub(crate) fn refuse(shown: &str, error: String) -> Status {
     Status::invalid("", "", "", &[FieldError::invalid("patch", &shown.into(), error)])
 }
 
-fn parse_object(body: &[u8]) -> Result<(Value, Vec<String>), String> {
-    let (patch, duplicates) =
-        parse_with(body, true).map_err(|error| go_syntax_error(&error, body))?;
-    let kind = match patch {
-        Value::Object(_) => return Ok((patch, duplicates)),
-        Value::Null => {
-            return Err(
-                "json: cannot unmarshal null into Go value of type map[string]interface {}"
-                    .to_owned(),
-            );
-        }
-        Value::Array(_) => "array",
-        Value::String(_) => "string",
-        Value::Bool(_) => "bool",
-        Value::Number(_) => "number",
-    };
-    Err(format!("json: cannot unmarshal {kind} into Go value of type map[string]interface {{}}"))
+fn parse_object(body: &[u8]) -> Result<(Value, Vec<String>), DecodeError> {
+    let (patch, duplicates) = parse_with(body, true)
+        .map_err(|error| DecodeError::Syntax(go_syntax_error(&error, body)))?;
+    if !patch.is_object() {
+        return Err(DecodeError::WrongType {
+            json_type: go_value(&patch),
+            go_type: "map[string]interface {}",
+        });
+    }
+    Ok((patch, duplicates))
 }
 
 #[cfg(test)]

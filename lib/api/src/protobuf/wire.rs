@@ -66,7 +66,9 @@ impl<'a> FieldReader<'a> {
         let mut parts = FieldReader(message);
         let mut found: &[u8] = &[];
         while let Some((number, wire)) = parts.next()? {
-            if let (true, Wire::Bytes(bytes)) = (number == wanted, wire) {
+            if number == wanted
+                && let Wire::Bytes(bytes) = wire
+            {
                 found = bytes;
             }
         }

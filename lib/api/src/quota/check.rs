@@ -6,6 +6,21 @@ use serde_json::{Value, json};
 use super::{list::List, scope, usage::Evaluator};
 use crate::object::Pointer;
 
+/// The reason that a quota rejects a change, with Kubernetes' message.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AdmitError {
+    /// Containers omit a request or limit that the quota restricts.
+    #[error("failed quota: {quota}: {detail}")]
+    MissingResources { quota: String, detail: String },
+    /// The quota controller has not reported the usage yet.
+    #[error("status unknown for quota: {quota}, resources: {}", .resources.join(","))]
+    StatusUnknown { quota: String, resources: Vec<String> },
+    #[error("quota usage is negative for resource(s): {}", .resources.join(","))]
+    NegativeUsage { resources: Vec<String> },
+    #[error("exceeded quota: {quota}, requested: {requested}, used: {used}, limited: {limited}")]
+    Exceeded { quota: String, requested: List, used: List, limited: List },
+}
+
 /// A create or update to check against a quota.
 #[derive(Clone, Copy, Debug)]
 pub struct Change<'a> {
@@ -35,9 +50,8 @@ pub fn matches(evaluator: Evaluator<'_>, object: &Value, quota: &Value) -> bool 
         && scope::matches(evaluator, object, quota)
 }
 
-/// Returns the usage that a change adds to a quota (empty if the quota does not apply), or the
-/// rejection message.
-pub fn admit(change: &Change<'_>, quota: &Value, now: Timestamp) -> Result<List, String> {
+/// Returns the usage that a change adds to a quota (empty if the quota does not apply).
+pub fn admit(change: &Change<'_>, quota: &Value, now: Timestamp) -> Result<List, AdmitError> {
     let Change { evaluator, object, old, is_status } = *change;
     if !matches(evaluator, object, quota) {
         return Ok(List::default());
@@ -46,22 +60,22 @@ pub fn admit(change: &Change<'_>, quota: &Value, now: Timestamp) -> Result<List,
     let hard = hard(quota);
     let used = used(quota);
     let bounded = hard.filtered(|name, _| evaluator.measures(name));
-    if let Some(missing_resources) = evaluator.missing_resources(object, &bounded) {
-        return Err(format!("failed quota: {name}: {missing_resources}"));
+    if let Some(detail) = evaluator.missing_resources(object, &bounded) {
+        return Err(AdmitError::MissingResources { quota: name.to_owned(), detail });
     }
     if bounded.0.keys().any(|name| !used.0.contains_key(name)) {
-        let names: Vec<&str> = bounded.0.keys().map(String::as_str).collect();
-        return Err(format!("status unknown for quota: {name}, resources: {}", names.join(",")));
+        let resources = bounded.0.into_keys().collect();
+        return Err(AdmitError::StatusUnknown { quota: name.to_owned(), resources });
     }
     let mut usage = evaluator.usage(object, now);
-    let negative: Vec<&str> = usage
+    let negative: Vec<String> = usage
         .0
         .iter()
         .filter(|(_, amount)| amount.quantity.is_negative())
-        .map(|(name, _)| name.as_str())
+        .map(|(name, _)| name.clone())
         .collect();
     if !negative.is_empty() {
-        return Err(format!("quota usage is negative for resource(s): {}", negative.join(",")));
+        return Err(AdmitError::NegativeUsage { resources: negative });
     }
     if !old.is_null() && matches(evaluator, old, quota) {
         usage = usage.beyond(&evaluator.usage(old, now));
@@ -75,7 +89,7 @@ pub fn admit(change: &Change<'_>, quota: &Value, now: Timestamp) -> Result<List,
     }
     let used = used.masked(&exceeded);
     let limited = hard.masked(&exceeded);
-    Err(format!("exceeded quota: {name}, requested: {exceeded}, used: {used}, limited: {limited}"))
+    Err(AdmitError::Exceeded { quota: name.to_owned(), requested: exceeded, used, limited })
 }
 
 /// An object's usage as the quota controller counts it. Empty if the quota's scopes do not match.
@@ -138,7 +152,9 @@ mod tests {
 
     fn create(evaluator: Evaluator<'_>, object: &Value, quota: &Value) -> Result<String, String> {
         let change = Change { evaluator, object, old: &Value::Null, is_status: false };
-        admit(&change, quota, Timestamp::UNIX_EPOCH).map(|added| added.to_string())
+        admit(&change, quota, Timestamp::UNIX_EPOCH)
+            .map(|added| added.to_string())
+            .map_err(|error| error.to_string())
     }
 
     #[test]

@@ -24,11 +24,23 @@ const MADE_FOR_POD: &str = "resource.kubernetes.io/extended-resource-claim";
 pub struct ExtendedResources {
     /// `extendedResourceName` by DeviceClass name.
     names: BTreeMap<String, String>,
-    /// Scheduler-created claims: the pod's UID, and the claim's creation timestamp and name for
-    /// ordering.
-    claims: Vec<(String, (String, String))>,
+    /// The claims that the scheduler created for pods.
+    claims: Vec<PodClaim>,
     /// Pods by UID.
     pods: BTreeMap<String, Value>,
+}
+
+#[derive(Clone, Debug)]
+struct PodClaim {
+    pod_uid: String,
+    order: CreationOrder,
+}
+
+/// Sorts claims from oldest to newest.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct CreationOrder {
+    creation_timestamp: String,
+    name: String,
 }
 
 /// An empty state, with no classes, claims or pods.
@@ -47,8 +59,11 @@ pub fn made_for(claim: &Value) -> Option<(&str, &str)> {
     pods.next().filter(|_| is_such).map(|owner| (text(owner, "/name"), text(owner, "/uid")))
 }
 
-fn order(claim: &Value) -> (String, String) {
-    (meta::text(claim, "creationTimestamp").to_owned(), meta::name(claim).to_owned())
+fn creation_order(claim: &Value) -> CreationOrder {
+    CreationOrder {
+        creation_timestamp: meta::text(claim, "creationTimestamp").to_owned(),
+        name: meta::name(claim).to_owned(),
+    }
 }
 
 impl ExtendedResources {
@@ -60,7 +75,10 @@ impl ExtendedResources {
             let resource = class.at("/spec/extendedResourceName")?.as_str()?;
             Some((meta::name(class).to_owned(), resource.to_owned()))
         };
-        let made = |claim: &Value| Some((made_for(claim)?.1.to_owned(), order(claim)));
+        let made = |claim: &Value| {
+            let (_, uid) = made_for(claim)?;
+            Some(PodClaim { pod_uid: uid.to_owned(), order: creation_order(claim) })
+        };
         Self {
             names: classes.iter().filter_map(name).collect(),
             claims: claims.iter().filter_map(made).collect(),
@@ -93,7 +111,7 @@ impl ExtendedResources {
             None => self
                 .claims
                 .iter()
-                .all(|(other, order)| other != uid || *order >= self::order(claim)),
+                .all(|other| other.pod_uid != uid || other.order >= creation_order(claim)),
         };
         if is_its { Evaluator::new("", "pods").usage(pod, now) } else { List::default() }
     }

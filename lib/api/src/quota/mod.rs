@@ -13,7 +13,7 @@ mod list;
 mod scope;
 mod usage;
 
-pub use check::{Change, admit, matches, object_usage, quota_status};
+pub use check::{AdmitError, Change, admit, matches, object_usage, quota_status};
 pub use extended::{ExtendedResources, made_for};
 pub use limited::{Limited, Uncovered, check_covered};
 pub use list::{Amount, List};

@@ -2,6 +2,8 @@
 //!
 //! <https://kubernetes.io/docs/concepts/overview/working-with-objects/field-selectors/>
 
+use super::ParseError;
+
 /// One term of a field selector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldTerm {
@@ -37,17 +39,17 @@ impl FieldSelector {
 
     /// Parses the text form: `a=b,c!=d`. In values, `\` escapes `\`, `,` and `=`. The terms are
     /// sorted, so that webhook requests do not depend on the client's ordering.
-    ///
-    /// # Errors
-    /// Returns Kubernetes' error message if the selector is invalid.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, ParseError> {
         let mut terms = Vec::new();
         let mut parts = split(text);
         parts.sort_unstable();
         for part in parts.into_iter().filter(|part| !part.is_empty()) {
             let operator = part.find("!=").into_iter().chain(part.find('=')).min();
             let Some((path, rest)) = operator.and_then(|at| part.split_at_checked(at)) else {
-                return Err(format!("invalid selector: '{text}'; can't understand '{part}'"));
+                return Err(ParseError::InvalidTerm {
+                    selector: text.to_owned(),
+                    term: part.to_owned(),
+                });
             };
             let equal = !rest.starts_with('!');
             let value = ["!=", "==", "="]
@@ -86,7 +88,7 @@ fn split(text: &str) -> Vec<&str> {
 }
 
 /// Unescapes a value.
-fn unescape(text: &str) -> Result<String, String> {
+fn unescape(text: &str) -> Result<String, ParseError> {
     let mut value = String::with_capacity(text.len());
     let mut letters = text.chars();
     while let Some(letter) = letters.next() {
@@ -95,16 +97,11 @@ fn unescape(text: &str) -> Result<String, String> {
                 Some(escaped @ ('\\' | ',' | '=')) => escaped,
                 other => {
                     let sequence: String = [letter].into_iter().chain(other).collect();
-                    return Err(format!(
-                        "invalid field selector: invalid escape sequence: {sequence}"
-                    ));
+                    return Err(ParseError::InvalidEscape(sequence));
                 }
             },
             ',' | '=' => {
-                return Err(format!(
-                    "invalid field selector: unescaped character in value: {}",
-                    u32::from(letter)
-                ));
+                return Err(ParseError::UnescapedCharacter { code_point: letter.into() });
             }
             letter => letter,
         });
@@ -145,7 +142,7 @@ mod tests {
             (r"a=\b", r"invalid field selector: invalid escape sequence: \b"),
             (r"a=b\", r"invalid field selector: invalid escape sequence: \"),
         ] {
-            assert_eq!(FieldSelector::parse(text), Err(refusal.to_owned()), "{text}");
+            assert_eq!(FieldSelector::parse(text).unwrap_err().to_string(), refusal, "{text}");
         }
     }
 }

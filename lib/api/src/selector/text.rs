@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Requirement;
+use super::{ParseError, Requirement};
 use crate::names;
 
 const SPACES: [char; 4] = [' ', '\t', '\r', '\n'];
@@ -27,9 +27,8 @@ impl<'a> Token<'a> {
         }
     }
 
-    /// Formats an unexpected-token error.
-    fn instead_of(self, expected: &str) -> String {
-        format!("found '{}', expected: {expected}", self.text())
+    fn unexpected(self, expected: &'static str) -> ParseError {
+        ParseError::UnexpectedToken { token: self.text().to_owned(), expected }
     }
 }
 
@@ -63,37 +62,37 @@ impl<'a> Tokens<'a> {
 }
 
 /// Parses a selector into its requirements.
-pub(super) fn parse(text: &str) -> Result<Vec<Requirement>, String> {
+pub(super) fn parse(text: &str) -> Result<Vec<Requirement>, ParseError> {
     let mut tokens = Tokens(text);
     let mut requirements = Vec::new();
     let begins = |token| matches!(token, Token::Word(_) | Token::Sign("!"));
     match tokens.peek() {
         Token::End => return Ok(requirements),
         token if begins(token) => {}
-        other => return Err(other.instead_of("!, identifier, or 'end of string'")),
+        other => return Err(other.unexpected("!, identifier, or 'end of string'")),
     }
     loop {
         requirements.push(
             requirement(&mut tokens)
-                .map_err(|error| format!("unable to parse requirement: {error}"))?,
+                .map_err(|error| ParseError::InvalidRequirement(Box::new(error)))?,
         );
         match tokens.next() {
             Token::End => return Ok(requirements),
             Token::Sign(",") if begins(tokens.peek()) => {}
-            Token::Sign(",") => return Err(tokens.peek().instead_of("identifier after ','")),
-            other => return Err(other.instead_of("',' or 'end of string'")),
+            Token::Sign(",") => return Err(tokens.peek().unexpected("identifier after ','")),
+            other => return Err(other.unexpected("',' or 'end of string'")),
         }
     }
 }
 
-fn requirement(tokens: &mut Tokens<'_>) -> Result<Requirement, String> {
+fn requirement(tokens: &mut Tokens<'_>) -> Result<Requirement, ParseError> {
     let is_absent = tokens.peek() == Token::Sign("!");
     if is_absent {
         tokens.next();
     }
     let key = match tokens.next() {
         Token::Word(key) => key,
-        other => return Err(other.instead_of("identifier")),
+        other => return Err(other.unexpected("identifier")),
     };
     check("<nil>", key, &names::qualified_name(key))?;
     let owned = key.to_owned();
@@ -107,12 +106,12 @@ fn requirement(tokens: &mut Tokens<'_>) -> Result<Requirement, String> {
     let values = match operator {
         Token::Word("in" | "notin") => several(tokens)?,
         Token::Sign("=" | "==" | "!=" | ">" | "<") => [one(tokens)?].into(),
-        other => return Err(other.instead_of("in, notin, =, ==, !=, gt, lt")),
+        other => return Err(other.unexpected("in, notin, =, ==, !=, gt, lt")),
     };
     for (index, value) in values.iter().enumerate() {
         check(&format!("values[{index}][{key}]"), value, &names::label_value(value))?;
     }
-    let bound = || bound(values.first().copied().unwrap_or_default());
+    let bound = || parse_bound(values.first().copied().unwrap_or_default());
     let owned_values = || values.iter().map(|value| (*value).to_owned()).collect();
     Ok(match operator {
         Token::Sign(">") => Requirement::GreaterThan(owned, bound()?),
@@ -123,21 +122,21 @@ fn requirement(tokens: &mut Tokens<'_>) -> Result<Requirement, String> {
 }
 
 /// Parses a single value, which may be empty.
-fn one<'a>(tokens: &mut Tokens<'a>) -> Result<&'a str, String> {
+fn one<'a>(tokens: &mut Tokens<'a>) -> Result<&'a str, ParseError> {
     if matches!(tokens.peek(), Token::End | Token::Sign(",")) {
         return Ok("");
     }
     match tokens.next() {
         Token::Word(value) => Ok(value),
-        other => Err(other.instead_of("identifier")),
+        other => Err(other.unexpected("identifier")),
     }
 }
 
 /// Parses a parenthesized list of values, each of which may be empty.
-fn several<'a>(tokens: &mut Tokens<'a>) -> Result<BTreeSet<&'a str>, String> {
+fn several<'a>(tokens: &mut Tokens<'a>) -> Result<BTreeSet<&'a str>, ParseError> {
     match tokens.next() {
         Token::Sign("(") => {}
-        other => return Err(format!("found '{}' expected: '('", other.text())),
+        other => return Err(ParseError::MissingValueList { token: other.text().to_owned() }),
     }
     let mut values = BTreeSet::new();
     loop {
@@ -147,28 +146,36 @@ fn several<'a>(tokens: &mut Tokens<'a>) -> Result<BTreeSet<&'a str>, String> {
                 value
             }
             Token::Sign("," | ")") => "",
-            other if values.is_empty() => return Err(other.instead_of("',', ')' or identifier")),
-            other => return Err(other.instead_of("',', or identifier")),
+            other if values.is_empty() => return Err(other.unexpected("',', ')' or identifier")),
+            other => return Err(other.unexpected("',', or identifier")),
         });
         match tokens.next() {
             Token::Sign(")") => return Ok(values),
             Token::Sign(",") => {}
-            other => return Err(other.instead_of("',' or ')'")),
+            other => return Err(other.unexpected("',' or ')'")),
         }
     }
 }
 
-fn check(path: &str, text: &str, errors: &[String]) -> Result<(), String> {
+fn check(path: &str, text: &str, errors: &[String]) -> Result<(), ParseError> {
     if errors.is_empty() {
         Ok(())
     } else {
-        Err(format!("{path}: Invalid value: {text:?}: {}", errors.join("; ")))
+        Err(ParseError::InvalidValue {
+            path: path.to_owned(),
+            value: text.to_owned(),
+            detail: errors.join("; "),
+        })
     }
 }
 
-fn bound(text: &str) -> Result<i64, String> {
+fn parse_bound(text: &str) -> Result<i64, ParseError> {
     let detail = "for 'Gt', 'Lt' operators, the value must be an integer";
-    text.parse().map_err(|_| format!("values[0]: Invalid value: {text:?}: {detail}"))
+    text.parse().map_err(|_| ParseError::InvalidValue {
+        path: "values[0]".to_owned(),
+        value: text.to_owned(),
+        detail: detail.to_owned(),
+    })
 }
 
 #[cfg(test)]
@@ -196,9 +203,9 @@ mod tests {
                  operators, the value must be an integer",
             ),
         ] {
-            assert_eq!(parse(text).unwrap_err(), expected, "{text}");
+            assert_eq!(parse(text).unwrap_err().to_string(), expected, "{text}");
         }
-        assert!(parse("a=$").unwrap_err().starts_with(
+        assert!(parse("a=$").unwrap_err().to_string().starts_with(
             "unable to parse requirement: values[0][a]: Invalid value: \"$\": a valid label"
         ));
     }

@@ -110,9 +110,10 @@ fn node(
     let below = |field: &Schema,
                  step: &str,
                  inner: String,
-                 is_found: bool,
+                 is_correlatable: bool,
                  errors: &mut Vec<FieldError>| {
-        let place = Location { path: &inner, within: within.or((!is_found).then_some(path)) };
+        let place =
+            Location { path: &inner, within: within.or((!is_correlatable).then_some(path)) };
         node(field, &format!("{name}.{step}"), field.embedded_resource, place, types, errors)
     };
     let mut properties = BTreeMap::new();
