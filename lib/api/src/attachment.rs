@@ -20,7 +20,8 @@ pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
 #[must_use]
 pub fn is_attachment_name(name: &str) -> bool {
     let digest = name.strip_prefix("csi-").unwrap_or_default();
-    digest.len() == 64 && digest.bytes().all(|letter| matches!(letter, b'0'..=b'9' | b'a'..=b'f'))
+    digest.len() == 64
+        && digest.bytes().all(|character| matches!(character, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 #[cfg(test)]

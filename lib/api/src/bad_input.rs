@@ -147,11 +147,11 @@ proptest! {
         });
         let live = pod(&live);
         let config = pod(&config);
-        let none = FieldSet::default();
+        let ignored = FieldSet::default();
         let writer = Writer { manager: "m", api_version: "v1", subresource: "", now: jiff::Timestamp::UNIX_EPOCH };
-        let application = Application { config: &config, writer, kind: "Pod", force: true, ignored: &none };
-        let owned = Owned::of(pods().type_().unwrap());
-        let _ = apply(&owned, &OneVersion(&owned), Some(&live), &application);
+        let request = Application { config: &config, writer, kind: "Pod", force: true, ignored: &ignored };
+        let object_schema = Owned::of(pods().type_().unwrap());
+        let _ = apply(&object_schema, &OneVersion(&object_schema), Some(&live), &request);
     }
 }
 
@@ -160,17 +160,17 @@ fn thread_cpu_time() -> u64 {
     // Yield so that the scheduler updates the counter, which otherwise lags by up to a few
     // milliseconds.
     std::thread::yield_now();
-    let all = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
-    all.split(' ').next().unwrap().parse().unwrap()
+    let schedstat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
+    schedstat.split(' ').next().unwrap().parse().unwrap()
 }
 
 /// An input of unbounded size: its description, a generator that takes the size, and its consumer.
-type Long = (&'static str, fn(usize) -> Vec<u8>, fn(&[u8]));
+type ScalingCase = (&'static str, fn(usize) -> Vec<u8>, fn(&[u8]));
 
-const LONG: [Long; 9] = [
-    ("lists in lists", |depth| nested("[", "]", depth), read_deep),
-    ("objects in objects", |depth| nested("{\"spec\":", "}", depth), read_deep),
-    ("objects in lists", |depth| nested("{\"a\":[", "]}", depth), read_deep),
+const SCALING_CASES: [ScalingCase; 9] = [
+    ("lists in lists", |depth| nested("[", "]", depth), decode_deeply_nested),
+    ("objects in objects", |depth| nested("{\"spec\":", "}", depth), decode_deeply_nested),
+    ("objects in lists", |depth| nested("{\"a\":[", "]}", depth), decode_deeply_nested),
     ("many fields", many_fields, |body| {
         let expected = Expected::of(pods()).unwrap();
         assert!(
@@ -184,7 +184,7 @@ const LONG: [Long; 9] = [
             let _ = LabelSelector::parse(std::str::from_utf8(text).unwrap());
         },
     ),
-    ("messages in messages", messages, |bytes| {
+    ("messages in messages", nested_messages, |bytes| {
         let _ = protobuf::decode(bytes);
     }),
     ("many keys that are retained", retained_keys, |body| {
@@ -193,7 +193,7 @@ const LONG: [Long; 9] = [
             pods().patch(PatchType::Strategic, &pod, body, FieldValidation::Ignore).unwrap();
         assert!(patched.object["metadata"]["labels"].get("a").is_none());
     }),
-    ("many owners", many_owners, |body| {
+    ("many owners", many_managed_fields_entries, |body| {
         let owned = managed::Owned::of(pods().type_().unwrap());
         let mut pod = serde_json::from_slice::<Value>(body).unwrap();
         managed::created(&owned, &mut pod, &FieldSet::default(), &WRITER);
@@ -222,15 +222,15 @@ const WRITER: managed::Writer<'static> = managed::Writer {
 };
 
 fn retained_keys(count: usize) -> Vec<u8> {
-    let names: Vec<String> = (0..count / 2).map(|number| format!("k{number}")).collect();
+    let names: Vec<String> = (0..count / 2).map(|index| format!("k{index}")).collect();
     let mut labels: Value = names.iter().map(|name| (name.clone(), json!("v"))).collect();
     labels["$retainKeys"] = names.into();
     json!({"metadata": {"labels": labels}}).to_string().into_bytes()
 }
 
-fn many_owners(count: usize) -> Vec<u8> {
-    let owner = |number: usize| {
-        let manager = number.to_string();
+fn many_managed_fields_entries(count: usize) -> Vec<u8> {
+    let owner = |index: usize| {
+        let manager = index.to_string();
         let fields = json!({"f:status": {}});
         json!({
             "manager": manager,
@@ -247,7 +247,7 @@ fn many_owners(count: usize) -> Vec<u8> {
 
 fn long_name(count: usize) -> Vec<u8> {
     let env: Value =
-        (0..count / 10).map(|number| json!({"name": number.to_string(), "value": "v"})).collect();
+        (0..count / 10).map(|index| json!({"name": index.to_string(), "value": "v"})).collect();
     let container = json!({"name": "a".repeat(40 * count), "env": env});
     json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [container]}})
         .to_string()
@@ -259,29 +259,29 @@ fn nested(open: &str, close: &str, depth: usize) -> Vec<u8> {
 }
 
 fn many_fields(count: usize) -> Vec<u8> {
-    let fields: String = (0..count).map(|number| format!("\"f{number}\":1,")).collect();
+    let fields: String = (0..count).map(|index| format!("\"f{index}\":1,")).collect();
     format!("{{{fields}\"kind\":\"Pod\",\"apiVersion\":\"v1\"}}").into_bytes()
 }
 
 /// Nested protobuf messages, built backwards from the innermost one.
-fn messages(depth: usize) -> Vec<u8> {
-    let mut backwards = Vec::new();
+fn nested_messages(depth: usize) -> Vec<u8> {
+    let mut reversed = Vec::new();
     for _ in 0..depth {
         let mut head = vec![0x0a];
-        let mut length = backwards.len();
+        let mut length = reversed.len();
         while length >= 0x80 {
             head.push((length & 0x7f) as u8 | 0x80);
             length >>= 7;
         }
         head.push(length as u8);
-        backwards.extend(head.iter().rev());
+        reversed.extend(head.iter().rev());
     }
-    backwards.extend(b"k8s\0".iter().rev());
-    backwards.reverse();
-    backwards
+    reversed.extend(b"k8s\0".iter().rev());
+    reversed.reverse();
+    reversed
 }
 
-fn read_deep(body: &[u8]) {
+fn decode_deeply_nested(body: &[u8]) {
     // The value of an unknown field is skipped, regardless of its depth.
     if let Err(status) = decode::decode(body, Expected::of(pods()).unwrap(), FieldValidation::Warn)
     {
@@ -300,15 +300,18 @@ fn read_deep(body: &[u8]) {
 /// times as long.
 #[test]
 fn cpu_time_scales_linearly_with_input_depth_and_length() {
-    const MANY: usize = 100_000;
-    for (what, make, read) in LONG {
-        let [few, many] = [MANY / 16, MANY].map(|size| {
-            let input = make(size);
+    const LARGE_SIZE: usize = 100_000;
+    for (description, generate, consume) in SCALING_CASES {
+        let [small_ns, large_ns] = [LARGE_SIZE / 16, LARGE_SIZE].map(|size| {
+            let input = generate(size);
             let before = thread_cpu_time();
-            read(&input);
+            consume(&input);
             thread_cpu_time() - before
         });
         // Measurements below a millisecond are mostly noise.
-        assert!(many < 100 * few.max(1_000_000), "{what}: {few} ns, then {many} ns");
+        assert!(
+            large_ns < 100 * small_ns.max(1_000_000),
+            "{description}: {small_ns} ns, then {large_ns} ns"
+        );
     }
 }

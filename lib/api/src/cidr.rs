@@ -21,6 +21,7 @@ const STRICT_ERRORS: [&str; 3] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cidr {
     address: IpAddr,
+    #[deprecated(note = "length=>prefix_len")]
     length: u8,
 }
 
@@ -32,12 +33,12 @@ impl Cidr {
         let (address, length) = text.split_once('/')?;
         let cidr = Self {
             address: decimal(address).or_else(|| address.parse().ok())?,
-            length: number(length)?,
+            length: parse_digits(length)?,
         };
-        (cidr.length <= cidr.width()).then_some(cidr)
+        (cidr.length <= cidr.address_bits()).then_some(cidr)
     }
 
-    fn width(self) -> u8 {
+    fn address_bits(self) -> u8 {
         if self.address.is_ipv4() { 32 } else { 128 }
     }
 
@@ -54,6 +55,7 @@ impl Cidr {
 
     /// Length of the prefix.
     #[must_use]
+    #[deprecated(note = "prefix=>prefix_len")]
     pub fn prefix(self) -> u8 {
         self.length
     }
@@ -67,24 +69,27 @@ impl Cidr {
     /// Number of bits after the prefix. The range has 2^n addresses.
     #[must_use]
     pub fn host_bits(self) -> u8 {
-        self.width() - self.length
+        self.address_bits() - self.length
     }
 
     /// The address at a zero-based offset; `None` if that is out of range.
     #[must_use]
-    pub fn address(self, place: u128) -> Option<IpAddr> {
-        let is_inside = self.host_bits() == 128 || place >> self.host_bits() == 0;
-        is_inside
-            .then(|| self.with_bits((self.bits() & self.mask()) | (place << (128 - self.width()))))
+    #[deprecated(note = "address=>address_at")]
+    pub fn address(self, offset: u128) -> Option<IpAddr> {
+        let is_inside = self.host_bits() == 128 || offset >> self.host_bits() == 0;
+        is_inside.then(|| {
+            self.with_bits((self.bits() & self.mask()) | (offset << (128 - self.address_bits())))
+        })
     }
 
     /// The offset of an address; `None` if it is out of range.
     #[must_use]
+    #[deprecated(note = "place=>offset_of")]
     pub fn place(self, address: IpAddr) -> Option<u128> {
         let other = Self { address, length: self.length };
         let is_inside =
             self.is_v6() == address.is_ipv6() && (self.bits() ^ other.bits()) & self.mask() == 0;
-        is_inside.then(|| (other.bits() & !self.mask()) >> (128 - self.width()))
+        is_inside.then(|| (other.bits() & !self.mask()) >> (128 - self.address_bits()))
     }
 
     /// Converts left-aligned bits to an address of this range's family.
@@ -121,13 +126,14 @@ impl fmt::Display for Cidr {
 }
 
 /// Parses digits only; `str::parse` would also accept a sign.
-fn number(text: &str) -> Option<u8> {
+fn parse_digits(text: &str) -> Option<u8> {
     text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok())?
 }
 
 /// Parses an IPv4 address, treating octets with leading zeros as decimal.
+#[deprecated(note = "decimal=>parse_decimal_ipv4")]
 pub(crate) fn decimal(text: &str) -> Option<IpAddr> {
-    let parts: Vec<u8> = text.split('.').map(number).collect::<Option<_>>()?;
+    let parts: Vec<u8> = text.split('.').map(parse_digits).collect::<Option<_>>()?;
     Some(IpAddr::from(<[u8; 4]>::try_from(parts).ok()?))
 }
 
@@ -163,25 +169,29 @@ pub fn address_error(text: &str) -> Option<&'static str> {
 
 /// Validates an IP address field.
 pub(crate) fn check_address(at: &At<'_>, errors: &mut Errors) {
-    address_error(at.text()).into_iter().for_each(|error| at.quote_text(error, errors));
+    address_error(at.text()).into_iter().for_each(|error| at.invalid_string(error, errors));
 }
 
 /// Drops the strict validation errors for CIDRs that the old object already had.
-pub fn ratchet<'a>(errors: &mut Errors, had: impl Iterator<Item = &'a str>) {
-    let had: Vec<String> = had.map(|text| format!("{text:?}")).collect();
+pub fn ratchet<'a>(errors: &mut Errors, old_cidrs: impl Iterator<Item = &'a str>) {
+    let old_cidrs: Vec<String> = old_cidrs.map(|text| format!("{text:?}")).collect();
     errors.retain(|error| {
-        !STRICT_ERRORS.contains(&error.detail.as_str()) || !had.contains(&error.value)
+        !STRICT_ERRORS.contains(&error.detail.as_str()) || !old_cidrs.contains(&error.value)
     });
 }
 
 /// Like `address_error`, but also requires the canonical form.
 #[must_use]
 pub fn canonical_address_error(text: &str) -> Option<String> {
-    let other = || {
-        text.parse::<IpAddr>().ok().map(|address| address.to_string()).filter(|usual| usual != text)
+    let canonical_form = || {
+        text.parse::<IpAddr>()
+            .ok()
+            .map(|address| address.to_string())
+            .filter(|canonical| canonical != text)
     };
-    let is_odd = || other().map(|usual| format!("must be in canonical form ({usual:?})"));
-    address_error(text).map(str::to_owned).or_else(is_odd)
+    let non_canonical_error =
+        || canonical_form().map(|canonical| format!("must be in canonical form ({canonical:?})"));
+    address_error(text).map(str::to_owned).or_else(non_canonical_error)
 }
 
 /// Validates a CIDR field. A parsable CIDR is returned even if strict validation fails, so that it
@@ -214,12 +224,15 @@ mod tests {
 
     #[test]
     fn addresses_and_offsets_round_trip() {
-        for (range, place, address) in
+        for (range, offset, address) in
             [("10.244.0.0/16", 258, "10.244.1.2"), ("fd00:1::/64", 0x1_0002, "fd00:1::1:2")]
         {
             let range = Cidr::parse(range).unwrap();
             let address = address.parse().unwrap();
-            assert_eq!((range.address(place), range.place(address)), (Some(address), Some(place)));
+            assert_eq!(
+                (range.address(offset), range.place(address)),
+                (Some(address), Some(offset))
+            );
             assert_eq!(
                 (range.address(1 << range.host_bits()), range.place("::1".parse().unwrap())),
                 (None, None)
@@ -246,26 +259,26 @@ mod tests {
 
     #[test]
     fn strict_validation_rejects_ambiguous_addresses() {
-        for (text, word) in [
+        for (text, expected) in [
             ("10.0.0.010", "leading 0s"),
             ("::ffff:10.0.0.1", "mapped"),
             ("10.0.0", "valid IP"),
             ("", "valid IP"),
         ] {
-            assert!(address_error(text).unwrap().contains(word), "{text}");
+            assert!(address_error(text).unwrap().contains(expected), "{text}");
         }
         assert_eq!((address_error("10.0.0.1"), address_error("2001:DB8::1")), (None, None));
     }
 
     #[test]
     fn strict_validation_rejects_ambiguous_cidrs() {
-        for (text, word) in [
+        for (text, expected) in [
             ("10.0.0.0/08", "leading"),
             ("010.0.0.0/8", "leading"),
             ("::ffff:10.0.0.0/104", "mapped"),
             ("10.0.0.1/8", "bits"),
         ] {
-            assert!(cidr_error(text).unwrap().contains(word), "{text}");
+            assert!(cidr_error(text).unwrap().contains(expected), "{text}");
         }
         assert_eq!((cidr_error("10.0.0.0/8"), cidr_error("2001:DB8::/32")), (None, None));
     }

@@ -42,7 +42,7 @@ pub enum ParseError {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Schedule {
     /// Fires when the local time in the zone matches the fields.
-    Clock(Box<Fields>, TimeZone),
+    Calendar(Box<Fields>, TimeZone),
     /// Fires at a fixed interval: `@every`.
     Every(Duration),
 }
@@ -69,7 +69,7 @@ struct Field {
 const SEARCH_YEARS: i16 = 5;
 
 /// The inclusive bounds of a cron field, and the names that it accepts in place of numbers.
-struct Range {
+struct Bounds {
     min: i64,
     max: i64,
     names: &'static [&'static str],
@@ -77,65 +77,65 @@ struct Range {
 
 const MONTHS: &[&str] =
     &["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
-const DAYS: &[&str] = &["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
-const RANGES: [Range; 5] = [
-    Range { min: 0, max: 59, names: &[] },
-    Range { min: 0, max: 23, names: &[] },
-    Range { min: 1, max: 31, names: &[] },
-    Range { min: 1, max: 12, names: MONTHS },
-    Range { min: 0, max: 6, names: DAYS },
+const WEEKDAYS: &[&str] = &["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
+const FIELD_BOUNDS: [Bounds; 5] = [
+    Bounds { min: 0, max: 59, names: &[] },
+    Bounds { min: 0, max: 23, names: &[] },
+    Bounds { min: 1, max: 31, names: &[] },
+    Bounds { min: 1, max: 12, names: MONTHS },
+    Bounds { min: 0, max: 6, names: WEEKDAYS },
 ];
 
 /// Parses one of the parts between commas: `*`, `3`, `mon-fri`, `*/15`.
-fn parse_part(part: &str, range: &Range) -> Result<Field, ParseError> {
-    let mut slashed = part.split('/');
-    let limits: Vec<&str> = slashed.next().unwrap_or_default().split('-').collect();
-    let (first, mut last) = match limits.as_slice() {
+fn parse_part(part: &str, bounds: &Bounds) -> Result<Field, ParseError> {
+    let mut range_and_step = part.split('/');
+    let endpoints: Vec<&str> = range_and_step.next().unwrap_or_default().split('-').collect();
+    let (start, mut end) = match endpoints.as_slice() {
         // A range end after a wildcard is ignored.
-        ["*" | "?", ..] | [] => (range.min, range.max),
-        [only] => (number(only, range)?, number(only, range)?),
-        [first, last] => (number(first, range)?, number(last, range)?),
-        [first, ..] => {
-            return number(first, range)
+        ["*" | "?", ..] | [] => (bounds.min, bounds.max),
+        [only] => (parse_value(only, bounds)?, parse_value(only, bounds)?),
+        [start, end] => (parse_value(start, bounds)?, parse_value(end, bounds)?),
+        [start, ..] => {
+            return parse_value(start, bounds)
                 .and(Err(ParseError::TooManyHyphens { part: part.to_owned() }));
         }
     };
-    let step = match slashed.collect::<Vec<_>>().as_slice() {
+    let step = match range_and_step.collect::<Vec<_>>().as_slice() {
         [] => 1,
         [step] => {
-            if limits.len() == 1 {
-                last = range.max;
+            if endpoints.len() == 1 {
+                end = bounds.max;
             }
-            integer(step)?
+            parse_integer(step)?
         }
         _ => return Err(ParseError::TooManySlashes { part: part.to_owned() }),
     };
-    if first < range.min {
-        Err(ParseError::BelowMinimum { start: first, min: range.min, part: part.to_owned() })
-    } else if last > range.max {
-        Err(ParseError::AboveMaximum { end: last, max: range.max, part: part.to_owned() })
-    } else if first > last {
-        Err(ParseError::ReversedRange { start: first, end: last, part: part.to_owned() })
+    if start < bounds.min {
+        Err(ParseError::BelowMinimum { start: start, min: bounds.min, part: part.to_owned() })
+    } else if end > bounds.max {
+        Err(ParseError::AboveMaximum { end: end, max: bounds.max, part: part.to_owned() })
+    } else if start > end {
+        Err(ParseError::ReversedRange { start: start, end: end, part: part.to_owned() })
     } else if step == 0 {
         Err(ParseError::ZeroStep { part: part.to_owned() })
     } else {
-        let values = (first..=last).step_by(usize::try_from(step).unwrap_or(usize::MAX));
+        let values = (start..=end).step_by(usize::try_from(step).unwrap_or(usize::MAX));
         Ok(Field {
             bits: values.fold(0, |bits, value| bits | (1 << value)),
-            is_wildcard: step == 1 && matches!(limits[..], ["*" | "?", ..]),
+            is_wildcard: step == 1 && matches!(endpoints[..], ["*" | "?", ..]),
         })
     }
 }
 
-fn number(text: &str, range: &Range) -> Result<i64, ParseError> {
-    let name = range.names.iter().position(|name| *name == text.to_lowercase());
+fn parse_value(text: &str, bounds: &Bounds) -> Result<i64, ParseError> {
+    let name = bounds.names.iter().position(|name| *name == text.to_lowercase());
     match name.and_then(|index| i64::try_from(index).ok()) {
-        Some(index) => Ok(index + range.min),
-        None => integer(text),
+        Some(index) => Ok(index + bounds.min),
+        None => parse_integer(text),
     }
 }
 
-fn integer(text: &str) -> Result<i64, ParseError> {
+fn parse_integer(text: &str) -> Result<i64, ParseError> {
     let invalid = |reason| ParseError::InvalidInteger { text: text.to_owned(), reason };
     match text.parse::<i64>() {
         Ok(number) if number < 0 => {
@@ -152,7 +152,7 @@ fn integer(text: &str) -> Result<i64, ParseError> {
 }
 
 /// Parses the duration after `@every` and truncates it to seconds. The minimum is one second.
-fn interval(text: &str) -> Result<Duration, ParseError> {
+fn parse_interval(text: &str) -> Result<Duration, ParseError> {
     let nanos = kontiki_duration::parse_nanos(text).map_err(|error| {
         ParseError::InvalidInterval { text: text.to_owned(), reason: error.to_string() }
     })?;
@@ -194,7 +194,7 @@ impl Schedule {
             "@daily" | "@midnight" => "0 0 * * *",
             "@hourly" => "0 * * * *",
             _ => match text.strip_prefix("@every ") {
-                Some(every) => return Ok(Self::Every(interval(every)?)),
+                Some(every) => return Ok(Self::Every(parse_interval(every)?)),
                 None if text.starts_with('@') => {
                     return Err(ParseError::UnknownDescriptor(text.to_owned()));
                 }
@@ -202,19 +202,19 @@ impl Schedule {
             },
         };
         let fields: Vec<_> = fields.split_whitespace().collect();
-        if fields.len() != RANGES.len() {
+        if fields.len() != FIELD_BOUNDS.len() {
             return Err(ParseError::FieldCount { count: fields.len(), fields: fields.join(" ") });
         }
         let mut parsed = [Field::default(); 5];
-        for ((text, range), field) in fields.iter().zip(&RANGES).zip(&mut parsed) {
+        for ((text, bounds), field) in fields.iter().zip(&FIELD_BOUNDS).zip(&mut parsed) {
             for part in text.split(',').filter(|part| !part.is_empty()) {
-                let Field { bits, is_wildcard } = parse_part(part, range)?;
+                let Field { bits, is_wildcard } = parse_part(part, bounds)?;
                 field.bits |= bits;
                 field.is_wildcard |= is_wildcard;
             }
         }
         let [minutes, hours, days, months, weekdays] = parsed;
-        Ok(Self::Clock(Box::new(Fields { minutes, hours, days, months, weekdays }), zone))
+        Ok(Self::Calendar(Box::new(Fields { minutes, hours, days, months, weekdays }), zone))
     }
 
     /// The next scheduled time after `after`, if any.
@@ -224,7 +224,7 @@ impl Schedule {
                 let next = after.checked_add(SignedDuration::try_from(*every).ok()?).ok()?;
                 Timestamp::from_second(next.as_second()).ok()
             }
-            Self::Clock(fields, zone) => fields.next(after, zone),
+            Self::Calendar(fields, zone) => fields.next(after, zone),
         }
     }
 }
@@ -236,7 +236,7 @@ impl Field {
 }
 
 impl Fields {
-    fn has_day(&self, day: i8, weekday: i8) -> bool {
+    fn matches_day(&self, day: i8, weekday: i8) -> bool {
         let day = self.days.matches(day);
         let weekday = self.weekdays.matches(weekday);
         // If both day fields are restricted, either may match.
@@ -253,21 +253,21 @@ impl Fields {
             return None;
         }
         let minute = after.as_second().div_euclid(60) + 1;
-        let mut at = Timestamp::from_second(minute * 60).ok()?.to_zoned(zone.clone());
-        let last = at.year() + SEARCH_YEARS;
-        while at.year() <= last {
-            let date = at.date();
-            if !self.months.matches(at.month()) {
+        let mut time = Timestamp::from_second(minute * 60).ok()?.to_zoned(zone.clone());
+        let last_year = time.year() + SEARCH_YEARS;
+        while time.year() <= last_year {
+            let date = time.date();
+            if !self.months.matches(time.month()) {
                 let month = date.first_of_month().checked_add(1.month()).ok()?;
-                at = month.to_zoned(zone.clone()).ok()?;
-            } else if !self.has_day(at.day(), at.weekday().to_sunday_zero_offset()) {
-                at = date.tomorrow().ok()?.to_zoned(zone.clone()).ok()?;
-            } else if !self.hours.matches(at.hour()) {
-                at = at.checked_add((60 - i64::from(at.minute())).minutes()).ok()?;
-            } else if !self.minutes.matches(at.minute()) {
-                at = at.checked_add(1.minute()).ok()?;
+                time = month.to_zoned(zone.clone()).ok()?;
+            } else if !self.matches_day(time.day(), time.weekday().to_sunday_zero_offset()) {
+                time = date.tomorrow().ok()?.to_zoned(zone.clone()).ok()?;
+            } else if !self.hours.matches(time.hour()) {
+                time = time.checked_add((60 - i64::from(time.minute())).minutes()).ok()?;
+            } else if !self.minutes.matches(time.minute()) {
+                time = time.checked_add(1.minute()).ok()?;
             } else {
-                return Some(at.timestamp());
+                return Some(time.timestamp());
             }
         }
         None
@@ -281,10 +281,10 @@ mod tests {
 
     fn times(schedule: &str, zone: Option<&str>, after: &str, count: usize) -> Vec<String> {
         let schedule = Schedule::parse(schedule, zone).unwrap();
-        let mut at: Timestamp = after.parse().unwrap();
+        let mut time: Timestamp = after.parse().unwrap();
         let step = || {
-            at = schedule.next(at)?;
-            Some(at.to_string())
+            time = schedule.next(time)?;
+            Some(time.to_string())
         };
         std::iter::from_fn(step).take(count).collect()
     }
@@ -312,8 +312,8 @@ mod tests {
             ("*/5000000000 * * * *", "2026-01-01T00:07:30Z", "2026-01-01T01:00:00Z"),
             ("0 *-5 * * *", "2026-01-01T07:30:00Z", "2026-01-01T08:00:00Z"),
         ];
-        for (schedule, after, wanted) in cases {
-            assert_eq!(times(schedule, None, after, 1), [wanted], "{schedule}");
+        for (schedule, after, expected) in cases {
+            assert_eq!(times(schedule, None, after, 1), [expected], "{schedule}");
         }
         for never in ["0 0 31 2 *", ", * * * *"] {
             assert!(times(never, None, "2026-01-01T00:00:00Z", 1).is_empty(), "{never}");
@@ -364,7 +364,7 @@ mod tests {
         for good in ["1h30m", "+1h", "-5m", "0", "10µs", ".5h"] {
             assert_eq!(syntax_error(&format!("@every {good}")), None, "{good}");
         }
-        for (bad, wanted) in [
+        for (bad, expected) in [
             ("* * * *", "expected exactly 5 fields, found 4: [* * * *]"),
             ("60 * * * *", "end of range (60) above maximum (59): 60"),
             ("* * 0 * *", "beginning of range (0) below minimum (1): 0"),
@@ -386,7 +386,7 @@ mod tests {
             ("5-3 * * * *", "beginning of range (5) beyond end of range (3): 5-3"),
             ("*/0 * * * *", "step of range should be a positive number: */0"),
         ] {
-            assert_eq!(syntax_error(bad).as_deref(), Some(wanted));
+            assert_eq!(syntax_error(bad).as_deref(), Some(expected));
         }
     }
 }

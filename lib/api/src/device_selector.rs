@@ -45,6 +45,7 @@ pub struct Attribute {
 pub struct Device<'a> {
     pub driver: &'a str,
     /// Whether the device can be allocated to several claims at once (`allowMultipleAllocations`).
+    #[deprecated(note = "is_shared=>allow_multiple_allocations")]
     pub is_shared: bool,
     /// Attributes by name. An unqualified name belongs to the driver's domain.
     pub attributes: &'a BTreeMap<String, Attribute>,
@@ -153,9 +154,9 @@ impl Device<'_> {
 
 impl Attribute {
     fn value(&self) -> Option<Value> {
-        let number = self.int.map(Value::Int).or_else(|| self.bool.map(Value::Bool));
+        let number_or_bool = self.int.map(Value::Int).or_else(|| self.bool.map(Value::Bool));
         let text = || self.string.as_deref().map(Value::text);
-        number.or_else(text).or_else(|| Value::semver(self.version.as_deref()?))
+        number_or_bool.or_else(text).or_else(|| Value::semver(self.version.as_deref()?))
     }
 }
 
@@ -165,9 +166,9 @@ impl Attribute {
 struct Domains(BTreeMap<Key, BTreeMap<Key, Value>>);
 
 impl Domains {
-    fn value<'a>(driver: &str, named: impl Iterator<Item = (&'a str, Value)>) -> Value {
+    fn value<'a>(driver: &str, entries: impl Iterator<Item = (&'a str, Value)>) -> Value {
         let mut domains: BTreeMap<Key, BTreeMap<Key, Value>> = BTreeMap::new();
-        for (name, value) in named {
+        for (name, value) in entries {
             let (domain, name) = name.split_once('/').unwrap_or((driver, name));
             domains.entry(Key::text(domain)).or_default().insert(Key::text(name), value);
         }
@@ -201,14 +202,14 @@ mod tests {
 
     #[test]
     fn selector_matches_on_driver_attributes_and_capacity() {
-        let known = json!({
+        let attribute_values = json!({
             "model": {"string": "a100"},
             "example.com/numa": {"int": 1},
             "fast": {"bool": true},
             "version": {"version": "1.2.3"},
         });
         let attributes: BTreeMap<String, Attribute> =
-            serde_json::from_value(known).unwrap_or_default();
+            serde_json::from_value(attribute_values).unwrap_or_default();
         let device = Device {
             driver: "gpu.example.com",
             is_shared: false,

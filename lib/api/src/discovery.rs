@@ -14,6 +14,7 @@ use sha2::{Digest, Sha256, Sha512};
 use crate::registry::{self, Resource, Subresource};
 
 /// The served resources, in discovery order: see [`registry::with_custom`].
+#[deprecated(note = "Served=>ServedResources")]
 pub type Served<'a> = &'a [&'static Resource];
 
 /// Versions of the aggregated form.
@@ -40,9 +41,8 @@ pub fn api_group_list(served: Served<'_>) -> Value {
 /// `/apis/GROUP`; `None` for a group that is not served.
 #[must_use]
 pub fn api_group(served: Served<'_>, group: &str) -> Option<Value> {
-    let known =
-        group_names(served).into_iter().find(|known| *known == group && !known.is_empty())?;
-    let mut document = group_entry(served, known);
+    let name = group_names(served).into_iter().find(|name| *name == group && !name.is_empty())?;
+    let mut document = group_entry(served, name);
     document["kind"] = "APIGroup".into();
     document["apiVersion"] = "v1".into();
     Some(document)
@@ -84,10 +84,14 @@ struct ResourceEntry {
 #[must_use]
 pub fn api_resource_list(served: Served<'_>, group: &str, version: &str) -> Option<ResourceList> {
     let mut resources = Vec::new();
-    for resource in resources_of(served, group, version) {
+    for resource in resources_in_version(served, group, version) {
         resources.push(resource_entry(resource));
-        resources
-            .extend(resource.subresources.iter().map(|part| subresource_entry(resource, part)));
+        resources.extend(
+            resource
+                .subresources
+                .iter()
+                .map(|subresource| subresource_entry(resource, subresource)),
+        );
     }
     if resources.is_empty() {
         return None;
@@ -103,12 +107,13 @@ pub fn api_resource_list(served: Served<'_>, group: &str, version: &str) -> Opti
 
 /// `/api` (`core`) or `/apis` in the aggregated form, in one of [`AGGREGATED_VERSIONS`].
 #[must_use]
-pub fn aggregated(served: Served<'_>, core: bool, form: &str) -> Value {
+#[deprecated(note = "aggregated=>aggregated_document")]
+pub fn aggregated(served: Served<'_>, core: bool, discovery_version: &str) -> Value {
     let groups = group_names(served).into_iter().filter(|group| group.is_empty() == core);
     let items: Value = groups.map(|group| aggregated_group(served, group)).collect();
     json!({
         "kind": "APIGroupDiscoveryList",
-        "apiVersion": format!("apidiscovery.k8s.io/{form}"),
+        "apiVersion": format!("apidiscovery.k8s.io/{discovery_version}"),
         "metadata": {},
         "items": items,
     })
@@ -129,14 +134,14 @@ fn group_names(served: Served<'_>) -> Vec<&'static str> {
     groups
 }
 
-fn versions_of(served: Served<'_>, group: &str) -> impl Iterator<Item = &'static str> {
+fn versions_in_group(served: Served<'_>, group: &str) -> impl Iterator<Item = &'static str> {
     registry::group_versions_of(served)
         .into_iter()
-        .filter(move |(known, _)| *known == group)
+        .filter(move |(name, _)| *name == group)
         .map(|(_, version)| version)
 }
 
-fn resources_of<'a>(
+fn resources_in_version<'a>(
     served: Served<'a>,
     group: &'a str,
     version: &'a str,
@@ -158,13 +163,13 @@ fn group_entry(served: Served<'_>, group: &'static str) -> Value {
             "version": version,
         })
     };
-    let versions: Vec<Value> = versions_of(served, group).map(entry).collect();
+    let versions: Vec<Value> = versions_in_group(served, group).map(entry).collect();
     json!({ "name": group, "versions": versions, "preferredVersion": versions.first() })
 }
 
-fn set_if_non_empty(entry: &mut Value, field: &str, words: &[&str]) {
-    if !words.is_empty() {
-        entry[field] = words.into();
+fn set_if_non_empty(entry: &mut Value, field: &str, values: &[&str]) {
+    if !values.is_empty() {
+        entry[field] = values.into();
     }
 }
 
@@ -189,9 +194,13 @@ fn storage_version_hash(resource: &Resource) -> String {
 
 /// The supported verbs. A terminating CRD allows only reads and deletes.
 fn verbs(resource: &Resource) -> &'static [&'static str] {
-    let is_going =
+    let is_terminating =
         resource.strategy.custom().is_some_and(|served| served.definition.is_terminating);
-    if is_going { &["delete", "deletecollection", "get", "list", "watch"] } else { resource.verbs }
+    if is_terminating {
+        &["delete", "deletecollection", "get", "list", "watch"]
+    } else {
+        resource.verbs
+    }
 }
 
 fn resource_entry(resource: &Resource) -> ResourceEntry {
@@ -209,16 +218,16 @@ fn resource_entry(resource: &Resource) -> ResourceEntry {
     }
 }
 
-fn subresource_entry(resource: &Resource, part: &Subresource) -> ResourceEntry {
-    let (group, version) = part.group_version.unwrap_or_default();
+fn subresource_entry(resource: &Resource, subresource: &Subresource) -> ResourceEntry {
+    let (group, version) = subresource.group_version.unwrap_or_default();
     ResourceEntry {
-        name: format!("{}/{}", resource.key.plural, part.name),
+        name: format!("{}/{}", resource.key.plural, subresource.name),
         singular_name: "",
         namespaced: resource.key.namespaced,
         group,
         version,
-        kind: part.kind,
-        verbs: part.verbs,
+        kind: subresource.kind,
+        verbs: subresource.verbs,
         short_names: &[],
         categories: &[],
         storage_version_hash: String::new(),
@@ -228,10 +237,10 @@ fn subresource_entry(resource: &Resource, part: &Subresource) -> ResourceEntry {
 fn aggregated_group(served: Served<'_>, group: &'static str) -> Value {
     let version_entry = |version: &'static str| {
         let resources: Value =
-            resources_of(served, group, version).map(aggregated_resource).collect();
+            resources_in_version(served, group, version).map(aggregated_resource).collect();
         json!({ "version": version, "freshness": "Current", "resources": resources })
     };
-    let versions: Value = versions_of(served, group).map(version_entry).collect();
+    let versions: Value = versions_in_group(served, group).map(version_entry).collect();
     let mut metadata = Map::new();
     if !group.is_empty() {
         metadata.insert("name".to_owned(), group.into());
@@ -242,9 +251,10 @@ fn aggregated_group(served: Served<'_>, group: &'static str) -> Value {
 fn aggregated_resource(resource: &Resource) -> Value {
     // For built-in resources, Kubernetes leaves group and version empty if they equal those of the
     // enclosing entry.
-    let own = resource.strategy.custom().map(|_| (resource.key.group, resource.key.version));
+    let custom_group_version =
+        resource.strategy.custom().map(|_| (resource.key.group, resource.key.version));
     let kind = |kind: &str, other: Option<(&str, &str)>| {
-        let (group, version) = other.or(own).unwrap_or_default();
+        let (group, version) = other.or(custom_group_version).unwrap_or_default();
         json!({ "group": group, "version": version, "kind": kind })
     };
     let mut entry = json!({
@@ -257,14 +267,14 @@ fn aggregated_resource(resource: &Resource) -> Value {
     set_if_non_empty(&mut entry, "shortNames", resource.short_names);
     set_if_non_empty(&mut entry, "categories", resource.categories);
     if !resource.subresources.is_empty() {
-        let parts = resource.subresources.iter().map(|part| {
+        let subresources = resource.subresources.iter().map(|subresource| {
             json!({
-                "subresource": part.name,
-                "responseKind": kind(part.kind, part.group_version),
-                "verbs": part.verbs,
+                "subresource": subresource.name,
+                "responseKind": kind(subresource.kind, subresource.group_version),
+                "verbs": subresource.verbs,
             })
         });
-        entry["subresources"] = parts.collect();
+        entry["subresources"] = subresources.collect();
     }
     entry
 }
@@ -328,9 +338,9 @@ mod tests {
     fn fields_are_serialized_in_kubernetes_order() {
         let text = serde_json::to_string(&api_resource_list(&registry::with_custom(&[]), "", "v1"))
             .unwrap();
-        let begin = r#"{"name":"configmaps","singularName":"configmap","namespaced":true,"kind":"ConfigMap","verbs":["create","#;
+        let prefix = r#"{"name":"configmaps","singularName":"configmap","namespaced":true,"kind":"ConfigMap","verbs":["create","#;
         assert!(
-            text.contains(begin)
+            text.contains(prefix)
                 && text.contains(r#"],"shortNames":["cm"],"storageVersionHash":""#),
             "{text}"
         );
@@ -386,7 +396,7 @@ mod tests {
                 },
             })
         };
-        let definition = |is_going: &str| {
+        let crd = |is_terminating: &str| {
             json!({
                 "spec": {
                     "group": "g",
@@ -394,32 +404,33 @@ mod tests {
                     "names": {"plural": "foos", "singular": "foo", "kind": "Foo"},
                     "versions": [version("v1", true), version("v1beta1", false)],
                 },
-                "status": {"conditions": [{"type": "Terminating", "status": is_going}]},
+                "status": {"conditions": [{"type": "Terminating", "status": is_terminating}]},
             })
         };
         let entries = Entries::default();
         let served =
-            registry::with_custom(&entries.of(&Arc::new(Definition::parse(&definition("False")))));
-        let of = |version: &str| {
+            registry::with_custom(&entries.of(&Arc::new(Definition::parse(&crd("False")))));
+        let document_for = |version: &str| {
             serde_json::to_value(api_resource_list(&served, "g", version).unwrap()).unwrap()
         };
-        let names: Vec<Value> = of("v1")["resources"]
+        let names: Vec<Value> = document_for("v1")["resources"]
             .as_array()
             .unwrap()
             .iter()
             .map(|entry| entry["name"].clone())
             .collect();
         assert_eq!(names, ["foos", "foos/status", "foos/scale"]);
-        let hash = |version: &str| of(version)["resources"][0]["storageVersionHash"].clone();
+        let hash =
+            |version: &str| document_for(version)["resources"][0]["storageVersionHash"].clone();
         assert_eq!(hash("v1beta1"), hash("v1"), "both are stored as v1");
 
         let discovered = || {
             aggregated(&served, false, "v2")["items"].as_array().unwrap().last().unwrap()["versions"][1]["resources"][0].clone()
         };
-        let own = json!({"group": "g", "version": "v1beta1", "kind": "Foo"});
+        let custom_group_version = json!({"group": "g", "version": "v1beta1", "kind": "Foo"});
         assert_eq!(
             (&discovered()["responseKind"], &discovered()["subresources"][0]["responseKind"]),
-            (&own, &own)
+            (&custom_group_version, &custom_group_version)
         );
         assert_eq!(
             discovered()["subresources"][1]["responseKind"],
@@ -438,7 +449,7 @@ mod tests {
                 "watch"
             ])
         );
-        entries.of(&Arc::new(Definition::parse(&definition("True"))));
+        entries.of(&Arc::new(Definition::parse(&crd("True"))));
         assert_eq!(
             discovered()["verbs"],
             json!(["delete", "deletecollection", "get", "list", "watch"])

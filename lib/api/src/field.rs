@@ -105,13 +105,13 @@ impl FieldError {
     /// Like `invalid`, for a struct that Kubernetes prints as its internal type: see [`internal`].
     #[must_use]
     pub fn invalid_as(
-        shape: &str,
+        type_name: &str,
         field: impl Into<String>,
         value: &serde_json::Value,
         detail: impl Into<String>,
     ) -> Self {
         Self {
-            value: internal::quote(shape, value),
+            value: internal::quote(type_name, value),
             ..Self::invalid(field, &serde_json::Value::Null, detail)
         }
     }

@@ -26,14 +26,15 @@ pub fn dns_subdomain(name: &str) -> Vec<String> {
 #[must_use]
 pub fn dns_subdomain_with_underscores(name: &str) -> Vec<String> {
     let mut errors = too_long(name, DNS_SUBDOMAIN_MAX);
-    let inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let is_alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let is_label = |label: &str| {
         let label = label.strip_prefix('_').unwrap_or(label).as_bytes();
-        let ends = label
+        let has_valid_ends = label
             .first()
             .zip(label.last())
-            .is_some_and(|(first, last)| inner(*first) && inner(*last));
-        ends && label.iter().all(|byte| inner(*byte) || matches!(byte, b'-' | b'_'))
+            .is_some_and(|(first, last)| is_alphanumeric(*first) && is_alphanumeric(*last));
+        has_valid_ends
+            && label.iter().all(|byte| is_alphanumeric(*byte) || matches!(byte, b'-' | b'_'))
     };
     if !name.split('.').all(is_label) {
         errors.push(
@@ -199,9 +200,9 @@ pub fn label_value(value: &str) -> Vec<String> {
 
 #[must_use]
 pub fn c_identifier(name: &str) -> Vec<String> {
-    let letter = |byte: u8| byte.is_ascii_alphabetic() || byte == b'_';
-    if name.bytes().next().is_some_and(letter)
-        && name.bytes().all(|byte| letter(byte) || byte.is_ascii_digit())
+    let is_alpha_or_underscore = |byte: u8| byte.is_ascii_alphabetic() || byte == b'_';
+    if name.bytes().next().is_some_and(is_alpha_or_underscore)
+        && name.bytes().all(|byte| is_alpha_or_underscore(byte) || byte.is_ascii_digit())
     {
         return Vec::new();
     }
@@ -275,20 +276,20 @@ fn too_long(name: &str, limit: usize) -> Vec<String> {
 }
 
 fn is_dns_label(label: &str) -> bool {
-    let inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let is_alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let bytes = label.as_bytes();
     !bytes.is_empty()
-        && inner(bytes[0])
-        && inner(bytes[bytes.len() - 1])
-        && bytes.iter().all(|byte| inner(*byte) || *byte == b'-')
+        && is_alphanumeric(bytes[0])
+        && is_alphanumeric(bytes[bytes.len() - 1])
+        && bytes.iter().all(|byte| is_alphanumeric(*byte) || *byte == b'-')
 }
 
 fn is_qualified(name: &str) -> bool {
     let bytes = name.as_bytes();
-    let edge = |byte: &u8| byte.is_ascii_alphanumeric();
-    bytes.first().is_some_and(edge)
-        && bytes.last().is_some_and(edge)
-        && bytes.iter().all(|byte| edge(byte) || matches!(byte, b'-' | b'_' | b'.'))
+    let is_alphanumeric = |byte: &u8| byte.is_ascii_alphanumeric();
+    bytes.first().is_some_and(is_alphanumeric)
+        && bytes.last().is_some_and(is_alphanumeric)
+        && bytes.iter().all(|byte| is_alphanumeric(byte) || matches!(byte, b'-' | b'_' | b'.'))
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ const NAME: &str = "metadata.name";
 pub struct NodeSelectorTerm {
     labels: Vec<Requirement>,
     fields: Vec<Requirement>,
-    impossible: bool,
+    matches_nothing: bool,
 }
 
 impl NodeSelectorTerm {
@@ -32,16 +32,20 @@ impl NodeSelectorTerm {
         };
         let labels = read("matchExpressions");
         let fields = read("matchFields");
-        let unknown = labels.is_none() || fields.is_none();
+        let is_invalid = labels.is_none() || fields.is_none();
         let labels = labels.unwrap_or_default();
         let fields = fields.unwrap_or_default();
-        Self { impossible: unknown || labels.is_empty() && fields.is_empty(), labels, fields }
+        Self {
+            matches_nothing: is_invalid || labels.is_empty() && fields.is_empty(),
+            labels,
+            fields,
+        }
     }
 
     /// Whether the node satisfies every requirement.
     #[must_use]
     pub fn matches(&self, name: &str, labels: &impl LabelSource) -> bool {
-        !self.impossible
+        !self.matches_nothing
             && LabelSelector::matches_all(&self.labels, labels)
             && LabelSelector::matches_all(&self.fields, &Field { name })
     }
@@ -49,13 +53,14 @@ impl NodeSelectorTerm {
     /// The node names that the term is restricted to, or `None` if it is unrestricted. Empty if the
     /// name requirements contradict each other.
     fn names(&self) -> Option<BTreeSet<&str>> {
-        let bound = self.fields.iter().filter_map(|field| match field {
+        let name_sets = self.fields.iter().filter_map(|field| match field {
             Requirement::In(key, values) if key == NAME => {
                 Some(values.iter().map(String::as_str).collect())
             }
             _ => None,
         });
-        bound.reduce(|names: BTreeSet<&str>, others| names.intersection(&others).copied().collect())
+        name_sets
+            .reduce(|names: BTreeSet<&str>, others| names.intersection(&others).copied().collect())
     }
 }
 
@@ -120,14 +125,20 @@ pub struct RequiredNodeAffinity {
 impl RequiredNodeAffinity {
     /// Parses the constraints from a pod spec.
     #[must_use]
+    #[deprecated(note = "of=>from_pod_spec")]
     pub fn of(spec: &Value) -> Self {
-        let wanted = |(key, value): (&String, &Value)| {
+        let to_requirement = |(key, value): (&String, &Value)| {
             Requirement::In(key.clone(), vec![value.as_str().unwrap_or_default().to_owned()])
         };
         let affinity =
             spec.at("/affinity/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution");
         Self {
-            labels: spec["nodeSelector"].as_object().into_iter().flatten().map(wanted).collect(),
+            labels: spec["nodeSelector"]
+                .as_object()
+                .into_iter()
+                .flatten()
+                .map(to_requirement)
+                .collect(),
             affinity: affinity.and_then(NodeSelector::parse),
         }
     }
@@ -214,18 +225,18 @@ mod tests {
                 "matchFields": [{"key": NAME, "operator": "In", "values": names}],
             })
         };
-        let free = json!({"matchExpressions": [{"key": "disk", "operator": "Exists"}]});
+        let unrestricted = json!({"matchExpressions": [{"key": "disk", "operator": "Exists"}]});
         let both = json!({
             "matchFields": [term(&["a"])["matchFields"][0], term(&["b"])["matchFields"][0]],
         });
         for (terms, names) in [
             (json!([term(&["a"]), term(&["b"])]), Some(vec!["a", "b"])),
-            (json!([term(&["a"]), free]), None),
+            (json!([term(&["a"]), unrestricted]), None),
             (json!([both]), Some(vec![])),
             (json!([]), None),
         ] {
-            let wanted = names.map(|names| names.into_iter().collect::<BTreeSet<_>>());
-            assert_eq!(RequiredNodeAffinity::of(&affinity(&terms)).names(), wanted, "{terms}");
+            let expected = names.map(|names| names.into_iter().collect::<BTreeSet<_>>());
+            assert_eq!(RequiredNodeAffinity::of(&affinity(&terms)).names(), expected, "{terms}");
         }
     }
 }

@@ -33,17 +33,17 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// Returns `None` for network storage. `is_path` is true for `local` and `hostPath` volumes,
-    /// and `node` is the value of [`NODE_ANNOTATION`].
+    /// Returns `None` for network storage. `is_local_path` is true for `local` and `hostPath`
+    /// volumes, and `node` is the value of [`NODE_ANNOTATION`].
     #[must_use]
-    pub fn new(node_affinity: &Value, is_path: bool, node: Option<&str>) -> Option<Self> {
+    pub fn new(node_affinity: &Value, is_local_path: bool, node: Option<&str>) -> Option<Self> {
         fn items(list: &Value) -> impl Iterator<Item = &Value> {
             list.as_array().into_iter().flatten()
         }
         let selects_node = |requirement: &&Value| {
             let key = text(requirement, "/key").rsplit('/').next().unwrap_or_default();
             requirement["operator"] == "In"
-                && NODE_KEYS.iter().any(|known| key.eq_ignore_ascii_case(known))
+                && NODE_KEYS.iter().any(|node_key| key.eq_ignore_ascii_case(node_key))
         };
         let terms = items(&node_affinity["required"]["nodeSelectorTerms"]);
         let requirements = terms
@@ -54,7 +54,7 @@ impl Placement {
             node.into_iter().chain(values.filter_map(Value::as_str)).map(str::to_owned).collect();
         names.dedup();
         let affinity = node_affinity.get("required").and_then(NodeSelector::parse);
-        (is_path || !names.is_empty()).then_some(Self { affinity, names })
+        (is_local_path || !names.is_empty()).then_some(Self { affinity, names })
     }
 
     /// Whether this node may store the data.
@@ -87,13 +87,14 @@ pub struct NodeVolume {
 impl NodeVolume {
     /// Returns `None` for network storage.
     #[must_use]
+    #[deprecated(note = "of=>from_persistent_volume")]
     pub fn of(volume: &Value) -> Option<Self> {
         let spec = &volume["spec"];
-        let is_path = spec["local"].is_object() || spec["hostPath"].is_object();
+        let is_local_path = spec["local"].is_object() || spec["hostPath"].is_object();
         Some(Self {
             placement: Placement::new(
                 &spec["nodeAffinity"],
-                is_path,
+                is_local_path,
                 meta::annotation(volume, NODE_ANNOTATION),
             )?,
             name: meta::name(volume).to_owned(),

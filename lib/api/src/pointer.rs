@@ -19,37 +19,37 @@ pub trait Pointer {
 
 impl Pointer for Value {
     fn at(&self, pointer: &str) -> Option<&Value> {
-        steps(pointer)?.try_fold(self, |outer, step| match outer {
-            Value::Array(items) => items.get(index(&step)?),
-            other => other.get(&*step),
+        segments(pointer)?.try_fold(self, |outer, segment| match outer {
+            Value::Array(items) => items.get(index(&segment)?),
+            other => other.get(&*segment),
         })
     }
 
     fn at_mut(&mut self, pointer: &str) -> Option<&mut Value> {
-        steps(pointer)?.try_fold(self, |outer, step| match outer {
-            Value::Array(items) => items.get_mut(index(&step)?),
-            other => other.get_mut(&*step),
+        segments(pointer)?.try_fold(self, |outer, segment| match outer {
+            Value::Array(items) => items.get_mut(index(&segment)?),
+            other => other.get_mut(&*segment),
         })
     }
 }
 
 /// Splits a pointer into unescaped segments, or returns `None` if it is invalid.
-fn steps(pointer: &str) -> Option<impl Iterator<Item = Cow<'_, str>>> {
+fn segments(pointer: &str) -> Option<impl Iterator<Item = Cow<'_, str>>> {
     let has_escapes = pointer.contains('~');
-    let mut steps = pointer.split('/');
-    let unescaped = move |step| {
+    let mut segments = pointer.split('/');
+    let unescaped = move |segment| {
         if has_escapes {
-            str::replace(step, "~1", "/").replace("~0", "~").into()
+            str::replace(segment, "~1", "/").replace("~0", "~").into()
         } else {
-            step.into()
+            segment.into()
         }
     };
-    (steps.next() == Some("")).then(|| steps.map(unescaped))
+    (segments.next() == Some("")).then(|| segments.map(unescaped))
 }
 
 /// Parses an array index, rejecting leading zeros and `+`.
-fn index(step: &str) -> Option<usize> {
-    step.parse().ok().filter(|_| step == "0" || !step.starts_with(['0', '+']))
+fn index(segment: &str) -> Option<usize> {
+    segment.parse().ok().filter(|_| segment == "0" || !segment.starts_with(['0', '+']))
 }
 
 /// Returns the string at a JSON pointer, or the empty string.
@@ -85,6 +85,7 @@ pub fn items_mut<'a>(object: &'a mut Value, pointer: &str) -> impl Iterator<Item
 }
 
 /// Resets a field of `new` to its value in `old`, discarding any change.
+#[deprecated(note = "keep=>restore_field")]
 pub fn keep(new: &mut Value, old: &Value, field: &str) {
     let Some(object) = new.as_object_mut() else { return };
     match old.get(field) {

@@ -15,12 +15,12 @@ use crate::{
     schema::{self, Field, Scalar, Shape, Type},
 };
 
-mod alternatives;
 pub mod encode;
 mod transcode;
+mod unions;
 mod wire;
 
-use wire::{FieldReader, Wire};
+use wire::{FieldReader, WireValue};
 
 pub const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";
 const MAGIC: &[u8] = b"k8s\0";
@@ -62,44 +62,44 @@ pub fn decode(bytes: &[u8]) -> Result<Value, ProtobufError> {
     decode_stored(bytes, |_, _| None)
 }
 
-/// Like `decode`, for stored objects. `older` resolves the types of removed API versions by version
-/// and kind.
+/// Like `decode`, for stored objects. `find_removed_type` resolves the types of removed API
+/// versions by version and kind.
 pub fn decode_stored(
     bytes: &[u8],
-    older: impl Fn(&str, &str) -> Option<&'static Type>,
+    find_removed_type: impl Fn(&str, &str) -> Option<&'static Type>,
 ) -> Result<Value, ProtobufError> {
     let unknown = bytes.strip_prefix(MAGIC).ok_or(if bytes.is_empty() {
         ProtobufError::Empty
     } else {
         ProtobufError::Magic
     })?;
-    let type_meta = FieldReader::bytes_of(unknown, 1)?;
-    let api_version = text(FieldReader::bytes_of(type_meta, 1)?)?;
-    let kind = text(FieldReader::bytes_of(type_meta, 2)?)?;
-    let raw = FieldReader::bytes_of(unknown, 2)?;
-    let of = type_of(&api_version, &kind)
-        .or_else(|| older(&api_version, &kind))
+    let type_meta = FieldReader::find_bytes(unknown, 1)?;
+    let api_version = text(FieldReader::find_bytes(type_meta, 1)?)?;
+    let kind = text(FieldReader::find_bytes(type_meta, 2)?)?;
+    let raw = FieldReader::find_bytes(unknown, 2)?;
+    let type_ = find_type(&api_version, &kind)
+        .or_else(|| find_removed_type(&api_version, &kind))
         .ok_or_else(|| ProtobufError::Kind(api_version.clone(), kind.clone()))?;
     let mut object = Map::new();
     object.insert("kind".to_owned(), kind.into());
     object.insert("apiVersion".to_owned(), api_version.into());
-    message(of, &[], raw, &mut object, 0)?;
+    decode_message(type_, &[], raw, &mut object, 0)?;
     Ok(Value::Object(object))
 }
 
 /// Looks up a kind's type. Falls back to `meta/v1`, whose request option types are shared by all
 /// groups.
-fn type_of(api_version: &str, kind: &str) -> Option<&'static Type> {
+fn find_type(api_version: &str, kind: &str) -> Option<&'static Type> {
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-    let own = schema::find(&schema::type_name(group, version, kind));
-    own.or_else(|| schema::find(&format!("io.k8s.apimachinery.pkg.apis.meta.v1.{kind}")))
+    let in_group = schema::find(&schema::type_name(group, version, kind));
+    in_group.or_else(|| schema::find(&format!("io.k8s.apimachinery.pkg.apis.meta.v1.{kind}")))
 }
 
-/// Decodes a message into `object`. `within` holds the field numbers of the enclosing messages that
-/// are inlined in JSON.
-fn message(
-    of: &Type,
-    within: &[u32],
+/// Decodes a message into `object`. `outer_numbers` holds the field numbers of the enclosing
+/// messages that are inlined in JSON.
+fn decode_message(
+    type_: &Type,
+    outer_numbers: &[u32],
     bytes: &[u8],
     object: &mut Map<String, Value>,
     depth: usize,
@@ -107,51 +107,60 @@ fn message(
     if depth > DEPTH_MAX {
         return Err(ProtobufError::Illegal("nesting".to_owned()));
     }
-    let mut parts = FieldReader(bytes);
-    while let Some((number, wire)) = parts.next()? {
-        let is_there = |field: &&Field| {
-            field.numbers.get(within.len()) == Some(&number)
-                && field.numbers.iter().zip(within).all(|(own, outer)| own == outer)
+    let mut reader = FieldReader(bytes);
+    while let Some((number, wire)) = reader.next()? {
+        let has_number = |field: &&Field| {
+            field.numbers.get(outer_numbers.len()) == Some(&number)
+                && field
+                    .numbers
+                    .iter()
+                    .zip(outer_numbers)
+                    .all(|(in_group, outer)| in_group == outer)
         };
-        let Some(field) = of.fields.iter().find(is_there) else { continue };
-        if field.numbers.len() == within.len() + 1 {
-            field_value(field, &wire, object, depth)?;
-        } else if let Wire::Bytes(inner) = wire {
-            message(of, &field.numbers[..=within.len()], inner, object, depth + 1)?;
+        let Some(field) = type_.fields.iter().find(has_number) else { continue };
+        if field.numbers.len() == outer_numbers.len() + 1 {
+            decode_field(field, &wire, object, depth)?;
+        } else if let WireValue::Bytes(inner) = wire {
+            decode_message(
+                type_,
+                &field.numbers[..=outer_numbers.len()],
+                inner,
+                object,
+                depth + 1,
+            )?;
         }
     }
     Ok(())
 }
 
-fn field_value(
+fn decode_field(
     field: &Field,
-    wire: &Wire<'_>,
+    wire: &WireValue<'_>,
     object: &mut Map<String, Value>,
     depth: usize,
 ) -> Result<(), ProtobufError> {
     let illegal = || ProtobufError::Illegal(field.name.to_owned());
     match &field.shape {
         Shape::List(item) => {
-            let value = value_of(field, item, wire, depth)?.ok_or_else(illegal)?;
+            let value = decode_field_value(field, item, wire, depth)?.ok_or_else(illegal)?;
             let list = object.entry(field.name).or_insert_with(|| json!([]));
             list.as_array_mut().ok_or_else(illegal)?.push(value);
         }
         Shape::Map(item) => {
-            let Wire::Bytes(entry) = wire else { return Err(illegal()) };
-            let key = text(FieldReader::bytes_of(entry, 1)?)?;
-            let bytes = FieldReader::bytes_of(entry, 2)?;
+            let WireValue::Bytes(entry) = wire else { return Err(illegal()) };
+            let key = text(FieldReader::find_bytes(entry, 1)?)?;
+            let bytes = FieldReader::find_bytes(entry, 2)?;
             let value = match item.as_ref() {
                 // A protobuf map value cannot be repeated, so the list is wrapped in a message.
-                Shape::List(inner) => list_in_message(inner, bytes, depth)?,
-                other => {
-                    value_of(field, other, &Wire::Bytes(bytes), depth)?.unwrap_or_else(|| json!(""))
-                }
+                Shape::List(inner) => decode_wrapped_list(inner, bytes, depth)?,
+                other => decode_field_value(field, other, &WireValue::Bytes(bytes), depth)?
+                    .unwrap_or_else(|| json!("")),
             };
             let map = object.entry(field.name).or_insert_with(|| json!({}));
             map.as_object_mut().ok_or_else(illegal)?.insert(key, value);
         }
         shape => {
-            if let Some(value) = value_of(field, shape, wire, depth)?
+            if let Some(value) = decode_field_value(field, shape, wire, depth)?
                 && (field.pointer || field.always || field.shape == Shape::Any || !is_zero(&value))
             {
                 object.insert(field.name.to_owned(), value);
@@ -161,95 +170,103 @@ fn field_value(
     Ok(())
 }
 
-fn list_in_message(item: &Shape, bytes: &[u8], depth: usize) -> Result<Value, ProtobufError> {
-    let mut parts = FieldReader(bytes);
+fn decode_wrapped_list(item: &Shape, bytes: &[u8], depth: usize) -> Result<Value, ProtobufError> {
+    let mut reader = FieldReader(bytes);
     let mut list = Vec::new();
-    while let Some((number, wire)) = parts.next()? {
+    while let Some((number, wire)) = reader.next()? {
         if number == 1 {
-            list.extend(value(item, &wire, depth)?);
+            list.extend(decode_value(item, &wire, depth)?);
         }
     }
     Ok(Value::Array(list))
 }
 
 /// Decodes a field's value or one of its items, including the union types of CRD schemas.
-fn value_of(
+fn decode_field_value(
     field: &Field,
     shape: &Shape,
-    wire: &Wire<'_>,
+    wire: &WireValue<'_>,
     depth: usize,
 ) -> Result<Option<Value>, ProtobufError> {
     match (shape, wire) {
-        (Shape::Any, Wire::Bytes(bytes))
-            if let Some(alternative) = alternatives::Alternative::of(field.any) =>
+        (Shape::Any, WireValue::Bytes(bytes))
+            if let Some(alternative) = unions::Union::from_type_name(field.any) =>
         {
             alternative.decode(bytes, depth).map(Some)
         }
-        _ => value(shape, wire, depth),
+        _ => decode_value(shape, wire, depth),
     }
 }
 
 /// Decodes one value. Returns `None` for an unset time or an empty RawExtension.
-fn value(shape: &Shape, wire: &Wire<'_>, depth: usize) -> Result<Option<Value>, ProtobufError> {
-    let illegal = |what: &str| ProtobufError::Illegal(what.to_owned());
+fn decode_value(
+    shape: &Shape,
+    wire: &WireValue<'_>,
+    depth: usize,
+) -> Result<Option<Value>, ProtobufError> {
+    let illegal = |description: &str| ProtobufError::Illegal(description.to_owned());
     Ok(Some(match (shape, wire) {
-        (Shape::Object(name), Wire::Bytes(bytes)) => {
-            let of = schema::find(name).ok_or_else(|| illegal(name))?;
+        (Shape::Object(name), WireValue::Bytes(bytes)) => {
+            let type_ = schema::find(name).ok_or_else(|| illegal(name))?;
             let mut object = Map::new();
-            message(of, &[], bytes, &mut object, depth + 1)?;
+            decode_message(type_, &[], bytes, &mut object, depth + 1)?;
             Value::Object(object)
         }
         // RawExtension: field 1 holds JSON.
-        (Shape::Any, Wire::Bytes(bytes)) => {
-            let raw = FieldReader::bytes_of(bytes, 1)?;
+        (Shape::Any, WireValue::Bytes(bytes)) => {
+            let raw = FieldReader::find_bytes(bytes, 1)?;
             if raw.is_empty() {
                 return Ok(None);
             }
             serde_json::from_slice(raw).map_err(|_| illegal("an extension"))?
         }
-        (Shape::Scalar(Scalar::String), Wire::Bytes(bytes)) => text(bytes)?.into(),
-        (Shape::Scalar(Scalar::Bytes), Wire::Bytes(bytes)) => STANDARD.encode(bytes).into(),
-        (Shape::Scalar(Scalar::Quantity), Wire::Bytes(bytes)) => {
-            text(FieldReader::bytes_of(bytes, 1)?)?.into()
+        (Shape::Scalar(Scalar::String), WireValue::Bytes(bytes)) => text(bytes)?.into(),
+        (Shape::Scalar(Scalar::Bytes), WireValue::Bytes(bytes)) => STANDARD.encode(bytes).into(),
+        (Shape::Scalar(Scalar::Quantity), WireValue::Bytes(bytes)) => {
+            text(FieldReader::find_bytes(bytes, 1)?)?.into()
         }
-        (Shape::Scalar(Scalar::IntOrString), Wire::Bytes(bytes)) => int_or_string(bytes)?,
-        (Shape::Scalar(scalar @ (Scalar::Time | Scalar::MicroTime)), Wire::Bytes(bytes)) => {
-            return time(*scalar, bytes);
+        (Shape::Scalar(Scalar::IntOrString), WireValue::Bytes(bytes)) => {
+            decode_int_or_string(bytes)?
+        }
+        (Shape::Scalar(scalar @ (Scalar::Time | Scalar::MicroTime)), WireValue::Bytes(bytes)) => {
+            return decode_time(*scalar, bytes);
         }
         // Negative int32 values are sign-extended to 64 bits on the wire.
-        (Shape::Scalar(Scalar::Int32 | Scalar::Int64), Wire::Number(number)) => {
+        (Shape::Scalar(Scalar::Int32 | Scalar::Int64), WireValue::Number(number)) => {
             json!(number.cast_signed())
         }
-        (Shape::Scalar(Scalar::Boolean), Wire::Number(number)) => json!(*number != 0),
-        (Shape::Scalar(Scalar::Double), Wire::Number(number)) => json!(f64::from_bits(*number)),
+        (Shape::Scalar(Scalar::Boolean), WireValue::Number(number)) => json!(*number != 0),
+        (Shape::Scalar(Scalar::Double), WireValue::Number(number)) => {
+            json!(f64::from_bits(*number))
+        }
         _ => return Err(illegal("a field")),
     }))
 }
 
-fn int_or_string(bytes: &[u8]) -> Result<Value, ProtobufError> {
-    let mut parts = FieldReader(bytes);
-    let mut is_text = false;
+fn decode_int_or_string(bytes: &[u8]) -> Result<Value, ProtobufError> {
+    let mut reader = FieldReader(bytes);
+    let mut is_string = false;
     let mut number = 0_i64;
-    let mut words = String::new();
-    while let Some((field, wire)) = parts.next()? {
+    let mut string = String::new();
+    while let Some((field, wire)) = reader.next()? {
         match (field, wire) {
-            (1, Wire::Number(kind)) => is_text = kind == 1,
-            (2, Wire::Number(value)) => number = value.cast_signed(),
-            (3, Wire::Bytes(bytes)) => words = text(bytes)?,
+            (1, WireValue::Number(kind)) => is_string = kind == 1,
+            (2, WireValue::Number(value)) => number = value.cast_signed(),
+            (3, WireValue::Bytes(bytes)) => string = text(bytes)?,
             _ => {}
         }
     }
-    Ok(if is_text { words.into() } else { json!(number) })
+    Ok(if is_string { string.into() } else { json!(number) })
 }
 
-fn time(scalar: Scalar, bytes: &[u8]) -> Result<Option<Value>, ProtobufError> {
-    let mut parts = FieldReader(bytes);
+fn decode_time(scalar: Scalar, bytes: &[u8]) -> Result<Option<Value>, ProtobufError> {
+    let mut reader = FieldReader(bytes);
     let mut seconds = 0_i64;
     let mut nanoseconds = 0_i32;
-    while let Some((field, wire)) = parts.next()? {
+    while let Some((field, wire)) = reader.next()? {
         match (field, wire) {
-            (1, Wire::Number(value)) => seconds = value.cast_signed(),
-            (2, Wire::Number(value)) => {
+            (1, WireValue::Number(value)) => seconds = value.cast_signed(),
+            (2, WireValue::Number(value)) => {
                 nanoseconds = i32::try_from(value.cast_signed()).unwrap_or(0)
             }
             _ => {}
@@ -260,12 +277,12 @@ fn time(scalar: Scalar, bytes: &[u8]) -> Result<Option<Value>, ProtobufError> {
     if bytes.is_empty() || seconds <= -62_135_596_800 {
         return Ok(None);
     }
-    let at = Instant::from_second(seconds)
+    let instant = Instant::from_second(seconds)
         .and_then(|time| time.plus(SignedDuration::from_nanos(nanoseconds.into())));
-    let at = at.ok_or_else(|| ProtobufError::Illegal("a time".to_owned()))?.utc();
+    let instant = instant.ok_or_else(|| ProtobufError::Illegal("a time".to_owned()))?.utc();
     let format =
         if scalar == Scalar::MicroTime { "%Y-%m-%dT%H:%M:%S.%6fZ" } else { "%Y-%m-%dT%H:%M:%SZ" };
-    Ok(Some(at.strftime(format).to_string().into()))
+    Ok(Some(instant.strftime(format).to_string().into()))
 }
 
 #[cfg(test)]
@@ -289,13 +306,13 @@ mod tests {
         let metadata = bytes(1, &[bytes(1, b"settings"), bytes(8, b"")].concat());
         let entry = bytes(2, &[bytes(1, b"color"), bytes(2, b"blue")].concat());
         let object = decode(&envelope("v1", "ConfigMap", &[metadata, entry].concat())).unwrap();
-        let wanted = json!({
+        let expected = json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",
             "metadata": {"name": "settings"},
             "data": {"color": "blue"},
         });
-        assert_eq!(object, wanted);
+        assert_eq!(object, expected);
     }
 
     #[test]

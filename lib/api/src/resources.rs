@@ -134,8 +134,10 @@ resources! {
 }
 
 /// Kind of a metadata-only object.
+#[deprecated(note = "PARTIAL=>PARTIAL_OBJECT_METADATA")]
 pub const PARTIAL: &str = "PartialObjectMetadata";
 /// Kind of a list of metadata-only objects.
+#[deprecated(note = "PARTIAL_LIST=>PARTIAL_OBJECT_METADATA_LIST")]
 pub const PARTIAL_LIST: &str = "PartialObjectMetadataList";
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::fmt;
 use serde_json::Value;
 
 mod fields;
-mod text;
+mod label_parser;
 
 pub use fields::{FieldSelector, FieldTerm};
 
@@ -75,10 +75,13 @@ pub enum Requirement {
 impl Requirement {
     fn matches(&self, labels: &impl LabelSource) -> bool {
         let number = |key: &String| labels.label(key).and_then(|value| value.parse::<i64>().ok());
-        let among = |values: &[String], value: &str| values.iter().any(|known| known == value);
+        let contains =
+            |values: &[String], value: &str| values.iter().any(|candidate| candidate == value);
         match self {
-            Self::In(key, values) => labels.label(key).is_some_and(|value| among(values, value)),
-            Self::NotIn(key, values) => labels.label(key).is_none_or(|value| !among(values, value)),
+            Self::In(key, values) => labels.label(key).is_some_and(|value| contains(values, value)),
+            Self::NotIn(key, values) => {
+                labels.label(key).is_none_or(|value| !contains(values, value))
+            }
             Self::Exists(key) => labels.label(key).is_some(),
             Self::DoesNotExist(key) => labels.label(key).is_none(),
             Self::GreaterThan(key, bound) => number(key).is_some_and(|value| value > *bound),
@@ -96,7 +99,7 @@ pub struct LabelSelector {
 impl LabelSelector {
     /// Parses the text form: `a=b,c!=d,e in (f,g),h notin (i),j,!k`.
     pub fn parse(text: &str) -> Result<Self, ParseError> {
-        text::parse(text).map(|requirements| Self { requirements })
+        label_parser::parse(text).map(|requirements| Self { requirements })
     }
 
     /// Reads a `LabelSelector` object, or a plain map such as a Service's selector.
@@ -164,21 +167,22 @@ impl fmt::Display for LabelSelector {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = |requirement: &Requirement| match requirement {
             Requirement::In(key, values) if values.len() == 1 => format!("{key}={}", values[0]),
-            Requirement::In(key, values) => format!("{key} in ({})", in_order(values)),
+            Requirement::In(key, values) => format!("{key} in ({})", join_sorted(values)),
             Requirement::NotIn(key, values) if values.len() == 1 => format!("{key}!={}", values[0]),
-            Requirement::NotIn(key, values) => format!("{key} notin ({})", in_order(values)),
+            Requirement::NotIn(key, values) => format!("{key} notin ({})", join_sorted(values)),
             Requirement::Exists(key) => key.clone(),
             Requirement::DoesNotExist(key) => format!("!{key}"),
             Requirement::GreaterThan(key, bound) => format!("{key}>{bound}"),
             Requirement::LessThan(key, bound) => format!("{key}<{bound}"),
         };
         let mut parts: Vec<String> = self.requirements.iter().map(text).collect();
-        parts.sort_by(|one, other| one.trim_start_matches('!').cmp(other.trim_start_matches('!')));
+        parts
+            .sort_by(|left, right| left.trim_start_matches('!').cmp(right.trim_start_matches('!')));
         formatter.write_str(&parts.join(","))
     }
 }
 
-fn in_order(values: &[String]) -> String {
+fn join_sorted(values: &[String]) -> String {
     values
         .iter()
         .map(String::as_str)
@@ -191,17 +195,18 @@ fn in_order(values: &[String]) -> String {
 /// Formats a `LabelSelector` like Go's `String()` method, for the messages and columns that use
 /// that form.
 #[must_use]
+#[deprecated(note = "quoted=>to_go_string")]
 pub fn quoted(selector: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let labels = selector["matchLabels"].as_object().into_iter().flatten();
     let labels: BTreeMap<_, _> = labels.map(|(key, value)| (key, text(value))).collect();
     let labels: String =
         labels.into_iter().map(|(key, value)| format!("{key}: {value},")).collect();
-    let requirement = |one: &Value| {
+    let requirement = |expression: &Value| {
         let values: Vec<String> =
-            one["values"].as_array().into_iter().flatten().map(text).collect();
-        let key = text(&one["key"]);
-        let operator = text(&one["operator"]);
+            expression["values"].as_array().into_iter().flatten().map(text).collect();
+        let key = text(&expression["key"]);
+        let operator = text(&expression["operator"]);
         format!(
             "LabelSelectorRequirement{{Key:{key},Operator:{operator},Values:[{}],}},",
             values.join(" ")

@@ -118,7 +118,7 @@ impl Status {
         Self { status: "Success".into(), details, ..Self::failure(200, "", "") }
     }
 
-    fn about(mut self, group: &str, kind: &str, name: &str) -> Self {
+    fn with_details(mut self, group: &str, kind: &str, name: &str) -> Self {
         self.details = details(group, kind, name);
         self
     }
@@ -127,7 +127,7 @@ impl Status {
     #[must_use]
     pub fn not_found(group: &str, resource: &str, name: &str) -> Self {
         let message = format!("{} {name:?} not found", qualified(group, resource));
-        Self::failure(404, "NotFound", message).about(group, resource, name)
+        Self::failure(404, "NotFound", message).with_details(group, resource, name)
     }
 
     /// 404: no such path.
@@ -143,7 +143,7 @@ impl Status {
     #[must_use]
     pub fn already_exists(group: &str, resource: &str, name: &str) -> Self {
         let message = format!("{} {name:?} already exists", qualified(group, resource));
-        Self::failure(409, "AlreadyExists", message).about(group, resource, name)
+        Self::failure(409, "AlreadyExists", message).with_details(group, resource, name)
     }
 
     /// Marks an `AlreadyExists` error as a `generateName` collision, which the client can retry.
@@ -161,20 +161,20 @@ impl Status {
 
     /// 409: the request conflicts with the object's state.
     #[must_use]
-    pub fn conflict(group: &str, resource: &str, name: &str, why: &str) -> Self {
+    pub fn conflict(group: &str, resource: &str, name: &str, detail: &str) -> Self {
         let message = format!(
-            "Operation cannot be fulfilled on {} {name:?}: {why}",
+            "Operation cannot be fulfilled on {} {name:?}: {detail}",
             qualified(group, resource)
         );
-        Self::failure(409, "Conflict", message).about(group, resource, name)
+        Self::failure(409, "Conflict", message).with_details(group, resource, name)
     }
 
     /// 409: the object changed since it was read.
     #[must_use]
     pub fn modified(group: &str, resource: &str, name: &str) -> Self {
-        let why = "the object has been modified; please apply your changes to the latest version \
-                   and try again";
-        Self::conflict(group, resource, name, why)
+        let detail = "the object has been modified; please apply your changes to the latest \
+                      version and try again";
+        Self::conflict(group, resource, name, detail)
     }
 
     /// 422: the object failed validation.
@@ -182,18 +182,18 @@ impl Status {
     pub fn invalid(group: &str, kind: &str, name: &str, errors: &[FieldError]) -> Self {
         // Deduplicate errors in the message.
         let mut seen = std::collections::HashSet::new();
-        let texts: Vec<String> = errors
+        let messages: Vec<String> = errors
             .iter()
             .map(ToString::to_string)
             .filter(|text| seen.insert(text.clone()))
             .collect();
-        let list = match texts.as_slice() {
+        let list = match messages.as_slice() {
             [] => String::new(),
-            [one] => format!(": {one}"),
+            [message] => format!(": {message}"),
             many => format!(": [{}]", many.join(", ")),
         };
         let message = format!("{} {name:?} is invalid{list}", qualified(group, kind));
-        let mut status = Self::failure(422, "Invalid", message).about(group, kind, name);
+        let mut status = Self::failure(422, "Invalid", message).with_details(group, kind, name);
         if let Some(details) = &mut status.details {
             details.causes = errors
                 .iter()
@@ -207,16 +207,16 @@ impl Status {
         status
     }
 
-    /// 403: the request is not permitted. `why` is appended to the message.
+    /// 403: the request is not permitted. `detail` is appended to the message.
     #[must_use]
-    pub fn forbidden(group: &str, resource: &str, name: &str, why: &str) -> Self {
+    pub fn forbidden(group: &str, resource: &str, name: &str, detail: &str) -> Self {
         let object = qualified(group, resource);
         let message = match (object.is_empty(), name.is_empty()) {
-            (true, _) => format!("forbidden: {why}"),
-            (false, true) => format!("{object} is forbidden: {why}"),
-            (false, false) => format!("{object} {name:?} is forbidden: {why}"),
+            (true, _) => format!("forbidden: {detail}"),
+            (false, true) => format!("{object} is forbidden: {detail}"),
+            (false, false) => format!("{object} {name:?} is forbidden: {detail}"),
         };
-        Self::failure(403, "Forbidden", message).about(group, resource, name)
+        Self::failure(403, "Forbidden", message).with_details(group, resource, name)
     }
 
     /// 401: the client is not authenticated.
@@ -250,7 +250,7 @@ impl Status {
             "{verb} is not supported on resources of kind {:?}",
             qualified(group, resource)
         );
-        Self::failure(405, "MethodNotAllowed", message).about(group, resource, "")
+        Self::failure(405, "MethodNotAllowed", message).with_details(group, resource, "")
     }
 
     /// 406: no encoding that the client accepts.
@@ -305,9 +305,11 @@ impl Status {
 
     /// 504: the server has not seen the resource version yet.
     #[must_use]
-    pub fn resource_version_too_large(wanted: i64, current: i64) -> Self {
-        let mut status =
-            Self::timeout(format!("Too large resource version: {wanted}, current: {current}"), 1);
+    pub fn resource_version_too_large(requested: i64, current: i64) -> Self {
+        let mut status = Self::timeout(
+            format!("Too large resource version: {requested}, current: {current}"),
+            1,
+        );
         if let Some(details) = &mut status.details {
             details.causes.push(StatusCause {
                 reason: "ResourceVersionTooLarge".into(),

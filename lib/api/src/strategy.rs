@@ -37,7 +37,7 @@ const SYSTEM_METADATA: [&str; 6] = [
     "generation",
 ];
 /// User-editable metadata, preserved by kinds whose status updates cannot change any metadata.
-pub const USERS_METADATA: &[&str] = &["labels", "annotations", "finalizers", "ownerReferences"];
+pub const USER_METADATA: &[&str] = &["labels", "annotations", "finalizers", "ownerReferences"];
 
 /// Behaviour of one kind.
 pub trait Strategy: Any + Send + Sync + 'static {
@@ -67,8 +67,8 @@ pub trait Strategy: Any + Send + Sync + 'static {
     fn validate_change(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = self.validate_update(new, old);
         if !errors.is_empty() && !self.is_custom() {
-            let known = self.validate(old);
-            errors.retain(|error| !known.contains(error));
+            let old_errors = self.validate(old);
+            errors.retain(|error| !old_errors.contains(error));
         }
         errors
     }
@@ -110,15 +110,23 @@ pub trait Strategy: Any + Send + Sync + 'static {
     }
 
     /// Restores fields that an update through a subresource other than `/status` may not change.
-    fn prepare_for_part_update(&self, _part: &str, new: &mut Value, old: &Value) {
+    #[deprecated(note = "prepare_for_part_update=>prepare_for_subresource_update")]
+    fn prepare_for_part_update(&self, _subresource: &str, new: &mut Value, old: &Value) {
         *new = old.clone();
     }
 
-    /// Fills in fields that a non-status update omits. `_part` is the subresource name.
-    fn complete_update(&self, _part: &str, _new: &mut Value, _old: &Value, _now: Timestamp) {}
+    /// Fills in fields that a non-status update omits. `_subresource` is the subresource name.
+    fn complete_update(&self, _subresource: &str, _new: &mut Value, _old: &Value, _now: Timestamp) {
+    }
 
     /// Validates an update through a subresource other than `/status`.
-    fn validate_part_update(&self, _part: &str, _new: &Value, _old: &Value) -> Vec<FieldError> {
+    #[deprecated(note = "validate_part_update=>validate_subresource_update")]
+    fn validate_part_update(
+        &self,
+        _subresource: &str,
+        _new: &Value,
+        _old: &Value,
+    ) -> Vec<FieldError> {
         Vec::new()
     }
 
@@ -128,6 +136,7 @@ pub trait Strategy: Any + Send + Sync + 'static {
     }
 
     /// A metadata field whose changes also increment `metadata.generation`.
+    #[deprecated(note = "counted_metadata=>generation_metadata_field")]
     fn counted_metadata(&self) -> Option<&'static str> {
         None
     }
@@ -150,13 +159,14 @@ pub trait Strategy: Any + Send + Sync + 'static {
 
     /// Paths that [`Strategy::field_value`] reads. Only these paths are decoded before it is
     /// called.
+    #[deprecated(note = "selected_parts=>selector_paths")]
     fn selected_parts(&self) -> &'static [&'static str] {
         self.selectable_fields()
     }
 
     /// Value of one of [`Strategy::selectable_fields`]; absent fields select as the empty string.
     fn field_value(&self, object: &Value, path: &str) -> String {
-        selected_text(object, path)
+        selector_value(object, path)
     }
 
     /// Columns of this kind's `Table`.
@@ -167,7 +177,7 @@ pub trait Strategy: Any + Send + Sync + 'static {
 
     /// Paths that a table row reads, for kinds with many large objects. Only these are decoded;
     /// `None` means no restriction.
-    fn shown_parts(&self) -> Option<&'static [&'static str]> {
+    fn table_paths(&self) -> Option<&'static [&'static str]> {
         None
     }
 
@@ -195,7 +205,7 @@ pub trait Strategy: Any + Send + Sync + 'static {
 
 /// Returns the value at a path such as `spec.type` as the string that field selectors compare. An
 /// absent field yields the empty string.
-pub(crate) fn selected_text(object: &Value, path: &str) -> String {
+pub(crate) fn selector_value(object: &Value, path: &str) -> String {
     match crate::pointer::field(object, path) {
         Value::String(text) => text.clone(),
         Value::Null => String::new(),

@@ -70,7 +70,7 @@ pub fn row(
     include: IncludeObject,
     group_version: &str,
 ) -> Value {
-    let object_of_row = match include {
+    let row_object = match include {
         IncludeObject::None => Value::Null,
         IncludeObject::Metadata => partial_object_metadata(object, group_version),
         IncludeObject::Object => resource.to_served(object.clone()),
@@ -78,7 +78,7 @@ pub fn row(
     let strategy = resource.stored().strategy;
     let mut row = Map::from_iter([
         ("cells".into(), strategy.cells(object, now).into()),
-        ("object".into(), object_of_row),
+        ("object".into(), row_object),
     ]);
     row.extend(strategy.row_conditions(object).map(|conditions| ("conditions".into(), conditions)));
     row.into()
@@ -113,6 +113,7 @@ pub fn table<'a>(
 
 /// Builds a one-row table for a subresource object, such as a `Scale`.
 #[must_use]
+#[deprecated(note = "of_part=>subresource_table")]
 pub fn of_part(
     columns: &[Column],
     cells: Vec<Value>,
@@ -120,7 +121,7 @@ pub fn of_part(
     include: IncludeObject,
     group_version: &str,
 ) -> Value {
-    let object_of_row = match include {
+    let row_object = match include {
         IncludeObject::None => Value::Null,
         IncludeObject::Metadata => partial_object_metadata(object, group_version),
         IncludeObject::Object => object.clone(),
@@ -130,7 +131,7 @@ pub fn of_part(
         "apiVersion": group_version,
         "metadata": { "resourceVersion": object["metadata"]["resourceVersion"] },
         "columnDefinitions": definitions(columns),
-        "rows": [{ "cells": cells, "object": object_of_row }],
+        "rows": [{ "cells": cells, "object": row_object }],
     })
 }
 

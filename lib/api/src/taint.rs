@@ -32,6 +32,7 @@ impl Taint {
 
     /// Whether both taints have the same key and effect.
     #[must_use]
+    #[deprecated(note = "is_like=>has_same_key_and_effect")]
     pub fn is_like(&self, other: &Self) -> bool {
         self.key == other.key && self.effect == other.effect
     }
@@ -86,10 +87,10 @@ pub fn untolerated<'a>(
     tolerations: &[Toleration],
     effects: &[&str],
 ) -> Option<&'a Taint> {
-    let counts = |taint: &&Taint| effects.contains(&taint.effect.as_str());
+    let has_effect = |taint: &&Taint| effects.contains(&taint.effect.as_str());
     taints
         .iter()
-        .filter(counts)
+        .filter(has_effect)
         .find(|taint| !tolerations.iter().any(|toleration| toleration.tolerates(taint)))
 }
 

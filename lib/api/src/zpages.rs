@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::{object::meta, status::Status};
 
 /// Media types that both endpoints support.
-const OFFERED: [&str; 3] = ["application/json", "application/yaml", "text/plain"];
+const MEDIA_TYPES: [&str; 3] = ["application/json", "application/yaml", "text/plain"];
 /// First segments of API paths, which `/statusz` omits from its list of debugging paths.
 const API_PATH_PREFIXES: [&str; 5] = [".well-known", "api", "apis", "openapi", "openid"];
 const WARNING: &str = "This endpoint is not meant to be machine parseable, has no formatting \
@@ -24,12 +24,14 @@ const WARNING: &str = "This endpoint is not meant to be machine parseable, has n
 pub struct Component<'a> {
     /// For example, `kubelet`.
     pub name: &'a str,
+    #[deprecated(note = "started=>started_at")]
     pub started: Timestamp,
     pub version: &'a str,
 }
 
 /// A response in the negotiated format.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[deprecated(note = "Page=>ZPageResponse")]
 pub struct Page {
     pub media_type: &'static str,
     pub body: String,
@@ -56,11 +58,11 @@ pub fn statusz(
         .map(|part| format!("/{part}"))
         .collect();
     let lines = || {
-        let up =
+        let uptime =
             format!("{} hr {:02} min {:02} sec", seconds / 3600, seconds / 60 % 60, seconds % 60);
         let started = component.started.strftime("%a %b %e %H:%M:%S UTC %Y");
         format!(
-            "Started: {started}\nUp: {up}\nBinary version: {}\nPaths: {}\n",
+            "Started: {started}\nUp: {uptime}\nBinary version: {}\nPaths: {}\n",
             component.version,
             paths.join(" ")
         )
@@ -98,12 +100,12 @@ fn page(
     fields: impl Fn() -> Value,
 ) -> Result<Page, Status> {
     let name = kind.to_lowercase();
-    match Form::of(accept, kind).ok_or_else(|| Status::not_acceptable(&OFFERED))? {
-        Form::Text => {
+    match Format::negotiate(accept, kind).ok_or_else(|| Status::not_acceptable(&MEDIA_TYPES))? {
+        Format::Text => {
             let body = format!("\n{} {name}\nWarning: {WARNING}\n\n{}", component.name, lines());
             Ok(Page { media_type: "text/plain; charset=utf-8", body, warning: None })
         }
-        Form::Object { version, is_yaml } => {
+        Format::Object { version, is_yaml } => {
             let mut object = fields();
             object["kind"] = kind.into();
             object["apiVersion"] = format!("config.k8s.io/{version}").into();
@@ -118,14 +120,14 @@ fn page(
                     "This version of the {name} endpoint is deprecated. Please use a newer version."
                 )
             });
-            Ok(Page { media_type: OFFERED[usize::from(is_yaml)], body, warning })
+            Ok(Page { media_type: MEDIA_TYPES[usize::from(is_yaml)], body, warning })
         }
     }
 }
 
 /// Response format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Form {
+enum Format {
     Text,
     /// Requires an explicit kind and version:
     /// `application/json;as=Statusz;v=v1beta1;g=config.k8s.io`.
@@ -135,9 +137,9 @@ enum Form {
     },
 }
 
-impl Form {
+impl Format {
     /// Returns the first supported format in an `Accept` header.
-    fn of(accept: &str, kind: &str) -> Option<Self> {
+    fn negotiate(accept: &str, kind: &str) -> Option<Self> {
         if accept.trim().is_empty() {
             return Some(Self::Text);
         }
@@ -151,10 +153,11 @@ impl Form {
                 ("text/plain" | "text/*" | "*/*", [None, None, None]) => Some(Self::Text),
                 (
                     "application/json" | "application/yaml",
-                    [Some(wanted), Some("config.k8s.io"), Some(version)],
-                ) if wanted == kind => {
-                    let version =
-                        ["v1beta1", "v1alpha1"].into_iter().find(|known| *known == version)?;
+                    [Some(requested_kind), Some("config.k8s.io"), Some(version)],
+                ) if requested_kind == kind => {
+                    let version = ["v1beta1", "v1alpha1"]
+                        .into_iter()
+                        .find(|supported| *supported == version)?;
                     Some(Self::Object { version, is_yaml: media.ends_with("yaml") })
                 }
                 _ => None,
@@ -186,8 +189,8 @@ mod tests {
             text.body
         );
         assert!(text.body.ends_with("Paths: /healthz /metrics\n"), "{}", text.body);
-        let wanted = "application/json;v=v1beta1;g=config.k8s.io;as=Statusz";
-        let page = statusz(component(), &paths, now, wanted).unwrap();
+        let accept = "application/json;v=v1beta1;g=config.k8s.io;as=Statusz";
+        let page = statusz(component(), &paths, now, accept).unwrap();
         let object: Value = serde_json::from_str(&page.body).unwrap();
         assert_eq!((page.media_type, page.warning), ("application/json", None));
         assert_eq!(object["apiVersion"], "config.k8s.io/v1beta1");
@@ -201,11 +204,11 @@ mod tests {
     #[test]
     fn structured_response_requires_kind_and_version_in_accept() {
         let flags = BTreeMap::from([("port".to_owned(), "1".to_owned())]);
-        let former =
+        let deprecated =
             flagz(component(), &flags, "application/yaml;as=Flagz;g=config.k8s.io;v=v1alpha1")
                 .unwrap();
-        assert!(former.body.contains("flags:\n  port: '1'\n"), "{}", former.body);
-        assert!(former.warning.unwrap().contains("flagz endpoint is deprecated"));
+        assert!(deprecated.body.contains("flags:\n  port: '1'\n"), "{}", deprecated.body);
+        assert!(deprecated.warning.unwrap().contains("flagz endpoint is deprecated"));
         assert!(flagz(component(), &flags, "").unwrap().body.ends_with("\n\nport=1\n"));
         for accept in [
             "application/json",

@@ -51,8 +51,8 @@ pub fn compile(
     check_type(program.type_())?;
     match program.instantiate() {
         Ok(()) => Ok(program),
-        Err(why) => Err(CompileError {
-            message: format!("program instantiation failed: {why}"),
+        Err(error) => Err(CompileError {
+            message: format!("program instantiation failed: {error}"),
             is_internal: true,
         }),
     }

@@ -26,24 +26,29 @@ const MESSAGE_BYTES_MAX: usize = 5 << 10;
 /// Trims the result of a `messageExpression`. Returns `None` if it is empty, too long or
 /// multi-line.
 #[must_use]
-pub fn sanitize_message(made: &str) -> Option<String> {
-    let text = made.trim();
+pub fn sanitize_message(message: &str) -> Option<String> {
+    let text = message.trim();
     (!text.is_empty() && text.len() <= MESSAGE_BYTES_MAX && !text.contains('\n'))
         .then(|| text.to_owned())
 }
 
 /// The required result type of an expression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[deprecated(note = "Returns=>ResultType")]
 pub enum Returns {
     Any,
     Bool,
     /// A message string.
+    #[deprecated(note = "Text=>String")]
     Text,
     /// An audit annotation value, or null.
+    #[deprecated(note = "TextOrNull=>StringOrNull")]
     TextOrNull,
     /// An apply configuration.
+    #[deprecated(note = "Configuration=>ApplyConfiguration")]
     Configuration,
     /// A list of JSON Patch operations.
+    #[deprecated(note = "Patch=>JsonPatch")]
     Patch,
 }
 
@@ -88,8 +93,10 @@ pub struct Scope {
     /// Type of `params`; `None` leaves the variable undeclared.
     pub params: Option<Type>,
     /// Whether `authorizer` is declared.
+    #[deprecated(note = "authorizer=>has_authorizer")]
     pub authorizer: bool,
     /// Whether the mutation types `Object` and `JSONPatch` can be constructed.
+    #[deprecated(note = "constructs=>has_mutation_types")]
     pub constructs: bool,
     /// Object types reachable from `object` and `params`.
     pub types: TypeTable,
@@ -142,17 +149,17 @@ impl Scope {
     /// Compiles an expression and returns its result type.
     ///
     /// # Errors
-    /// Compilation fails or `returns` does not allow the type. The message matches
+    /// Compilation fails or `result_type` does not allow the type. The message matches
     /// kube-apiserver's.
-    pub fn check(&self, source: &str, returns: Returns) -> Result<Type, CompileError> {
-        let judge = |type_: &Type| match returns.allows(type_) {
+    pub fn check(&self, source: &str, result_type: Returns) -> Result<Type, CompileError> {
+        let check_type = |type_: &Type| match result_type.allows(type_) {
             true => Ok(()),
             false => Err(CompileError::invalid(format!(
                 "must evaluate to {} but got {type_}",
-                returns.type_name()
+                result_type.type_name()
             ))),
         };
-        compile(source, &self.environment(), judge).map(|program| program.type_().clone())
+        compile(source, &self.environment(), check_type).map(|program| program.type_().clone())
     }
 }
 
@@ -165,17 +172,18 @@ impl Default for Scope {
 /// Type provider for the declared object types and, optionally, the mutation types.
 struct ScopeTypes {
     table: TypeTable,
+    #[deprecated(note = "constructs=>has_mutation_types")]
     constructs: bool,
 }
 
 impl Types for ScopeTypes {
     fn field(&self, object: &str, field: &str) -> Option<Type> {
-        let constructed = || {
+        let mutation_field = || {
             Constructed
                 .field(object, field)
                 .filter(|_| self.constructs && Constructed.contains(object))
         };
-        self.table.field(object, field).or_else(constructed)
+        self.table.field(object, field).or_else(mutation_field)
     }
 
     fn contains(&self, object: &str) -> bool {
@@ -184,12 +192,13 @@ impl Types for ScopeTypes {
 }
 
 /// The types that policy mutations can construct: `Object`, its field types, and `JSONPatch`.
+#[deprecated(note = "Constructed=>MutationTypes")]
 pub struct Constructed;
 
 impl Types for Constructed {
     fn field(&self, object: &str, field: &str) -> Option<Type> {
-        let of_patch = matches!(field, "op" | "path" | "from" | "value");
-        (object != "JSONPatch" || of_patch).then_some(Type::Dyn)
+        let is_patch_field = matches!(field, "op" | "path" | "from" | "value");
+        (object != "JSONPatch" || is_patch_field).then_some(Type::Dyn)
     }
 
     fn contains(&self, object: &str) -> bool {
@@ -204,18 +213,18 @@ fn declare_request(table: &mut TypeTable) {
             fields.iter().map(|(field, type_)| ((*field).to_owned(), type_.clone())).collect(),
         );
     };
-    let texts =
+    let string_fields =
         |names: &[&'static str]| names.iter().map(|name| (*name, Type::String)).collect::<Vec<_>>();
-    add("kubernetes.GroupVersionKind", &texts(&["group", "version", "kind"]));
-    add("kubernetes.GroupVersionResource", &texts(&["group", "version", "resource"]));
+    add("kubernetes.GroupVersionKind", &string_fields(&["group", "version", "kind"]));
+    add("kubernetes.GroupVersionResource", &string_fields(&["group", "version", "resource"]));
     let kind = Type::object("kubernetes.GroupVersionKind");
     let resource = Type::object("kubernetes.GroupVersionResource");
-    let mut user = texts(&["username", "uid"]);
+    let mut user = string_fields(&["username", "uid"]);
     user.push(("groups", Type::list(Type::String)));
     user.push(("extra", Type::map(Type::list(Type::String))));
     add("kubernetes.UserInfo", &user);
     let mut request =
-        texts(&["subResource", "requestSubResource", "name", "namespace", "operation"]);
+        string_fields(&["subResource", "requestSubResource", "name", "namespace", "operation"]);
     request.extend([
         ("kind", kind.clone()),
         ("resource", resource.clone()),
@@ -226,7 +235,8 @@ fn declare_request(table: &mut TypeTable) {
         ("options", Type::Dyn),
     ]);
     add(REQUEST, &request);
-    let mut metadata = texts(&["name", "generateName", "namespace", "UID", "resourceVersion"]);
+    let mut metadata =
+        string_fields(&["name", "generateName", "namespace", "UID", "resourceVersion"]);
     metadata.extend([
         ("labels", Type::map(Type::String)),
         ("annotations", Type::map(Type::String)),
@@ -238,7 +248,7 @@ fn declare_request(table: &mut TypeTable) {
     ]);
     add("kubernetes.NamespaceMetadata", &metadata);
     add("kubernetes.NamespaceSpec", &[("finalizers", Type::list(Type::String))]);
-    let mut condition = texts(&["status", "type", "message", "reason"]);
+    let mut condition = string_fields(&["status", "type", "message", "reason"]);
     condition.push(("lastTransitionTime", Type::Timestamp));
     add("kubernetes.NamespaceCondition", &condition);
     let conditions = Type::list(Type::object("kubernetes.NamespaceCondition"));
@@ -254,10 +264,10 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn refused(scope: &Scope, source: &str, returns: Returns, words: &str) {
-        let found = scope.check(source, returns);
+    fn assert_rejected(scope: &Scope, source: &str, result_type: Returns, expected_message: &str) {
+        let found = scope.check(source, result_type);
         assert!(
-            found.as_ref().is_err_and(|error| error.to_string().contains(words)),
+            found.as_ref().is_err_and(|error| error.to_string().contains(expected_message)),
             "{source}: {found:?}"
         );
     }
@@ -275,21 +285,31 @@ mod tests {
         ] {
             assert_eq!(scope.check(source, Returns::Bool), Ok(Type::Bool), "{source}");
         }
-        refused(
+        assert_rejected(
             &scope,
             "... [] bad expression",
             Returns::Bool,
             "compilation failed: ERROR: <input>:1:2: Syntax error",
         );
-        refused(&scope, "request.nothing == ''", Returns::Bool, "undefined field 'nothing'");
+        assert_rejected(
+            &scope,
+            "request.nothing == ''",
+            Returns::Bool,
+            "undefined field 'nothing'",
+        );
         let no_pattern =
             "program instantiation failed: error parsing regexp: missing closing ): `(`";
-        refused(&scope, "request.name.find('(') == ''", Returns::Bool, no_pattern);
-        refused(&scope, "params.max > 1", Returns::Bool, "undeclared reference to 'params'");
-        refused(&scope, "variables.a", Returns::Any, "undefined field 'a'");
-        refused(&scope, "1", Returns::Bool, "must evaluate to bool but got int");
-        refused(&scope, "object.spec", Returns::Bool, "must evaluate to bool but got dyn");
-        refused(
+        assert_rejected(&scope, "request.name.find('(') == ''", Returns::Bool, no_pattern);
+        assert_rejected(
+            &scope,
+            "params.max > 1",
+            Returns::Bool,
+            "undeclared reference to 'params'",
+        );
+        assert_rejected(&scope, "variables.a", Returns::Any, "undefined field 'a'");
+        assert_rejected(&scope, "1", Returns::Bool, "must evaluate to bool but got int");
+        assert_rejected(&scope, "object.spec", Returns::Bool, "must evaluate to bool but got dyn");
+        assert_rejected(
             &scope,
             "1",
             Returns::TextOrNull,
@@ -299,7 +319,7 @@ mod tests {
         scope.params = Some(Type::Dyn);
         assert_eq!(scope.check("variables.a > params.max", Returns::Bool), Ok(Type::Bool));
         scope.authorizer = false;
-        refused(
+        assert_rejected(
             &scope,
             "authorizer.path('/').check('get').allowed()",
             Returns::Bool,
@@ -312,25 +332,30 @@ mod tests {
         let mut scope = Scope::new();
         let configuration = "Object{spec: Object.spec{replicas: 1}}";
         let patch = "[JSONPatch{op: 'add', path: '/a', value: 'b'}]";
-        refused(&scope, configuration, Returns::Any, "compilation failed");
+        assert_rejected(&scope, configuration, Returns::Any, "compilation failed");
         scope.constructs = true;
-        for (source, returns) in [
+        for (source, result_type) in [
             (configuration, Returns::Configuration),
             (patch, Returns::Patch),
             ("[]", Returns::Patch),
         ] {
             assert!(
-                scope.check(source, returns).is_ok(),
+                scope.check(source, result_type).is_ok(),
                 "{source}: {:?}",
-                scope.check(source, returns)
+                scope.check(source, result_type)
             );
         }
-        refused(
+        assert_rejected(
             &scope,
             patch,
             Returns::Configuration,
             "must evaluate to Object but got list(JSONPatch)",
         );
-        refused(&scope, "'x'", Returns::Patch, "must evaluate to list(JSONPatch) but got string");
+        assert_rejected(
+            &scope,
+            "'x'",
+            Returns::Patch,
+            "must evaluate to list(JSONPatch) but got string",
+        );
     }
 }

@@ -8,32 +8,32 @@ use std::{fmt, ops::Deref};
 use arrayvec::ArrayString;
 
 /// Inline capacity. The longest paths built while validating a typical pod are about 90 bytes.
-const SHORT_BYTES_MAX: usize = 108;
+const INLINE_BYTES_MAX: usize = 108;
 
 /// A path such as `spec.ports[0].name`. Empty for the root object.
 #[derive(Clone, Debug)]
-pub struct FieldPath(Text);
+pub struct FieldPath(Repr);
 
 #[derive(Clone, Debug)]
-enum Text {
-    Short(ArrayString<SHORT_BYTES_MAX>),
-    Long(String),
+enum Repr {
+    Inline(ArrayString<INLINE_BYTES_MAX>),
+    Heap(String),
 }
 
 impl FieldPath {
     /// The empty path.
-    pub const ROOT: Self = Self(Text::Short(ArrayString::new_const()));
+    pub const ROOT: Self = Self(Repr::Inline(ArrayString::new_const()));
 
     /// Returns this path with `.name` appended.
     #[must_use]
     pub fn field(&self, name: &str) -> Self {
-        self.followed_by(&[if self.is_empty() { "" } else { "." }, name])
+        self.with_suffix(&[if self.is_empty() { "" } else { "." }, name])
     }
 
     /// Returns this path with `[key]` appended.
     #[must_use]
     pub fn key(&self, key: &str) -> Self {
-        self.followed_by(&["[", key, "]"])
+        self.with_suffix(&["[", key, "]"])
     }
 
     /// Returns this path with `[index]` appended.
@@ -42,13 +42,13 @@ impl FieldPath {
         self.key(itoa::Buffer::new().format(index))
     }
 
-    fn followed_by(&self, parts: &[&str]) -> Self {
-        if let Text::Short(mut text) = self.0
+    fn with_suffix(&self, parts: &[&str]) -> Self {
+        if let Repr::Inline(mut text) = self.0
             && parts.iter().all(|part| text.try_push_str(part).is_ok())
         {
-            return Self(Text::Short(text));
+            return Self(Repr::Inline(text));
         }
-        Self(Text::Long(parts.iter().fold(self.to_string(), |text, part| text + part)))
+        Self(Repr::Heap(parts.iter().fold(self.to_string(), |text, part| text + part)))
     }
 }
 
@@ -57,15 +57,15 @@ impl Deref for FieldPath {
 
     fn deref(&self) -> &str {
         match &self.0 {
-            Text::Short(text) => text,
-            Text::Long(text) => text,
+            Repr::Inline(text) => text,
+            Repr::Heap(text) => text,
         }
     }
 }
 
 impl<T: AsRef<str> + ?Sized> From<&T> for FieldPath {
     fn from(text: &T) -> Self {
-        Self::ROOT.followed_by(&[text.as_ref()])
+        Self::ROOT.with_suffix(&[text.as_ref()])
     }
 }
 

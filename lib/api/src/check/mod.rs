@@ -51,6 +51,7 @@ impl<'a> At<'a> {
     }
 
     /// Iterates over the items of this value, if it is a list.
+    #[deprecated(note = "each=>elements")]
     pub fn each(&self) -> impl Iterator<Item = Self> + use<'a> {
         let path = self.path.clone();
         let list = self.value.as_array().into_iter().flatten();
@@ -58,6 +59,7 @@ impl<'a> At<'a> {
     }
 
     /// Iterates over the entries of the map in `field`.
+    #[deprecated(note = "members=>entries")]
     pub fn members(&self, field: &str) -> impl Iterator<Item = (&'a str, Self)> + use<'a> {
         let at = self.get(field);
         let map = at.value.as_object().into_iter().flatten();
@@ -112,22 +114,23 @@ impl<'a> At<'a> {
     /// Returns the same value under another path, for errors that Kubernetes does not report at the
     /// field's real path.
     #[must_use]
-    pub fn shown_at(&self, path: impl Into<FieldPath>) -> Self {
+    pub fn with_path(&self, path: impl Into<FieldPath>) -> Self {
         Self { value: self.value, path: path.into() }
     }
 
     /// Reports an `Invalid` error that quotes `value` instead of the field's value.
+    #[deprecated(note = "quote=>invalid_value")]
     pub fn quote(&self, value: &Value, detail: impl Into<String>, errors: &mut Errors) {
         errors.push(FieldError::invalid(&self.path, value, detail));
     }
 
     /// Reports an `Invalid` error for a string. An absent value is quoted as `""`.
-    pub fn quote_text(&self, detail: impl Into<String>, errors: &mut Errors) {
+    pub fn invalid_string(&self, detail: impl Into<String>, errors: &mut Errors) {
         self.quote(&json!(self.text()), detail, errors);
     }
 
     /// Reports a `Required` error for each of `fields` that is absent or empty.
-    pub fn must_have(&self, fields: &[&str], errors: &mut Errors) {
+    pub fn require_fields(&self, fields: &[&str], errors: &mut Errors) {
         fields
             .iter()
             .map(|field| self.get(field))
@@ -136,7 +139,7 @@ impl<'a> At<'a> {
     }
 
     /// Reports an `Invalid` error that omits the value.
-    pub fn invalid_unquoted(&self, detail: impl Into<String>, errors: &mut Errors) {
+    pub fn invalid_without_value(&self, detail: impl Into<String>, errors: &mut Errors) {
         errors.push(FieldError {
             value: String::new(),
             ..FieldError::invalid(&self.path, self.value, detail)
@@ -167,6 +170,7 @@ impl<'a> At<'a> {
     }
 
     /// Reports a `TooMany` error if there are more than `limit` items.
+    #[deprecated(note = "too_many=>max_items")]
     pub fn too_many(&self, limit: usize, errors: &mut Errors) {
         if self.len() > limit {
             errors.push(FieldError {
@@ -179,7 +183,7 @@ impl<'a> At<'a> {
     }
 
     /// Reports a `TooLong` error if the string exceeds `limit` bytes.
-    pub fn at_most_bytes(&self, limit: usize, errors: &mut Errors) {
+    pub fn max_bytes(&self, limit: usize, errors: &mut Errors) {
         if self.text().len() > limit {
             errors.push(FieldError::too_long(&self.path, limit));
         }
@@ -188,11 +192,11 @@ impl<'a> At<'a> {
     /// Reports a `Required` error if the value is absent or the empty string. Returns whether it is
     /// set.
     pub fn must_be_set(&self, errors: &mut Errors) -> bool {
-        let set = self.is_set() && self.value != "";
-        if !set {
+        let is_set = self.is_set() && self.value != "";
+        if !is_set {
             self.required("", errors);
         }
-        set
+        is_set
     }
 
     /// Requires the value, if set, to be one of `supported`.
@@ -224,7 +228,7 @@ impl<'a> At<'a> {
     }
 
     /// Requires the string to be one of `supported`. An absent value is treated as `""`.
-    pub fn text_one_of(&self, supported: &[&str], errors: &mut Errors) {
+    pub fn string_one_of(&self, supported: &[&str], errors: &mut Errors) {
         if !supported.contains(&self.text()) {
             errors.push(FieldError::not_supported(&self.path, &json!(self.text()), supported));
         }
@@ -232,10 +236,11 @@ impl<'a> At<'a> {
 
     /// Validates the string with a name rule, even if it is empty.
     pub fn validate_with(&self, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
-        rule(self.text()).into_iter().for_each(|reason| self.quote_text(reason, errors));
+        rule(self.text()).into_iter().for_each(|reason| self.invalid_string(reason, errors));
     }
 
     /// Validates the string with a name rule, unless it is empty.
+    #[deprecated(note = "named=>validate_if_non_empty")]
     pub fn named(&self, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
         if !self.text().is_empty() {
             rule(self.text()).into_iter().for_each(|reason| self.invalid(reason, errors));
@@ -243,7 +248,7 @@ impl<'a> At<'a> {
     }
 
     /// Requires a non-empty string that satisfies a name rule.
-    pub fn must_be_named(&self, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
+    pub fn require_valid_name(&self, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
         if self.must_be_set(errors) {
             self.named(rule, errors);
         }
@@ -294,59 +299,69 @@ impl<'a> At<'a> {
         }
     }
 
-    /// Like `immutable`, but prints the value as the Kubernetes internal type `shape`.
-    pub fn immutable_as(&self, shape: &str, old: &At<'_>, errors: &mut Errors) {
+    /// Like `immutable`, but prints the value as the Kubernetes internal type `type_name`.
+    pub fn immutable_as(&self, type_name: &str, old: &At<'_>, errors: &mut Errors) {
         if self.value != old.value {
-            errors.push(FieldError::invalid_as(shape, &self.path, self.value, validate::IMMUTABLE));
+            errors.push(FieldError::invalid_as(
+                type_name,
+                &self.path,
+                self.value,
+                validate::IMMUTABLE,
+            ));
         }
     }
 
-    /// Like `duplicate`, but prints the value as the Kubernetes internal type `shape`.
-    pub fn duplicate_as(&self, shape: &str, errors: &mut Errors) {
-        let value = internal::quote(shape, self.value);
+    /// Like `duplicate`, but prints the value as the Kubernetes internal type `type_name`.
+    pub fn duplicate_as(&self, type_name: &str, errors: &mut Errors) {
+        let value = internal::quote(type_name, self.value);
         errors.push(FieldError { value, ..FieldError::duplicate(&self.path, &Value::Null) });
     }
 
     /// Requires the value, if set, to be a non-negative integer or a percentage.
-    pub fn count_or_percent(&self, errors: &mut Errors) {
+    pub fn int_or_percent(&self, errors: &mut Errors) {
         match self.value {
-            Value::String(text) if percent(text).is_none() => self.invalid(NO_PERCENT, errors),
+            Value::String(text) if parse_percent(text).is_none() => {
+                self.invalid(INVALID_PERCENT, errors)
+            }
             _ => self.not_negative(errors),
         }
     }
 
     /// Whether an integer or percentage is zero. Absent values and malformed strings count as zero.
     #[must_use]
-    pub fn counts_nothing(&self) -> bool {
+    pub fn is_zero_int_or_percent(&self) -> bool {
         match self.value {
             Value::Number(number) => number.as_i64() == Some(0),
-            Value::String(text) => percent(text).or_else(|| text.parse().ok()).unwrap_or(0) == 0,
+            Value::String(text) => {
+                parse_percent(text).or_else(|| text.parse().ok()).unwrap_or(0) == 0
+            }
             _ => true,
         }
     }
 
     /// Rejects a percentage above 100.
-    pub fn at_most_all(&self, errors: &mut Errors) {
-        if self.value.as_str().and_then(percent).is_some_and(|percent| percent > 100) {
+    pub fn at_most_100_percent(&self, errors: &mut Errors) {
+        if self.value.as_str().and_then(parse_percent).is_some_and(|percent| percent > 100) {
             self.invalid("must not be greater than 100%", errors);
         }
     }
 
     /// Like [`At::label_selector`], and returns whether the selector is valid.
+    #[deprecated(note = "is_label_selector=>check_label_selector")]
     pub fn is_label_selector(&self, errors: &mut Errors) -> bool {
-        let before = errors.len();
+        let error_count = errors.len();
         self.label_selector(errors);
-        errors.len() == before
+        errors.len() == error_count
     }
 
     /// Reports an `Invalid` error for the whole selector, printing its fields in Kubernetes' order.
     pub fn invalid_selector(&self, detail: &str, errors: &mut Errors) {
         let members = ["matchLabels", "matchExpressions"].map(|field| (field, self.get(field)));
-        let shown = members
+        let formatted = members
             .iter()
             .filter(|(_, at)| at.is_set())
             .map(|(field, at)| format!("{field:?}:{}", at.value));
-        let value = format!("{{{}}}", shown.collect::<Vec<_>>().join(","));
+        let value = format!("{{{}}}", formatted.collect::<Vec<_>>().join(","));
         errors.push(FieldError { value, ..FieldError::invalid(&self.path, self.value, detail) });
     }
 
@@ -363,6 +378,7 @@ impl<'a> At<'a> {
 
     /// Checks that a selector requirement has values if and only if its operator takes them.
     /// Returns false for an unknown operator.
+    #[deprecated(note = "operands=>validate_operator_values")]
     pub fn operands(&self, errors: &mut Errors) -> bool {
         let values = self.get("values");
         match self.get("operator").text() {
@@ -382,17 +398,19 @@ impl<'a> At<'a> {
     }
 
     /// Validates the key and values of a label selector requirement.
+    #[deprecated(note = "label_and_values=>validate_key_and_values")]
     pub fn label_and_values(&self, errors: &mut Errors) {
         self.get("key").validate_with(names::qualified_name, errors);
         self.items("values").for_each(|value| value.validate_with(names::label_value, errors));
     }
 }
 
-const NO_PERCENT: &str = "a valid percent string must be a numeric string followed by an ending \
-                          '%' (e.g. '1%',  or '93%', regex used for validation is '[0-9]+%')";
+const INVALID_PERCENT: &str = "a valid percent string must be a numeric string followed by an \
+                               ending '%' (e.g. '1%',  or '93%', regex used for validation is \
+                               '[0-9]+%')";
 
 /// Parses a percentage such as `93%`, saturating on overflow.
-fn percent(text: &str) -> Option<u64> {
+fn parse_percent(text: &str) -> Option<u64> {
     let digits = text.strip_suffix('%')?;
     let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
     is_number.then(|| digits.parse().unwrap_or(u64::MAX))
@@ -400,6 +418,7 @@ fn percent(text: &str) -> Option<u64> {
 
 /// Whether a label selector matches a JSON map of labels.
 #[must_use]
+#[deprecated(note = "selects=>selector_matches")]
 pub fn selects(selector: &Value, labels: &Value) -> bool {
     let labels = labels.as_object().into_iter().flatten();
     let labels: std::collections::BTreeMap<String, String> = labels
@@ -410,13 +429,13 @@ pub fn selects(selector: &Value, labels: &Value) -> bool {
 
 /// Whether the specs of two objects are equal, ignoring `fields`.
 #[must_use]
-pub fn same_spec_but(new: &Value, old: &Value, fields: &[&str]) -> bool {
-    let rest = |object: &Value| {
+pub fn specs_equal_except(new: &Value, old: &Value, fields: &[&str]) -> bool {
+    let other_fields = |object: &Value| {
         let mut spec = object["spec"].as_object().cloned().unwrap_or_default();
         spec.retain(|name, _| !fields.contains(&name.as_str()));
         spec
     };
-    rest(new) == rest(old)
+    other_fields(new) == other_fields(old)
 }
 
 /// Whether the object has a condition of type `type_` with status `True`.
@@ -437,17 +456,17 @@ mod tests {
         let spec = At::root(&object).get("spec");
         let mut errors = Vec::new();
         spec.items("ports").for_each(|port| port.get("port").not_negative(&mut errors));
-        spec.get("max").count_or_percent(&mut errors);
+        spec.get("max").int_or_percent(&mut errors);
         spec.get("none").must_be_set(&mut errors);
         spec.get("selector").label_selector(&mut errors);
         let paths: Vec<_> = errors.iter().map(|error| error.field.as_str()).collect();
         let expression = "spec.selector.matchExpressions[0]";
-        let wanted = ["spec.ports[1].port", "spec.max", "spec.none"].map(str::to_owned);
-        let wanted: Vec<_> = wanted
+        let expected = ["spec.ports[1].port", "spec.max", "spec.none"].map(str::to_owned);
+        let expected: Vec<_> = expected
             .into_iter()
             .chain([format!("{expression}.values"), format!("{expression}.key")])
             .collect();
-        assert_eq!(paths, wanted);
+        assert_eq!(paths, expected);
     }
 
     #[test]
@@ -468,14 +487,17 @@ mod tests {
     #[test]
     fn percentages_must_be_digits_followed_by_percent_sign() {
         assert_eq!(
-            (percent("93%"), percent("93"), percent("-1%"), percent("%")),
+            (parse_percent("93%"), parse_percent("93"), parse_percent("-1%"), parse_percent("%")),
             (Some(93), None, None, None)
         );
-        assert_eq!((percent("+1%"), percent("99999999999999999999%")), (None, Some(u64::MAX)));
-        let nothing = |value: Value| At::root(&value).counts_nothing();
+        assert_eq!(
+            (parse_percent("+1%"), parse_percent("99999999999999999999%")),
+            (None, Some(u64::MAX))
+        );
+        let is_zero = |value: Value| At::root(&value).is_zero_int_or_percent();
         assert!(
-            [json!(0), json!("0%"), json!("00%"), json!("x%")].into_iter().all(nothing)
-                && !nothing(json!("1%"))
+            [json!(0), json!("0%"), json!("00%"), json!("x%")].into_iter().all(is_zero)
+                && !is_zero(json!("1%"))
         );
     }
 }

@@ -27,10 +27,14 @@ pub fn not_negative(object: &Value, pointer: &str, errors: &mut Vec<FieldError>)
 
 /// Rejects a change to the value at `pointer`.
 pub fn immutable(new: &Value, old: &Value, pointer: &str, errors: &mut Vec<FieldError>) {
-    let before = old.at(pointer);
-    let after = new.at(pointer);
-    if before != after {
-        errors.push(FieldError::invalid(path(pointer), after.unwrap_or(&Value::Null), IMMUTABLE));
+    let old_value = old.at(pointer);
+    let new_value = new.at(pointer);
+    if old_value != new_value {
+        errors.push(FieldError::invalid(
+            path(pointer),
+            new_value.unwrap_or(&Value::Null),
+            IMMUTABLE,
+        ));
     }
 }
 
@@ -66,13 +70,13 @@ pub fn workload_selector(object: &Value, errors: &mut Vec<FieldError>) -> bool {
         selector.invalid("empty selector is invalid for deployment", errors);
         return true;
     }
-    template_is_selected(&At::root(object).get("spec"), errors);
+    selector_matches_template(&At::root(object).get("spec"), errors);
     true
 }
 
 /// Requires a workload's selector to match its template's labels. A missing selector matches
 /// nothing.
-pub fn template_is_selected(spec: &At<'_>, errors: &mut Vec<FieldError>) {
+pub fn selector_matches_template(spec: &At<'_>, errors: &mut Vec<FieldError>) {
     let labels = spec.get("template.metadata.labels");
     if spec.get("selector").is_absent() || !selects(spec.get("selector").value, labels.value) {
         labels.invalid("`selector` does not match template `labels`", errors);
@@ -81,13 +85,13 @@ pub fn template_is_selected(spec: &At<'_>, errors: &mut Vec<FieldError>) {
 
 /// Parses a non-negative quantity, or records an error and returns `None`.
 pub fn quantity(value: &Value, field: &str, errors: &mut Vec<FieldError>) -> Option<Quantity> {
-    let written = match value {
+    let serialized = match value {
         Value::String(text) => text.clone(),
         other => other.to_string(),
     };
-    match written.parse::<Quantity>() {
+    match serialized.parse::<Quantity>() {
         Ok(quantity) if quantity.is_negative() => {
-            errors.push(FieldError::invalid(field, &json!(written), NOT_NEGATIVE));
+            errors.push(FieldError::invalid(field, &json!(serialized), NOT_NEGATIVE));
             None
         }
         Ok(quantity) => Some(quantity),

@@ -13,7 +13,7 @@ const CURRENT_METRICS: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
 const CONDITIONS: &str = "autoscaling.alpha.kubernetes.io/conditions";
 const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
 /// Annotations that only a conversion writes.
-const ROUND_TRIP: [&str; 6] = [
+const ROUND_TRIP_ANNOTATIONS: [&str; 6] = [
     METRICS,
     CURRENT_METRICS,
     CONDITIONS,
@@ -25,9 +25,9 @@ const ROUND_TRIP: [&str; 6] = [
 const DEFAULT_UTILIZATION: i64 = 80;
 
 /// A metric's field: its path in v2 and its name in v1.
-type Pair = (&'static str, &'static str);
+type FieldMapping = (&'static str, &'static str);
 
-const RESOURCE: &[Pair] = &[
+const RESOURCE: &[FieldMapping] = &[
     ("/name", "name"),
     ("/container", "container"),
     ("/target/averageUtilization", "targetAverageUtilization"),
@@ -35,13 +35,13 @@ const RESOURCE: &[Pair] = &[
     ("/current/averageUtilization", "currentAverageUtilization"),
     ("/current/averageValue", "currentAverageValue"),
 ];
-const PODS: &[Pair] = &[
+const PODS: &[FieldMapping] = &[
     ("/metric/name", "metricName"),
     ("/metric/selector", "selector"),
     ("/target/averageValue", "targetAverageValue"),
     ("/current/averageValue", "currentAverageValue"),
 ];
-const OBJECT: &[Pair] = &[
+const OBJECT: &[FieldMapping] = &[
     ("/describedObject", "target"),
     ("/metric/name", "metricName"),
     ("/metric/selector", "selector"),
@@ -50,7 +50,7 @@ const OBJECT: &[Pair] = &[
     ("/target/averageValue", "averageValue"),
     ("/current/averageValue", "averageValue"),
 ];
-const EXTERNAL: &[Pair] = &[
+const EXTERNAL: &[FieldMapping] = &[
     ("/metric/name", "metricName"),
     ("/metric/selector", "metricSelector"),
     ("/target/value", "targetValue"),
@@ -59,7 +59,7 @@ const EXTERNAL: &[Pair] = &[
     ("/current/averageValue", "currentAverageValue"),
 ];
 /// Each metric source's field name, with its field mappings.
-const SOURCES: [(&str, &[Pair]); 5] = [
+const SOURCES: [(&str, &[FieldMapping]); 5] = [
     ("resource", RESOURCE),
     ("containerResource", RESOURCE),
     ("pods", PODS),
@@ -69,13 +69,13 @@ const SOURCES: [(&str, &[Pair]); 5] = [
 
 /// Whether a metric is from the spec (target) or the status (current).
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Half {
+enum MetricSide {
     Target,
     Current,
 }
 
-impl Half {
-    fn takes(self, pointer: &str) -> bool {
+impl MetricSide {
+    fn includes(self, pointer: &str) -> bool {
         let other = if self == Self::Target { "/current/" } else { "/target/" };
         !pointer.starts_with(other)
     }
@@ -87,8 +87,9 @@ impl Conversion for AutoscalerConversion {
     fn to_stored(&self, mut served: Value) -> Value {
         served["apiVersion"] = "autoscaling/v2".into();
         let mut metrics = annotation(&served, METRICS)
-            .map_or_else(Vec::new, |list| each(&list, Half::Target, to_v2));
-        if let Some(utilization) = take(&mut served, "spec", "targetCPUUtilizationPercentage") {
+            .map_or_else(Vec::new, |list| convert_metrics(&list, MetricSide::Target, to_v2));
+        if let Some(utilization) = take_field(&mut served, "spec", "targetCPUUtilizationPercentage")
+        {
             metrics.push(cpu_target(utilization));
         }
         if metrics.is_empty() {
@@ -96,18 +97,18 @@ impl Conversion for AutoscalerConversion {
         }
         served["spec"]["metrics"] = metrics.into();
         if let Some(behavior) = annotation(&served, BEHAVIOR) {
-            let behavior = rename_members(&behavior, str::to_ascii_lowercase);
+            let behavior = change_key_case(&behavior, str::to_ascii_lowercase);
             if behavior.as_object().is_some_and(|behavior| !behavior.is_empty()) {
                 served["spec"]["behavior"] = behavior;
             }
         }
-        let utilization = take(&mut served, "status", "currentCPUUtilizationPercentage");
-        let seen = match annotation(&served, CURRENT_METRICS) {
-            Some(list) => each(&list, Half::Current, to_v2),
+        let utilization = take_field(&mut served, "status", "currentCPUUtilizationPercentage");
+        let current_metrics = match annotation(&served, CURRENT_METRICS) {
+            Some(list) => convert_metrics(&list, MetricSide::Current, to_v2),
             None => utilization.map(cpu_current).into_iter().collect(),
         };
-        if !seen.is_empty() {
-            served["status"]["currentMetrics"] = seen.into();
+        if !current_metrics.is_empty() {
+            served["status"]["currentMetrics"] = current_metrics.into();
         }
         if let Some(conditions) = annotation(&served, CONDITIONS) {
             served["status"]["conditions"] = conditions;
@@ -119,8 +120,8 @@ impl Conversion for AutoscalerConversion {
     fn to_served(&self, mut stored: Value) -> Value {
         stored["apiVersion"] = "autoscaling/v1".into();
         drop_annotations(&mut stored);
-        let mut saved: Vec<(&str, Value)> = Vec::new();
-        let metrics = take(&mut stored, "spec", "metrics").unwrap_or_default();
+        let mut annotations: Vec<(&str, Value)> = Vec::new();
+        let metrics = take_field(&mut stored, "spec", "metrics").unwrap_or_default();
         let utilization =
             |metric: &&Value| !metric["resource"]["target"]["averageUtilization"].is_null();
         let (cpu, others): (Vec<&Value>, Vec<&Value>) = metrics
@@ -134,31 +135,39 @@ impl Conversion for AutoscalerConversion {
         }
         if !others.is_empty() {
             let others: Vec<Value> =
-                others.into_iter().map(|metric| to_v1(metric, Half::Target)).collect();
-            saved.push((METRICS, others.into()));
+                others.into_iter().map(|metric| to_v1(metric, MetricSide::Target)).collect();
+            annotations.push((METRICS, others.into()));
         }
-        if let Some(behavior) = take(&mut stored, "spec", "behavior") {
-            saved.push((BEHAVIOR, rename_members(&behavior, str::to_ascii_uppercase)));
+        if let Some(behavior) = take_field(&mut stored, "spec", "behavior") {
+            annotations.push((BEHAVIOR, change_key_case(&behavior, str::to_ascii_uppercase)));
         }
-        if let Some(seen) = take(&mut stored, "status", "currentMetrics")
-            .filter(|seen| seen.as_array().is_some_and(|seen| !seen.is_empty()))
+        if let Some(current_metrics) =
+            take_field(&mut stored, "status", "currentMetrics").filter(|current_metrics| {
+                current_metrics
+                    .as_array()
+                    .is_some_and(|current_metrics| !current_metrics.is_empty())
+            })
         {
-            let cpu = seen.as_array().into_iter().flatten().filter(|metric| is_cpu(metric));
+            let cpu =
+                current_metrics.as_array().into_iter().flatten().filter(|metric| is_cpu(metric));
             for value in cpu.filter_map(|metric| metric.at("/resource/current/averageUtilization"))
             {
                 stored["status"]["currentCPUUtilizationPercentage"] = value.clone();
             }
-            saved.push((CURRENT_METRICS, each(&seen, Half::Current, to_v1).into()));
+            annotations.push((
+                CURRENT_METRICS,
+                convert_metrics(&current_metrics, MetricSide::Current, to_v1).into(),
+            ));
         }
         if let Some(status) = stored.get_mut("status").and_then(Value::as_object_mut) {
             status.entry("currentReplicas").or_insert_with(|| 0.into());
         }
         if let Some(conditions) =
-            take(&mut stored, "status", "conditions").filter(|list| *list != json!([]))
+            take_field(&mut stored, "status", "conditions").filter(|list| *list != json!([]))
         {
-            saved.push((CONDITIONS, conditions));
+            annotations.push((CONDITIONS, conditions));
         }
-        for (name, value) in saved {
+        for (name, value) in annotations {
             stored["metadata"]["annotations"][name] = value.to_string().into();
         }
         stored
@@ -169,8 +178,8 @@ impl Conversion for AutoscalerConversion {
     }
 }
 
-fn take(object: &mut Value, part: &str, field: &str) -> Option<Value> {
-    object.get_mut(part)?.as_object_mut()?.remove(field)
+fn take_field(object: &mut Value, section: &str, field: &str) -> Option<Value> {
+    object.get_mut(section)?.as_object_mut()?.remove(field)
 }
 
 /// Parses a JSON annotation. Invalid JSON is treated as absent.
@@ -183,14 +192,18 @@ fn drop_annotations(object: &mut Value) {
     let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) else {
         return;
     };
-    annotations.retain(|name, _| !ROUND_TRIP.contains(&name.as_str()));
+    annotations.retain(|name, _| !ROUND_TRIP_ANNOTATIONS.contains(&name.as_str()));
     if annotations.is_empty() {
         metadata.remove("annotations");
     }
 }
 
-fn each(list: &Value, half: Half, convert: fn(&Value, Half) -> Value) -> Vec<Value> {
-    list.as_array().into_iter().flatten().map(|metric| convert(metric, half)).collect()
+fn convert_metrics(
+    list: &Value,
+    side: MetricSide,
+    convert: fn(&Value, MetricSide) -> Value,
+) -> Vec<Value> {
+    list.as_array().into_iter().flatten().map(|metric| convert(metric, side)).collect()
 }
 
 fn is_cpu(metric: &Value) -> bool {
@@ -209,18 +222,18 @@ fn cpu_current(utilization: Value) -> Value {
     })
 }
 
-fn to_v1(metric: &Value, half: Half) -> Value {
+fn to_v1(metric: &Value, side: MetricSide) -> Value {
     let mut converted = json!({ "type": metric["type"] });
-    for (source, pairs) in SOURCES {
+    for (source, mappings) in SOURCES {
         let Some(from) = metric.get(source) else { continue };
         let mut to = Map::new();
-        for (v2, v1) in pairs.iter().filter(|(v2, _)| half.takes(v2)) {
+        for (v2, v1) in mappings.iter().filter(|(v2, _)| side.includes(v2)) {
             if let Some(value) = from.at(v2) {
                 to.insert((*v1).to_owned(), value.clone());
             }
         }
         // Quantities that are required in v1.
-        for field in always_written(source, half) {
+        for field in required_v1_fields(source, side) {
             to.entry(*field).or_insert_with(|| "0".into());
         }
         converted[source] = to.into();
@@ -228,27 +241,29 @@ fn to_v1(metric: &Value, half: Half) -> Value {
     converted
 }
 
-fn always_written(source: &str, half: Half) -> &'static [&'static str] {
-    match (source, half) {
-        ("object", Half::Target) => &["targetValue"],
-        ("pods", Half::Target) => &["targetAverageValue"],
-        ("object" | "external", Half::Current) => &["currentValue"],
-        ("resource" | "containerResource" | "pods", Half::Current) => &["currentAverageValue"],
+fn required_v1_fields(source: &str, side: MetricSide) -> &'static [&'static str] {
+    match (source, side) {
+        ("object", MetricSide::Target) => &["targetValue"],
+        ("pods", MetricSide::Target) => &["targetAverageValue"],
+        ("object" | "external", MetricSide::Current) => &["currentValue"],
+        ("resource" | "containerResource" | "pods", MetricSide::Current) => {
+            &["currentAverageValue"]
+        }
         _ => &[],
     }
 }
 
-fn to_v2(metric: &Value, half: Half) -> Value {
+fn to_v2(metric: &Value, side: MetricSide) -> Value {
     let mut converted = json!({ "type": metric["type"] });
-    for (source, pairs) in SOURCES {
+    for (source, mappings) in SOURCES {
         let Some(from) = metric.get(source) else { continue };
         let mut to = json!({});
-        for (v2, v1) in pairs.iter().filter(|(v2, _)| half.takes(v2)) {
+        for (v2, v1) in mappings.iter().filter(|(v2, _)| side.includes(v2)) {
             if let Some(value) = from.get(v1) {
-                put(&mut to, v2, value);
+                set_at_pointer(&mut to, v2, value);
             }
         }
-        if half == Half::Target {
+        if side == MetricSide::Target {
             set_target_type(source, &mut to["target"]);
         }
         converted[source] = to;
@@ -271,28 +286,28 @@ fn set_target_type(source: &str, target: &mut Value) {
     }
 }
 
-fn put(object: &mut Value, pointer: &str, value: &Value) {
-    let mut place = object;
-    for step in pointer.trim_start_matches('/').split('/') {
-        place = &mut place[step];
+fn set_at_pointer(object: &mut Value, pointer: &str, value: &Value) {
+    let mut target = object;
+    for segment in pointer.trim_start_matches('/').split('/') {
+        target = &mut target[segment];
     }
-    *place = value.clone();
+    *target = value.clone();
 }
 
 /// Recursively changes the case of each key's first character. The behavior annotation uses Go
 /// field names.
-fn rename_members(value: &Value, case: fn(&str) -> String) -> Value {
+fn change_key_case(value: &Value, case: fn(&str) -> String) -> Value {
     match value {
         Value::Object(members) => {
             let renamed =
                 members.iter().filter(|(_, value)| !value.is_null()).map(|(name, value)| {
                     let (first, rest) =
                         name.split_at(name.chars().next().map_or(0, char::len_utf8));
-                    (case(first) + rest, rename_members(value, case))
+                    (case(first) + rest, change_key_case(value, case))
                 });
             Value::Object(renamed.collect())
         }
-        Value::Array(items) => items.iter().map(|item| rename_members(item, case)).collect(),
+        Value::Array(items) => items.iter().map(|item| change_key_case(item, case)).collect(),
         other => other.clone(),
     }
 }

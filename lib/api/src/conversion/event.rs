@@ -34,22 +34,31 @@ pub struct EventConversion;
 impl Conversion for EventConversion {
     fn to_stored(&self, mut served: Value) -> Value {
         served["apiVersion"] = "v1".into();
-        for (there, here) in FIELDS {
-            served.as_object_mut().into_iter().for_each(|object| rename(object, there, here));
+        for (events_name, core_name) in FIELDS {
+            served
+                .as_object_mut()
+                .into_iter()
+                .for_each(|object| rename(object, events_name, core_name));
         }
         served
     }
 
     fn to_served(&self, mut stored: Value) -> Value {
         stored["apiVersion"] = "events.k8s.io/v1".into();
-        for (there, here) in FIELDS {
-            stored.as_object_mut().into_iter().for_each(|object| rename(object, here, there));
+        for (events_name, core_name) in FIELDS {
+            stored
+                .as_object_mut()
+                .into_iter()
+                .for_each(|object| rename(object, core_name, events_name));
         }
         stored
     }
 
     fn stored_field(&self, served: &str) -> Option<&'static str> {
-        SELECTABLE.iter().find(|(there, _)| *there == served).map(|(_, here)| *here)
+        SELECTABLE
+            .iter()
+            .find(|(events_name, _)| *events_name == served)
+            .map(|(_, core_name)| *core_name)
     }
 }
 

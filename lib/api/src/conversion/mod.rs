@@ -4,7 +4,7 @@
 //! field is kept in annotations so that it survives a round trip.
 
 pub mod autoscaler;
-pub mod definition;
+pub mod crd;
 pub mod event;
 
 use serde_json::{Map, Value};

@@ -9,15 +9,15 @@ use serde_json::Value;
 use crate::object::{meta, set_condition, text};
 
 /// The annotation's key.
-pub const APPROVAL: &str = "api-approved.kubernetes.io";
+pub const APPROVAL_ANNOTATION: &str = "api-approved.kubernetes.io";
 const CONDITION: &str = "KubernetesAPIApprovalPolicyConformant";
-const SEE: &str = "see https://github.com/kubernetes/enhancements/pull/1111";
+const SEE_ALSO: &str = "see https://github.com/kubernetes/enhancements/pull/1111";
 
 /// The approval state of a CRD in a protected group. Each variant holds the condition's message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Approval {
     /// The annotation is the URL of the approval.
-    Given(String),
+    Approved(String),
     /// The annotation starts with `unapproved`.
     Bypassed(String),
     /// The annotation is absent or empty.
@@ -29,28 +29,31 @@ pub enum Approval {
 impl Approval {
     /// The CRD's approval state; `None` if its group is not protected.
     #[must_use]
-    pub fn of(definition: &Value) -> Option<Self> {
-        let group = text(definition, "/spec/group");
+    #[deprecated(note = "of=>from_crd")]
+    pub fn of(crd: &Value) -> Option<Self> {
+        let group = text(crd, "/spec/group");
         let is_protected = ["k8s.io", "kubernetes.io"]
             .iter()
-            .any(|own| group == *own || group.ends_with(&format!(".{own}")));
-        let annotated = meta::annotation(definition, APPROVAL).unwrap_or_default();
-        let is_address = annotated
+            .any(|domain| group == *domain || group.ends_with(&format!(".{domain}")));
+        let annotation = meta::annotation(crd, APPROVAL_ANNOTATION).unwrap_or_default();
+        let is_url = annotation
             .split_once("://")
             .is_some_and(|(scheme, host)| !scheme.is_empty() && !host.is_empty());
         is_protected.then(|| {
-            if annotated.is_empty() {
+            if annotation.is_empty() {
                 Self::Missing(format!(
-                    "protected groups must have approval annotation {APPROVAL:?}, {SEE}"
+                    "protected groups must have approval annotation {APPROVAL_ANNOTATION:?}, \
+                     {SEE_ALSO}"
                 ))
-            } else if annotated.starts_with("unapproved") {
-                Self::Bypassed(format!("not approved: {annotated:?}"))
-            } else if is_address {
-                Self::Given(format!("approved in {annotated}"))
+            } else if annotation.starts_with("unapproved") {
+                Self::Bypassed(format!("not approved: {annotation:?}"))
+            } else if is_url {
+                Self::Approved(format!("approved in {annotation}"))
             } else {
-                let either = "with either a URL or a reason starting with \"unapproved\"";
+                let requirement = "with either a URL or a reason starting with \"unapproved\"";
                 Self::Invalid(format!(
-                    "protected groups must have approval annotation {APPROVAL:?} {either}, {SEE}"
+                    "protected groups must have approval annotation {APPROVAL_ANNOTATION:?} \
+                     {requirement}, {SEE_ALSO}"
                 ))
             }
         })
@@ -58,15 +61,15 @@ impl Approval {
 }
 
 /// Sets the `KubernetesAPIApprovalPolicyConformant` condition of a CRD in a protected group.
-pub fn set_approval_condition(definition: &mut Value, now: Timestamp) {
-    let (status, reason, message) = match Approval::of(definition) {
+pub fn set_approval_condition(crd: &mut Value, now: Timestamp) {
+    let (status, reason, message) = match Approval::of(crd) {
         None => return,
-        Some(Approval::Given(message)) => ("True", "ApprovedAnnotation", message),
+        Some(Approval::Approved(message)) => ("True", "ApprovedAnnotation", message),
         Some(Approval::Bypassed(message)) => ("False", "UnapprovedAnnotation", message),
         Some(Approval::Missing(message)) => ("False", "MissingAnnotation", message),
         Some(Approval::Invalid(message)) => ("False", "InvalidAnnotation", message),
     };
-    set_condition(definition, CONDITION, status, reason, &message, now);
+    set_condition(crd, CONDITION, status, reason, &message, now);
 }
 
 #[cfg(test)]
@@ -77,12 +80,12 @@ mod tests {
     #[test]
     fn approval_condition_reflects_annotation_in_protected_groups() {
         let condition = |group: &str, annotation: &str| {
-            let mut definition = json!({
-                "metadata": { "annotations": { APPROVAL: annotation } },
+            let mut crd = json!({
+                "metadata": { "annotations": { APPROVAL_ANNOTATION: annotation } },
                 "spec": { "group": group },
             });
-            set_approval_condition(&mut definition, Timestamp::UNIX_EPOCH);
-            let condition = &definition["status"]["conditions"][0];
+            set_approval_condition(&mut crd, Timestamp::UNIX_EPOCH);
+            let condition = &crd["status"]["conditions"][0];
             format!(
                 "{} {}",
                 condition["status"].as_str().unwrap_or("none"),

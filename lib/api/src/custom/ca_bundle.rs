@@ -14,6 +14,7 @@ const DASHES: &str = "-----";
 
 /// The error for an invalid CA bundle in `spec.conversion`. An absent bundle is valid.
 #[must_use]
+#[deprecated(note = "problem=>validation_error")]
 pub fn problem(conversion: &Value) -> Option<String> {
     let bundle = conversion
         .at("/webhook/clientConfig/caBundle")?
@@ -22,10 +23,10 @@ pub fn problem(conversion: &Value) -> Option<String> {
     let bundle = BASE64_STANDARD.decode(bundle).unwrap_or_default();
     let text = String::from_utf8_lossy(&bundle);
     let mut rest = &*text;
-    let mut first_problem = None;
+    let mut first_error = None;
     while !rest.is_empty() {
         let Some(PemBlock { label, contents, remainder }) = next_block(rest) else {
-            first_problem = first_problem.or(Some("unable to parse bytes as PEM block"));
+            first_error = first_error.or(Some("unable to parse bytes as PEM block"));
             break;
         };
         rest = remainder;
@@ -33,12 +34,12 @@ pub fn problem(conversion: &Value) -> Option<String> {
             if is_certificate(contents) {
                 return None;
             }
-            first_problem =
-                first_problem.or(Some("failed to parse certificate: x509: malformed certificate"));
+            first_error =
+                first_error.or(Some("failed to parse certificate: x509: malformed certificate"));
         }
     }
-    let problem = first_problem.unwrap_or("no valid certificate authority data seen");
-    Some(format!("unable to load root certificates: {problem}"))
+    let error = first_error.unwrap_or("no valid certificate authority data seen");
+    Some(format!("unable to load root certificates: {error}"))
 }
 
 struct PemBlock<'a> {
@@ -52,17 +53,17 @@ struct PemBlock<'a> {
 fn next_block(text: &str) -> Option<PemBlock<'_>> {
     let mut rest = text;
     loop {
-        let begin = rest.find(BEGIN)?;
-        let is_at_line = begin == 0 || rest[..begin].ends_with('\n');
-        rest = &rest[begin + BEGIN.len()..];
-        if !is_at_line {
+        let start = rest.find(BEGIN)?;
+        let is_at_line_start = start == 0 || rest[..start].ends_with('\n');
+        rest = &rest[start + BEGIN.len()..];
+        if !is_at_line_start {
             continue;
         }
         let (label, after) = rest.split_once(DASHES)?;
         let (contents, end) = after.split_once(END)?;
         rest = end;
-        if let Some(behind) = end.strip_prefix(label).and_then(|end| end.strip_prefix(DASHES)) {
-            let remainder = behind.split_once('\n').map_or("", |(_, remainder)| remainder);
+        if let Some(after_end) = end.strip_prefix(label).and_then(|end| end.strip_prefix(DASHES)) {
+            let remainder = after_end.split_once('\n').map_or("", |(_, remainder)| remainder);
             return Some(PemBlock { label, contents, remainder });
         }
     }
@@ -71,16 +72,16 @@ fn next_block(text: &str) -> Option<PemBlock<'_>> {
 /// Whether the base64 decodes to a certificate's outer structure: a single DER SEQUENCE whose first
 /// element is also a SEQUENCE. The TLS client validates the contents.
 fn is_certificate(contents: &str) -> bool {
-    let letters: String = contents.split_ascii_whitespace().collect();
-    let bytes = BASE64_STANDARD.decode(letters).unwrap_or_default();
-    match sequence(&bytes) {
-        Some((signed, [])) => sequence(signed).is_some(),
+    let encoded: String = contents.split_ascii_whitespace().collect();
+    let bytes = BASE64_STANDARD.decode(encoded).unwrap_or_default();
+    match split_sequence(&bytes) {
+        Some((tbs_certificate, [])) => split_sequence(tbs_certificate).is_some(),
         _ => false,
     }
 }
 
 /// Splits DER into the contents of its leading SEQUENCE and the remaining bytes.
-fn sequence(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_sequence(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     const SEQUENCE: u8 = 0x30;
     let [SEQUENCE, length, rest @ ..] = bytes else { return None };
     let (length, rest) = match length {

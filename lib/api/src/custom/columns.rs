@@ -15,13 +15,13 @@ pub fn definitions(version: &Version) -> Value {
         "name": "Name", "type": "string", "format": "name", "priority": 0,
         "description": "Name of the object, unique within its namespace and kind.",
     });
-    let entry = |column: &Column| {
+    let column_definition = |column: &Column| {
         json!({
             "name": column.name, "type": column.type_, "format": column.format,
             "description": column.description, "priority": column.priority,
         })
     };
-    std::iter::once(name).chain(version.columns.iter().map(entry)).collect()
+    std::iter::once(name).chain(version.columns.iter().map(column_definition)).collect()
 }
 
 /// The cells of a row.
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn cells_are_evaluated_from_json_paths() {
-        let definition = Definition::parse(&json!({
+        let crd = Definition::parse(&json!({
             "spec": {
                 "group": "g",
                 "names": {"kind": "K"},
@@ -109,7 +109,7 @@ mod tests {
             "status": {"conditions": [{"type": "Ready", "status": "True"}]},
         });
         let now = "2026-01-01T00:00:05Z".parse().unwrap();
-        let version = definition.version("v1").unwrap();
+        let version = crd.version("v1").unwrap();
         assert_eq!(
             cells(version, &object, now),
             [
@@ -127,9 +127,6 @@ mod tests {
             definitions(version)[2]["description"],
             "Custom resource definition column (in JSONPath format): .spec.replicas"
         );
-        assert_eq!(
-            cells(definition.version("v2").unwrap(), &object, now),
-            [json!("x"), json!("5s")]
-        );
+        assert_eq!(cells(crd.version("v2").unwrap(), &object, now), [json!("x"), json!("5s")]);
     }
 }

@@ -20,13 +20,13 @@ use super::{
 use crate::field::FieldError;
 
 /// Cost limits per rule and per schema.
-const RULE_MAX: u64 = 10_000_000;
-const SCHEMA_MAX: u64 = 100_000_000;
+const RULE_COST_MAX: u64 = 10_000_000;
+const SCHEMA_COST_MAX: u64 = 100_000_000;
 /// The maximum request size.
-const REQUEST_BYTES: u64 = 3 << 20;
+const REQUEST_BYTES_MAX: u64 = 3 << 20;
 /// Maximum number of the most expensive rules reported when the total exceeds the limit.
 const REPORTED_MAX: usize = 4;
-const SHARE: &str =
+const CONTRIBUTED_TO_TOTAL: &str =
     "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
 const ADVICE: &str = "(try simplifying the rule, or adding maxItems, maxProperties, and maxLength \
                       where arrays, maps, and strings are declared)";
@@ -38,9 +38,9 @@ pub fn check(schema: &Schema, path: &str) -> Vec<FieldError> {
     let Some(SizeBounds { extent, .. }) = size_bounds(schema, true) else { return Vec::new() };
     let mut types = TypeTable::default();
     declare(schema, "self", true, &mut types);
-    let mut costs = Costs { types: Arc::new(types), estimates: Vec::new() };
-    costs.node(schema, "self", path, Some(1), &extent);
-    check_limits(costs.estimates, path)
+    let mut estimator = Estimator { types: Arc::new(types), estimates: Vec::new() };
+    estimator.estimate_node(schema, "self", path, Some(1), &extent);
+    check_limits(estimator.estimates, path)
 }
 
 /// The estimated cost of one expression.
@@ -54,49 +54,56 @@ struct Estimate {
 fn check_limits(mut estimates: Vec<Estimate>, path: &str) -> Vec<FieldError> {
     let mut errors: Vec<FieldError> = estimates
         .iter()
-        .filter(|estimate| estimate.cost > RULE_MAX)
+        .filter(|estimate| estimate.cost > RULE_COST_MAX)
         .map(|Estimate { cost, path, description }| {
-            FieldError::forbidden(path, exceeds(description, *cost, RULE_MAX))
+            FieldError::forbidden(path, budget_exceeded_message(description, *cost, RULE_COST_MAX))
         })
         .collect();
     let total = estimates.iter().fold(0_u64, |sum, estimate| sum.saturating_add(estimate.cost));
-    if total > SCHEMA_MAX {
+    if total > SCHEMA_COST_MAX {
         estimates.sort_by_key(|estimate| Reverse(estimate.cost));
         let contributors = estimates
             .iter()
-            .filter(|estimate| estimate.cost >= SCHEMA_MAX / 100)
+            .filter(|estimate| estimate.cost >= SCHEMA_COST_MAX / 100)
             .take(REPORTED_MAX);
-        errors.extend(contributors.map(|estimate| FieldError::forbidden(&estimate.path, SHARE)));
-        let what = "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
-        errors.push(FieldError::forbidden(path, exceeds(what, total, SCHEMA_MAX)));
+        errors.extend(
+            contributors
+                .map(|estimate| FieldError::forbidden(&estimate.path, CONTRIBUTED_TO_TOTAL)),
+        );
+        let total_description =
+            "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
+        errors.push(FieldError::forbidden(
+            path,
+            budget_exceeded_message(total_description, total, SCHEMA_COST_MAX),
+        ));
     }
     errors
 }
 
 #[allow(clippy::cast_precision_loss, reason = "a factor for people")]
-fn exceeds(what: &str, cost: u64, limit: u64) -> String {
+fn budget_exceeded_message(description: &str, cost: u64, limit: u64) -> String {
     let factor = match cost as f64 / limit as f64 {
         factor if factor > 100.0 => "more than 100x".to_owned(),
         factor if factor < 1.5 => format!("{factor:.6}x"),
         factor => format!("{factor:.1}x"),
     };
-    format!("{what} exceeds budget by factor of {factor} {ADVICE}")
+    format!("{description} exceeds budget by factor of {factor} {ADVICE}")
 }
 
-struct Costs {
+struct Estimator {
     types: Arc<TypeTable>,
     estimates: Vec<Estimate>,
 }
 
-impl Costs {
-    /// `times` is the node's maximum cardinality in an object; `None` if only the request size
-    /// bounds it.
-    fn node(
+impl Estimator {
+    /// `cardinality` is the node's maximum cardinality in an object; `None` if only the request
+    /// size bounds it.
+    fn estimate_node(
         &mut self,
         schema: &Schema,
         name: &str,
         path: &str,
-        times: Option<u64>,
+        cardinality: Option<u64>,
         extent: &Extent,
     ) {
         if !schema.rules.is_empty()
@@ -111,43 +118,59 @@ impl Costs {
                 schema,
                 &type_,
                 path,
-                times.unwrap_or_else(|| REQUEST_BYTES / (least_bytes(schema) + 1)),
+                cardinality.unwrap_or_else(|| REQUEST_BYTES_MAX / (min_json_bytes(schema) + 1)),
                 extent,
             );
         }
-        let times = times.zip(multiplied(schema)).map(|(times, here)| times.saturating_mul(here));
+        let cardinality = cardinality
+            .zip(cardinality_factor(schema))
+            .map(|(cardinality, factor)| cardinality.saturating_mul(factor));
         for (property, field) in &schema.properties {
             let name = format!("{name}.{property}");
             let path = format!("{path}.properties[{property}]");
             match escape(property).and_then(|escaped| extent.fields.get(&escaped)) {
-                Some(inner) => self.node(field, &name, &path, times, inner),
+                Some(inner) => self.estimate_node(field, &name, &path, cardinality, inner),
                 // A property that its parent's rules cannot access may still have its own rules.
                 None => {
                     if let Some(SizeBounds { extent: inner, .. }) =
                         size_bounds(field, field.embedded_resource)
                     {
-                        self.node(field, &name, &path, times, &inner);
+                        self.estimate_node(field, &name, &path, cardinality, &inner);
                     }
                 }
             }
         }
         let Some(inner) = &extent.items else { return };
         if let Additional::Schema(values) = &schema.additional {
-            self.node(
+            self.estimate_node(
                 values,
                 &format!("{name}.@values"),
                 &format!("{path}.additionalProperties"),
-                times,
+                cardinality,
                 inner,
             );
         }
         if let Some(items) = &schema.items {
-            self.node(items, &format!("{name}.@items"), &format!("{path}.items"), times, inner);
+            self.estimate_node(
+                items,
+                &format!("{name}.@items"),
+                &format!("{path}.items"),
+                cardinality,
+                inner,
+            );
         }
     }
 
-    /// Estimates the costs of a node's rules, for a cardinality of `times`.
-    fn rules(&mut self, schema: &Schema, type_: &Type, path: &str, times: u64, extent: &Extent) {
+    /// Estimates the costs of a node's rules, for a cardinality of `cardinality`.
+    #[deprecated(note = "rules=>estimate_rules")]
+    fn rules(
+        &mut self,
+        schema: &Schema,
+        type_: &Type,
+        path: &str,
+        cardinality: u64,
+        extent: &Extent,
+    ) {
         for (index, rule) in schema.rules.iter().enumerate() {
             let environment = rules::environment(rule, type_, &self.types);
             let cost = |source: &str| {
@@ -156,7 +179,7 @@ impl Costs {
             };
             let path = format!("{path}.x-kubernetes-validations[{index}]");
             self.estimates.push(Estimate {
-                cost: cost(&rule.rule).saturating_mul(times),
+                cost: cost(&rule.rule).saturating_mul(cardinality),
                 path: format!("{path}.rule"),
                 description: "estimated rule cost",
             });
@@ -172,7 +195,7 @@ impl Costs {
 }
 
 /// The factor by which a node multiplies its children's cardinality; `None` if unbounded.
-fn multiplied(schema: &Schema) -> Option<u64> {
+fn cardinality_factor(schema: &Schema) -> Option<u64> {
     match schema.type_.as_str() {
         "object" if !matches!(schema.additional, Additional::Unset) => schema.checks.max_properties,
         "array" => schema.checks.max_items,
@@ -180,7 +203,7 @@ fn multiplied(schema: &Schema) -> Option<u64> {
     }
 }
 
-fn least_bytes(schema: &Schema) -> u64 {
+fn min_json_bytes(schema: &Schema) -> u64 {
     size_bounds(schema, false).map_or(0, |bounds| bounds.min_bytes)
 }
 
@@ -200,44 +223,46 @@ fn size_bounds(schema: &Schema, is_resource: bool) -> Option<SizeBounds> {
         extent: Extent { size, items: Some(Box::new(items)), ..Extent::default() },
         min_bytes: 2,
     };
-    let checks = &schema.checks;
+    let constraints = &schema.checks;
     // A character takes up to four bytes. The 2 subtracted below accounts for the quotes.
-    let max_bytes = checks.max_length.map(|max| max.saturating_mul(4));
+    let max_bytes = constraints.max_length.map(|max| max.saturating_mul(4));
     if schema.int_or_string {
-        return Some(scalar(max_bytes.unwrap_or(REQUEST_BYTES - 2), 1));
+        return Some(scalar(max_bytes.unwrap_or(REQUEST_BYTES_MAX - 2), 1));
     }
     Some(match schema.type_.as_str() {
         "array" => {
             let items = schema.items.as_ref()?;
             let items = size_bounds(items, items.embedded_resource)?;
-            let size = checks.max_items.unwrap_or((REQUEST_BYTES - 2) / (items.min_bytes + 1));
+            let size =
+                constraints.max_items.unwrap_or((REQUEST_BYTES_MAX - 2) / (items.min_bytes + 1));
             collection(size, items.extent)
         }
         "object" => match &schema.additional {
             Additional::Schema(values) => {
                 let values = size_bounds(values, values.embedded_resource)?;
-                let size =
-                    checks.max_properties.unwrap_or((REQUEST_BYTES - 2) / (values.min_bytes + 6));
+                let size = constraints
+                    .max_properties
+                    .unwrap_or((REQUEST_BYTES_MAX - 2) / (values.min_bytes + 6));
                 collection(size, values.extent)
             }
             Additional::Unset | Additional::Any(_) => {
                 object_size_bounds(schema, is_resource || schema.embedded_resource)
             }
         },
-        "string" => match checks.format.as_str() {
-            "byte" => scalar(checks.max_length.unwrap_or(REQUEST_BYTES - 2), 2),
+        "string" => match constraints.format.as_str() {
+            "byte" => scalar(constraints.max_length.unwrap_or(REQUEST_BYTES_MAX - 2), 2),
             "duration" => scalar(32, 3),
             "date" => scalar(12, 12),
             "date-time" => scalar(32, 21),
             _ => {
-                let max_enum_bytes = checks
+                let max_enum_bytes = constraints
                     .enum_
                     .iter()
                     .filter_map(Value::as_str)
                     .map(str::len)
                     .max()
                     .map(|length| u64::try_from(length).unwrap_or(u64::MAX));
-                scalar(max_bytes.or(max_enum_bytes).unwrap_or(REQUEST_BYTES - 2), 2)
+                scalar(max_bytes.or(max_enum_bytes).unwrap_or(REQUEST_BYTES_MAX - 2), 2)
             }
         },
         "boolean" => SizeBounds { extent: Extent::default(), min_bytes: 4 },
@@ -259,7 +284,7 @@ fn object_size_bounds(schema: &Schema, is_resource: bool) -> SizeBounds {
         }
     }
     if is_resource {
-        let name = || Extent { size: REQUEST_BYTES - 2, ..Extent::default() };
+        let name = || Extent { size: REQUEST_BYTES_MAX - 2, ..Extent::default() };
         let names = ["name", "generateName"].map(|field| (field.to_owned(), name()));
         fields.insert("metadata".into(), Extent { fields: names.into(), ..Extent::default() });
         fields.extend(["kind", "apiVersion"].map(|field| (field.to_owned(), name())));
@@ -295,17 +320,23 @@ mod tests {
         };
         let twice = "self.f.all(x, self.f.all(y, x == y))";
         assert_eq!(check_field(&items(json!(100)), twice), Vec::<String>::new());
-        let dear = check_field(&items(json!(2000)), twice);
-        let wanted = "s.x-kubernetes-validations[0].rule: Forbidden: estimated rule cost exceeds \
+        let expensive = check_field(&items(json!(2000)), twice);
+        let expected = "s.x-kubernetes-validations[0].rule: Forbidden: estimated rule cost exceeds \
                       budget by factor of ";
-        assert!(dear[0].starts_with(wanted) && dear[0].ends_with(ADVICE), "{dear:?}");
-        let endless = check_field(&items(Value::Null), twice);
-        assert!(endless[0].contains("more than 100x") && endless.len() == 3, "{endless:?}");
-        assert_eq!(endless[1], format!("s.x-kubernetes-validations[0].rule: Forbidden: {SHARE}"));
         assert!(
-            endless[2]
+            expensive[0].starts_with(expected) && expensive[0].ends_with(ADVICE),
+            "{expensive:?}"
+        );
+        let unbounded = check_field(&items(Value::Null), twice);
+        assert!(unbounded[0].contains("more than 100x") && unbounded.len() == 3, "{unbounded:?}");
+        assert_eq!(
+            unbounded[1],
+            format!("s.x-kubernetes-validations[0].rule: Forbidden: {CONTRIBUTED_TO_TOTAL}")
+        );
+        assert!(
+            unbounded[2]
                 .starts_with("s: Forbidden: x-kubernetes-validations estimated rule cost total"),
-            "{endless:?}"
+            "{unbounded:?}"
         );
     }
 

@@ -116,8 +116,8 @@ mod tests {
         ] {
             assert_eq!(table.field("self.spec", field), Some(expected), "{field}");
         }
-        for unseen in ["unseen", "list", "nothing"] {
-            assert_eq!(table.field("self.spec", unseen), None, "{unseen}");
+        for hidden in ["unseen", "list", "nothing"] {
+            assert_eq!(table.field("self.spec", hidden), None, "{hidden}");
         }
         assert_eq!(table.field("self.metadata", "name"), Some(Type::String));
         assert_eq!(table.field("self.metadata", "labels"), None);

@@ -7,11 +7,10 @@
 use serde_json::{Map, Value};
 
 use super::{definition::Version, prune, schema::Schema};
-use crate::decode::DecodeError;
 use crate::{
     decode::{
-        self, Decoded, Dialect, FieldValidation, go_syntax_error, go_value, strict_error,
-        walk_value,
+        self, DecodeError, Decoded, Dialect, FieldValidation, go_json_type, go_syntax_error,
+        strict_error, walk_value,
     },
     field::FieldError,
     object::meta,
@@ -21,7 +20,7 @@ use crate::{
 };
 
 /// Limit on reported unknown and duplicate fields.
-const FINDINGS_MAX: usize = 100;
+const WARNINGS_MAX: usize = 100;
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
 /// How to handle nulls in fields that are neither nullable nor defaulted.
@@ -45,7 +44,7 @@ pub fn decode(
     validation: FieldValidation,
 ) -> Result<Decoded, Status> {
     let unrecognized = |error: DecodeError| decode::unrecognized(kind, body, &error.to_string());
-    let (mut object, repeated) = match decode::parse(body) {
+    let (mut object, duplicates) = match decode::parse(body) {
         Ok(parsed) => parsed,
         Err(error) => {
             return Err(unrecognized(
@@ -53,7 +52,7 @@ pub fn decode(
             ));
         }
     };
-    let (found_kind, found_version) = type_of(&object, body).map_err(unrecognized)?;
+    let (found_kind, found_version) = kind_and_version(&object, body).map_err(unrecognized)?;
     if found_version != api_version {
         let message = format!(
             "the API version in the data ({found_version}) does not match the expected API \
@@ -61,9 +60,10 @@ pub fn decode(
         );
         return Err(Status::bad_request(message));
     }
-    let refuse = |error: String| decode::unhandled((&found_kind, api_version), kind, &error);
-    let strict = clean(&mut object, version, Nulls::Drop, repeated)
-        .map_err(|error| refuse(error.to_string()))?;
+    let cannot_handle =
+        |error: String| decode::cannot_handle_kind((&found_kind, api_version), kind, &error);
+    let strict_errors = clean(&mut object, version, Nulls::Drop, duplicates)
+        .map_err(|error| cannot_handle(error.to_string()))?;
     if found_kind != kind {
         let error =
             FieldError::invalid("kind", &found_kind.as_str().into(), format!("must be {kind}"));
@@ -72,11 +72,11 @@ pub fn decode(
     }
     match validation {
         FieldValidation::Ignore => Ok(Decoded { object, warnings: Vec::new() }),
-        FieldValidation::Warn => Ok(Decoded { object, warnings: strict }),
-        FieldValidation::Strict if strict.is_empty() => {
+        FieldValidation::Warn => Ok(Decoded { object, warnings: strict_errors }),
+        FieldValidation::Strict if strict_errors.is_empty() => {
             Ok(Decoded { object, warnings: Vec::new() })
         }
-        FieldValidation::Strict => Err(refuse(strict_error(&strict))),
+        FieldValidation::Strict => Err(cannot_handle(strict_error(&strict_errors))),
     }
 }
 
@@ -84,17 +84,17 @@ pub fn decode(
 ///
 /// # Errors
 /// The body is not an object, `kind` is missing, or either field is not a string.
-fn type_of(object: &Value, body: &[u8]) -> Result<(String, String), DecodeError> {
+fn kind_and_version(object: &Value, body: &[u8]) -> Result<(String, String), DecodeError> {
     if !matches!(object, Value::Object(_) | Value::Null) {
         return Err(decode::not_an_object_error(object).in_type_meta());
     }
-    let text = |field: &'static str| match &object[field] {
-        Value::Null => Ok(String::new()),
-        Value::String(text) => Ok(text.clone()),
-        other => {
-            Err(DecodeError::NonStringTypeMeta { json_type: go_value(other), field }.in_type_meta())
-        }
-    };
+    let text =
+        |field: &'static str| match &object[field] {
+            Value::Null => Ok(String::new()),
+            Value::String(text) => Ok(text.clone()),
+            other => Err(DecodeError::NonStringTypeMeta { json_type: go_json_type(other), field }
+                .in_type_meta()),
+        };
     let version = text("apiVersion")?;
     let kind = text("kind")?;
     match kind.as_str() {
@@ -103,13 +103,13 @@ fn type_of(object: &Value, body: &[u8]) -> Result<(String, String), DecodeError>
     }
 }
 
-/// Prunes unknown fields and normalizes metadata. Returns `notes` followed by a warning for each
+/// Prunes unknown fields and normalizes metadata. Returns `warnings` followed by a warning for each
 /// unknown field.
 pub fn clean(
     object: &mut Value,
     version: &Version,
     nulls: Nulls,
-    mut notes: Vec<String>,
+    mut warnings: Vec<String>,
 ) -> Result<Vec<String>, DecodeError> {
     let mut unknown = Vec::new();
     if let Some(metadata) = object.get_mut("metadata") {
@@ -122,11 +122,11 @@ pub fn clean(
                 prune::prune_nulls(object, schema);
             }
         }
-        embedded(object, schema, &Path::ROOT, &mut unknown)?;
+        check_embedded_resources(object, schema, &Path::ROOT, &mut unknown)?;
     }
-    notes.extend(unknown.into_iter().map(|path| format!("unknown field \"{path}\"")));
-    notes.truncate(FINDINGS_MAX);
-    Ok(notes)
+    warnings.extend(unknown.into_iter().map(|path| format!("unknown field \"{path}\"")));
+    warnings.truncate(WARNINGS_MAX);
+    Ok(warnings)
 }
 
 /// Normalizes metadata as ObjectMeta, and returns the paths of its unknown fields.
@@ -138,12 +138,12 @@ fn clean_metadata(metadata: &mut Value, path: &str) -> Result<Vec<String>, Decod
     }
     if !metadata.is_object() {
         return Err(DecodeError::WrongType {
-            json_type: go_value(metadata),
+            json_type: go_json_type(metadata),
             go_type: "v1.ObjectMeta",
         });
     }
-    let (cleaned, findings) = walk_value(metadata.take(), type_, Dialect::Json);
-    if let Some(error) = findings.error {
+    let (cleaned, problems) = walk_value(metadata.take(), type_, Dialect::Json);
+    if let Some(error) = problems.error {
         return Err(DecodeError::InvalidMetadata(error));
     }
     *metadata = cleaned;
@@ -152,7 +152,7 @@ fn clean_metadata(metadata: &mut Value, path: &str) -> Result<Vec<String>, Decod
             finding.strip_prefix("unknown field \"").and_then(|field| field.strip_suffix('"'));
         field.map(|field| format!("{path}.{field}"))
     };
-    Ok(findings.strict.iter().filter_map(strip).collect())
+    Ok(problems.strict.iter().filter_map(strip).collect())
 }
 
 /// Checks that an embedded resource's `apiVersion` and `kind` are strings, and normalizes its
@@ -170,14 +170,14 @@ fn clean_embedded_resource(
     }
     if let Some(metadata) = object.get_mut("metadata") {
         let path = format!("{path}.metadata");
-        let sent = metadata.clone();
+        let original = metadata.clone();
         match clean_metadata(metadata, &path) {
             Ok(found) => unknown.extend(found),
             Err(error) => {
-                let error = FieldError::invalid(path, &sent, error.to_string());
+                let error = FieldError::invalid(path, &original, error.to_string());
                 // Restore the original metadata, so that `repair_embedded` can keep its valid
                 // fields.
-                *metadata = sent;
+                *metadata = original;
                 return Err(DecodeError::InvalidEmbeddedResource(error));
             }
         }
@@ -186,7 +186,7 @@ fn clean_embedded_resource(
 }
 
 /// Checks and normalizes all embedded resources.
-fn embedded(
+fn check_embedded_resources(
     value: &mut Value,
     schema: &Schema,
     path: &Path<'_>,
@@ -199,13 +199,13 @@ fn embedded(
             }
             for (name, value) in map.iter_mut() {
                 let Some(field) = schema.member(name) else { continue };
-                embedded(value, field, &schema.step(path, name), unknown)?;
+                check_embedded_resources(value, field, &schema.step(path, name), unknown)?;
             }
         }
         Value::Array(items) => {
             let Some(item_schema) = &schema.items else { return Ok(()) };
             for (index, item) in items.iter_mut().enumerate() {
-                embedded(item, item_schema, &Path::Index(path, index), unknown)?;
+                check_embedded_resources(item, item_schema, &Path::Index(path, index), unknown)?;
             }
         }
         _ => {}
@@ -217,7 +217,7 @@ fn embedded(
 pub fn clean_embedded(value: &mut Value, schema: &Schema) {
     // The second pass cannot fail after the repair.
     for _ in 0..2 {
-        if embedded(value, schema, &Path::ROOT, &mut Vec::new()).is_ok() {
+        if check_embedded_resources(value, schema, &Path::ROOT, &mut Vec::new()).is_ok() {
             return;
         }
         repair_embedded(value, schema);
@@ -231,7 +231,7 @@ pub fn repair_embedded(value: &mut Value, schema: &Schema) {
     match value {
         Value::Object(map) => {
             if schema.embedded_resource {
-                repair(map);
+                repair_resource(map);
             }
             for (name, value) in map.iter_mut() {
                 if let Some(field) = schema.member(name) {
@@ -248,7 +248,7 @@ pub fn repair_embedded(value: &mut Value, schema: &Schema) {
     }
 }
 
-fn repair(object: &mut Map<String, Value>) {
+fn repair_resource(object: &mut Map<String, Value>) {
     object
         .retain(|name, value| !matches!(name.as_str(), "apiVersion" | "kind") || value.is_string());
     match object.get_mut("metadata") {
@@ -260,19 +260,20 @@ fn repair(object: &mut Map<String, Value>) {
 /// Drops metadata fields whose values do not match their ObjectMeta types.
 fn repair_metadata(metadata: &mut Map<String, Value>) {
     metadata.retain(|name, value| {
-        let mut alone = Value::Object(Map::from_iter([(name.clone(), value.clone())]));
-        clean_metadata(&mut alone, "").is_ok()
+        let mut single_field = Value::Object(Map::from_iter([(name.clone(), value.clone())]));
+        clean_metadata(&mut single_field, "").is_ok()
     });
 }
 
 /// Drops `labels` and `annotations` that have non-string values. These may have been stored without
 /// validation, and would make the object impossible to read or delete.
-pub fn repair_own_metadata(object: &mut Value) {
+pub fn repair_root_metadata(object: &mut Value) {
     let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return };
-    let has_others = |field: &Value| {
-        field.as_object().is_some_and(|texts| texts.values().any(|text| !text.is_string()))
+    let has_non_strings = |field: &Value| {
+        field.as_object().is_some_and(|entries| entries.values().any(|text| !text.is_string()))
     };
-    if ["labels", "annotations"].iter().filter_map(|name| metadata.get(*name)).any(has_others) {
+    if ["labels", "annotations"].iter().filter_map(|name| metadata.get(*name)).any(has_non_strings)
+    {
         repair_metadata(metadata);
     }
 }
@@ -284,14 +285,14 @@ mod tests {
     use crate::custom::definition::Definition;
     use serde_json::json;
 
-    fn definition(schema: Value) -> Definition {
+    fn crd(schema: Value) -> Definition {
         Definition::parse(&json!({"spec": {"group": "g", "names": {"kind": "K"},
             "versions": [{"name": "v1", "schema": {"openAPIV3Schema": schema}}]}}))
     }
 
     #[test]
     fn unknown_and_duplicate_fields_are_reported() {
-        let definition = definition(json!({
+        let crd = crd(json!({
             "type": "object",
             "properties": {
                 "spec": {
@@ -307,12 +308,12 @@ mod tests {
                 },
             },
         }));
-        let version = definition.version("v1").unwrap();
+        let version = crd.version("v1").unwrap();
         let body = br#"{"apiVersion": "g/v1", "kind": "K", "metadata": {"name": "x", "unknownMeta": 1}, "spec": {"a": "1", "a": "2", "z": 1,
             "e": {"metadata": {"name": "p", "y": 1}}}}"#;
-        let refused = decode(body, "g/v1", "K", version, FieldValidation::Strict).unwrap_err();
+        let error = decode(body, "g/v1", "K", version, FieldValidation::Strict).unwrap_err();
         assert_eq!(
-            refused.message,
+            error.message,
             "K in version \"v1\" cannot be handled as a K: strict decoding error: duplicate field \
              \"spec.a\", unknown field \"metadata.unknownMeta\", unknown field \"spec.z\", unknown \
              field \"spec.e.metadata.y\""
@@ -334,7 +335,7 @@ mod tests {
     fn preserve_unknown_fields_disables_pruning() {
         let schema =
             json!({"openAPIV3Schema": {"type": "object", "properties": {"a": {"type": "string"}}}});
-        let mut definition = json!({
+        let mut crd = json!({
             "spec": {
                 "group": "g",
                 "names": {"kind": "K"},
@@ -348,20 +349,20 @@ mod tests {
             "a": null,
             "spec": {"replicas": 1},
         });
-        let kept = |definition: &Value| {
-            let definition = Definition::parse(definition);
+        let kept = |crd: &Value| {
+            let crd = Definition::parse(crd);
             let decoded = decode(
                 object.to_string().as_bytes(),
                 "g/v1",
                 "K",
-                &definition.versions[0],
+                &crd.versions[0],
                 FieldValidation::Strict,
             );
             decoded.is_ok_and(|decoded| decoded.object == object)
         };
-        assert!(!kept(&definition));
-        definition["spec"]["preserveUnknownFields"] = json!(true);
-        assert!(kept(&definition));
+        assert!(!kept(&crd));
+        crd["spec"]["preserveUnknownFields"] = json!(true);
+        assert!(kept(&crd));
     }
 
     #[test]
@@ -371,31 +372,31 @@ mod tests {
             "x-kubernetes-embedded-resource": true,
             "x-kubernetes-preserve-unknown-fields": true,
         });
-        let several = [
+        let input = [
             json!({"type": "array", "items": inner}),
             json!({"type": "object", "additionalProperties": inner}),
         ];
-        let definition = definition(json!({
+        let crd = crd(json!({
             "type": "object",
-            "properties": {"e": inner, "list": several[0], "map": several[1]},
+            "properties": {"e": inner, "list": input[0], "map": input[1]},
         }));
-        let version = definition.version("v1").unwrap();
-        for (several, place) in [
+        let version = crd.version("v1").unwrap();
+        for (input, path) in [
             (r#""list": [{"kind": "X"}, {"kind": 1}]"#, "list[1]"),
             (r#""map": {"a": {"kind": 1}}"#, "map[a]"),
         ] {
-            let body = format!(r#"{{"apiVersion": "g/v1", "kind": "K", {several}}}"#);
-            let refused =
+            let body = format!(r#"{{"apiVersion": "g/v1", "kind": "K", {input}}}"#);
+            let error =
                 decode(body.as_bytes(), "g/v1", "K", version, FieldValidation::Warn).unwrap_err();
             assert!(
-                refused
+                error
                     .message
-                    .ends_with(&format!(": {place}.kind: Invalid value: 1: must be a string")),
+                    .ends_with(&format!(": {path}.kind: Invalid value: 1: must be a string")),
                 "{}",
-                refused.message
+                error.message
             );
         }
-        for (embedded, expected) in [
+        for (check_embedded_resources, expected) in [
             (json!({"kind": 1}), "e.kind: Invalid value: 1: must be a string"),
             (
                 json!({"metadata": {"labels": {"a": 1}}}),
@@ -403,11 +404,12 @@ mod tests {
                  into Go struct field ObjectMeta.labels of type string",
             ),
         ] {
-            let body = json!({"apiVersion": "g/v1", "kind": "K", "e": embedded}).to_string();
-            let refused =
+            let body = json!({"apiVersion": "g/v1", "kind": "K", "e": check_embedded_resources})
+                .to_string();
+            let error =
                 decode(body.as_bytes(), "g/v1", "K", version, FieldValidation::Warn).unwrap_err();
             assert_eq!(
-                refused.message,
+                error.message,
                 format!("K in version \"v1\" cannot be handled as a K: {expected}")
             );
         }
@@ -420,10 +422,9 @@ mod tests {
             "x-kubernetes-embedded-resource": true,
             "x-kubernetes-preserve-unknown-fields": true,
         });
-        let definition = definition(
-            json!({"type": "object", "properties": {"e": {"type": "array", "items": inner}}}),
-        );
-        let schema = definition.version("v1").unwrap().schema().unwrap();
+        let crd =
+            crd(json!({"type": "object", "properties": {"e": {"type": "array", "items": inner}}}));
+        let schema = crd.version("v1").unwrap().schema().unwrap();
         for (stored, read) in [
             (json!({"kind": 1, "apiVersion": "v1", "x": 1}), json!({"apiVersion": "v1", "x": 1})),
             (
@@ -440,9 +441,8 @@ mod tests {
 
     #[test]
     fn integral_floats_are_decoded_as_integers() {
-        let definition =
-            definition(json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}));
-        let version = definition.version("v1").unwrap();
+        let crd = crd(json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}));
+        let version = crd.version("v1").unwrap();
         let decoded = decode(
             br#"{"apiVersion": "g/v1", "kind": "K", "a": 100.0, "b": 0.5, "c": 1e3}"#,
             "g/v1",
@@ -460,10 +460,10 @@ mod tests {
 
     #[test]
     fn malformed_body_or_wrong_kind_is_rejected_with_kubernetes_message() {
-        let definition = definition(json!({"type": "object"}));
-        let version = definition.version("v1").unwrap();
+        let crd = crd(json!({"type": "object"}));
+        let version = crd.version("v1").unwrap();
         let unrecognized = "the object provided is unrecognized (must be of type K): ";
-        let of_k = "K in version \"v1\" cannot be handled as a K: json: cannot unmarshal ";
+        let prefix = "K in version \"v1\" cannot be handled as a K: json: cannot unmarshal ";
         for (body, code, message) in [
             (
                 r#"{"apiVersion": "g/v1"}"#,
@@ -495,12 +495,12 @@ mod tests {
             (
                 r#"{"apiVersion": "g/v1", "kind": "K", "metadata": {"labels": {"a": 1}}}"#,
                 400,
-                format!("{of_k}number into Go struct field ObjectMeta.labels of type string"),
+                format!("{prefix}number into Go struct field ObjectMeta.labels of type string"),
             ),
             (
                 r#"{"apiVersion": "g/v1", "kind": "K", "metadata": "x"}"#,
                 400,
-                format!("{of_k}string into Go value of type v1.ObjectMeta"),
+                format!("{prefix}string into Go value of type v1.ObjectMeta"),
             ),
             (
                 "",
@@ -521,9 +521,9 @@ mod tests {
                 ),
             ),
         ] {
-            let refused =
+            let error =
                 decode(body.as_bytes(), "g/v1", "K", version, FieldValidation::Warn).unwrap_err();
-            assert_eq!((refused.code, refused.message), (code, message), "{body}");
+            assert_eq!((error.code, error.message), (code, message), "{body}");
         }
     }
 }

@@ -6,11 +6,10 @@ use kontiki_cel::Budget;
 use serde_json::{Value, json};
 
 use super::{
-    decode, embedded,
-    outcome::within,
-    prune, rules,
+    decode, embedded, prune, rules,
     schema::{Additional, Schema},
     validate,
+    validation_result::within,
 };
 use crate::field::FieldError;
 
@@ -61,45 +60,45 @@ pub fn apply(value: &mut Value, schema: &Schema) {
 /// Prunes unknown fields and invalid metadata from the defaults of a root schema. CRD validation
 /// does not reject all such defaults.
 pub fn clean(root: &mut Schema) {
-    clean_below(root, true, None);
+    clean_recursively(root, true, None);
 }
 
-/// `within` is the path from the enclosing `metadata` field, if any.
-fn clean_below(schema: &mut Schema, is_object: bool, within: Option<&[&str]>) {
+/// `metadata_path` is the path from the enclosing `metadata` field, if any.
+fn clean_recursively(schema: &mut Schema, is_resource: bool, metadata_path: Option<&[&str]>) {
     if let Some(mut default) = schema.default.take() {
-        schema.default = if let Some(way) = within {
-            clean_in_metadata(default, way)
+        schema.default = if let Some(path) = metadata_path {
+            clean_in_metadata(default, path)
         } else {
-            prune::prune(&mut default, schema, is_object, None);
+            prune::prune(&mut default, schema, is_resource, None);
             decode::clean_embedded(&mut default, schema);
             Some(default)
         };
     }
     for (name, field) in &mut schema.properties {
-        let way = match within {
-            Some(way) => Some([way, &[name.as_str()]].concat()),
-            None => (is_object && name == "metadata").then(Vec::new),
+        let path = match metadata_path {
+            Some(path) => Some([path, &[name.as_str()]].concat()),
+            None => (is_resource && name == "metadata").then(Vec::new),
         };
-        clean_below(field, field.embedded_resource, way.as_deref());
+        clean_recursively(field, field.embedded_resource, path.as_deref());
     }
     // Lists and maps inside metadata are skipped: their item defaults need no cleaning.
-    if within.is_none() {
+    if metadata_path.is_none() {
         if let Some(items) = &mut schema.items {
-            clean_below(items, items.embedded_resource, None);
+            clean_recursively(items, items.embedded_resource, None);
         }
         if let Additional::Schema(values) = &mut schema.additional {
-            clean_below(values, values.embedded_resource, None);
+            clean_recursively(values, values.embedded_resource, None);
         }
     }
 }
 
 /// Normalizes the default of `metadata` or of a field in it; `None` if it is not valid in
 /// ObjectMeta.
-fn clean_in_metadata(default: Value, way: &[&str]) -> Option<Value> {
-    let metadata = way.iter().rev().fold(default, |inner, name| json!({ *name: inner }));
+fn clean_in_metadata(default: Value, path: &[&str]) -> Option<Value> {
+    let metadata = path.iter().rev().fold(default, |inner, name| json!({ *name: inner }));
     let mut object = json!({ "metadata": metadata });
     decode::clean_embedded(&mut object, &Schema { embedded_resource: true, ..Schema::default() });
-    way.iter()
+    path.iter()
         .try_fold(object.get_mut("metadata")?, |outer, name| outer.get_mut(*name))
         .map(Value::take)
 }
@@ -107,11 +106,16 @@ fn clean_in_metadata(default: Value, way: &[&str]) -> Option<Value> {
 /// Validates each default in a root schema against its own schema. All CEL rules share one
 /// per-object budget, and the remaining defaults are skipped once it is exhausted.
 pub fn check(path: &str, root: &Schema, errors: &mut Vec<FieldError>) {
-    let mut found = DefaultsValidator { errors, budget: Budget::new(Budget::PER_OBJECT) };
+    let mut validator = DefaultsValidator { errors, budget: Budget::new(Budget::PER_OBJECT) };
     if root.default.is_some() {
-        found.check_below(path, &Schema { embedded_resource: true, ..root.clone() }, true, false);
+        validator.check_recursively(
+            path,
+            &Schema { embedded_resource: true, ..root.clone() },
+            true,
+            false,
+        );
     } else {
-        found.check_below(path, root, true, false);
+        validator.check_recursively(path, root, true, false);
     }
 }
 
@@ -121,54 +125,66 @@ struct DefaultsValidator<'a> {
 }
 
 impl DefaultsValidator<'_> {
-    fn check_below(&mut self, path: &str, schema: &Schema, is_resource: bool, is_own: bool) {
+    fn check_recursively(
+        &mut self,
+        path: &str,
+        schema: &Schema,
+        is_resource: bool,
+        is_implicit: bool,
+    ) {
         if let Some(default) = schema.default.as_ref().filter(|_| !self.budget.is_exhausted()) {
-            self.check_one(&format!("{path}.default"), default, schema, is_own);
+            self.check_default(&format!("{path}.default"), default, schema, is_implicit);
         }
         for (name, field) in &schema.properties {
-            let is_own = is_own || is_resource && IMPLICIT_FIELDS.contains(&name.as_str());
-            self.check_below(
+            let is_implicit =
+                is_implicit || is_resource && IMPLICIT_FIELDS.contains(&name.as_str());
+            self.check_recursively(
                 &format!("{path}.properties[{name}]"),
                 field,
                 field.embedded_resource,
-                is_own,
+                is_implicit,
             );
         }
         if let Some(items) = &schema.items {
-            self.check_below(&format!("{path}.items"), items, items.embedded_resource, is_own);
+            self.check_recursively(
+                &format!("{path}.items"),
+                items,
+                items.embedded_resource,
+                is_implicit,
+            );
         }
         if let Additional::Schema(values) = &schema.additional {
-            self.check_below(
+            self.check_recursively(
                 &format!("{path}.additionalProperties"),
                 values,
                 values.embedded_resource,
-                is_own,
+                is_implicit,
             );
         }
     }
 
-    fn check_one(&mut self, path: &str, default: &Value, schema: &Schema, is_own: bool) {
+    fn check_default(&mut self, path: &str, default: &Value, schema: &Schema, is_implicit: bool) {
         let mut pruned = default.clone();
         prune::prune(&mut pruned, schema, schema.embedded_resource, None);
-        if pruned != *default && !is_own {
+        if pruned != *default && !is_implicit {
             self.errors.push(FieldError::invalid(path, default, "must not have unknown fields"));
         }
-        let mut found = embedded::validate_embedded(default, schema);
-        if found.is_empty() {
-            found = validate::validate(default, None, schema);
+        let mut errors = embedded::validate_embedded(default, schema);
+        if errors.is_empty() {
+            errors = validate::validate(default, None, schema);
         }
-        if found.is_empty()
-            && let (Some(rules), problems) = rules::compile(schema, path)
-            && problems.is_empty()
+        if errors.is_empty()
+            && let (Some(rules), compile_errors) = rules::compile(schema, path)
+            && compile_errors.is_empty()
         {
             // Evaluate transition rules with the default as `oldSelf`.
-            found = rules.validate_within(default, Some(default), &mut self.budget);
-            if found.is_empty() {
-                found = rules.validate_within(default, None, &mut self.budget);
+            errors = rules.validate_with_budget(default, Some(default), &mut self.budget);
+            if errors.is_empty() {
+                errors = rules.validate_with_budget(default, None, &mut self.budget);
             }
         }
         self.errors.extend(
-            found
+            errors
                 .into_iter()
                 .map(|error| FieldError { field: within(path, &error.field), ..error }),
         );
@@ -190,12 +206,12 @@ mod tests {
                 "default": default,
             })
         };
-        let ruled = json!({
+        let with_rule = json!({
             "type": "string",
             "default": "b",
             "x-kubernetes-validations": [{"rule": "self == 'a'"}],
         });
-        let unchanging = json!({
+        let immutable = json!({
             "type": "string",
             "default": "b",
             "x-kubernetes-validations": [{"rule": "self == oldSelf"}],
@@ -212,8 +228,8 @@ mod tests {
             ),
             (embedded(json!({"apiVersion": "v1", "kind": "Pod"})), None),
             (embedded(json!({"kind": "Pod"})), Some(".apiVersion: Required value")),
-            (ruled, Some(": Invalid value: \"b\": failed rule: self == 'a'")),
-            (unchanging, None),
+            (with_rule, Some(": Invalid value: \"b\": failed rule: self == 'a'")),
+            (immutable, None),
         ] {
             let mut errors = Vec::new();
             check(
@@ -251,9 +267,9 @@ mod tests {
         let text = |default: &str| json!({"type": "string", "default": default});
         let object =
             json!({"apiVersion": "v1", "kind": "Foo", "metadata": {"name": "Bar", "unknown": "x"}});
-        let inner = |what: &str, given: Value| {
+        let inner = |description: &str, input: Value| {
             let mut schema = json!({"type": "object", "x-kubernetes-embedded-resource": true});
-            schema[what] = given;
+            schema[description] = input;
             schema
         };
         let metadata =

@@ -1,6 +1,6 @@
 //! The parsed form of a CRD, with everything needed to serve its custom resources.
 //!
-//! A stored CRD becomes a [`Definition`] with one [`Version`] for each version. A cluster may have
+//! A stored CRD becomes a [`Crd`] with one [`Version`] for each version. A cluster may have
 //! hundreds of CRDs of which few are in use at a time, so schemas are parsed and rules are compiled
 //! on first use.
 
@@ -49,6 +49,7 @@ pub struct Names {
 
 /// A parsed CRD.
 #[derive(Debug)]
+#[deprecated(note = "Definition=>Crd")]
 pub struct Definition {
     /// The CRD's name, `PLURAL.GROUP`.
     pub name: String,
@@ -86,8 +87,10 @@ pub struct Version {
     pub deprecation_warning: Option<String>,
     /// The schema's JSON, compressed because it is most of a CRD and rarely read; empty for legacy
     /// CRDs without one.
+    #[deprecated(note = "written_schema=>compressed_schema")]
     written_schema: Box<[u8]>,
     /// Whether the CRD has the legacy `spec.preserveUnknownFields`, which disables pruning.
+    #[deprecated(note = "is_open=>preserve_unknown_fields")]
     pub is_open: bool,
     schema: OnceLock<Option<Schema>>,
     rules: OnceLock<Option<Rules>>,
@@ -126,7 +129,7 @@ pub struct Column {
     pub path: JsonPath,
 }
 
-fn texts(value: &Value, pointer: &str) -> Vec<String> {
+fn strings(value: &Value, pointer: &str) -> Vec<String> {
     let items = value.at(pointer).and_then(Value::as_array).into_iter().flatten();
     items.filter_map(|item| item.as_str().map(str::to_owned)).collect()
 }
@@ -138,10 +141,10 @@ impl Names {
         Self {
             plural: text(names, "/plural").to_owned(),
             singular: text(names, "/singular").to_owned(),
-            short_names: texts(names, "/shortNames"),
+            short_names: strings(names, "/shortNames"),
             kind: text(names, "/kind").to_owned(),
             list_kind: text(names, "/listKind").to_owned(),
-            categories: texts(names, "/categories"),
+            categories: strings(names, "/categories"),
         }
     }
 
@@ -180,14 +183,15 @@ impl Definition {
         Self::parse_after(object, None)
     }
 
-    /// Like `parse`, but reuses the versions of `before`, with their compiled schemas and rules, if
-    /// the spec is unchanged.
+    /// Like `parse`, but reuses the versions of `previous`, with their compiled schemas and rules,
+    /// if the spec is unchanged.
     #[must_use]
-    pub fn parse_after(object: &Value, before: Option<&Self>) -> Self {
+    #[deprecated(note = "parse_after=>parse_reusing")]
+    pub fn parse_after(object: &Value, previous: Option<&Self>) -> Self {
         let uid = meta::uid(object);
         let generation = meta::generation(object);
-        let before = before.filter(|before| {
-            generation > 0 && before.generation == generation && before.uid == uid
+        let previous = previous.filter(|previous| {
+            generation > 0 && previous.generation == generation && previous.uid == uid
         });
         let accepted = object.at("/status/acceptedNames").unwrap_or(&Value::Null);
         let spec = object.at("/spec").unwrap_or(&Value::Null);
@@ -195,9 +199,9 @@ impl Definition {
         let requested = Names::parse(&spec["names"]);
         let group = text(spec, "/group");
         let versions = || spec["versions"].as_array().into_iter().flatten();
-        let in_use =
+        let recommendable =
             versions().filter(|version| version["served"] == true && version["deprecated"] != true);
-        let best = in_use
+        let preferred = recommendable
             .map(|version| text(version, "/name"))
             .min_by_key(|name| rank(name))
             .unwrap_or_default();
@@ -208,9 +212,9 @@ impl Definition {
             group: group.to_owned(),
             names: if accepted.plural.is_empty() { requested } else { accepted },
             namespaced: spec["scope"] == "Namespaced",
-            versions: before.map_or_else(
-                || versions().map(|version| Version::parse(version, spec, best)).collect(),
-                |before| Arc::clone(&before.versions),
+            versions: previous.map_or_else(
+                || versions().map(|version| Version::parse(version, spec, preferred)).collect(),
+                |previous| Arc::clone(&previous.versions),
             ),
             webhook: Some(&spec["conversion"])
                 .filter(|conversion| conversion["strategy"] == "Webhook")
@@ -267,6 +271,7 @@ fn read_all(mut reader: impl Read) -> Vec<u8> {
 impl Version {
     /// The original `openAPIV3Schema`; null if there is none.
     #[must_use]
+    #[deprecated(note = "written_schema=>raw_schema")]
     pub fn written_schema(&self) -> Value {
         let json = read_all(DeflateDecoder::new(&*self.written_schema));
         serde_json::from_slice(&json).unwrap_or_default()
@@ -279,7 +284,7 @@ impl Version {
             let mut schema = Schema::parse(&self.written_schema());
             defaults::clean(&mut schema);
             if self.is_open {
-                schema.open_to_applies();
+                schema.preserve_unknown_for_apply();
             }
             schema
         };
@@ -298,20 +303,20 @@ impl Version {
         self.rules.get().is_some()
     }
 
-    /// `spec` is the CRD's spec. `best` is the version that deprecation warnings recommend.
-    fn parse(version: &Value, spec: &Value, best: &str) -> Self {
+    /// `spec` is the CRD's spec. `preferred` is the version that deprecation warnings recommend.
+    fn parse(version: &Value, spec: &Value, preferred: &str) -> Self {
         let name = text(version, "/name");
         let group = text(spec, "/group");
         let kind = text(spec, "/names/kind");
         let schema = version.at("/schema/openAPIV3Schema").filter(|schema| schema.is_object());
         let warning = version["deprecationWarning"].as_str().map(str::to_owned);
-        let usual = || {
-            let better = if rank(best) < rank(name) {
-                format!("; use {group}/{best} {kind}")
+        let default_text = || {
+            let recommendation = if rank(preferred) < rank(name) {
+                format!("; use {group}/{preferred} {kind}")
             } else {
                 String::new()
             };
-            format!("{group}/{name} {kind} is deprecated{better}")
+            format!("{group}/{name} {kind} is deprecated{recommendation}")
         };
         let scale =
             version.at("/subresources/scale").filter(|scale| scale.is_object()).map(|scale| {
@@ -347,7 +352,7 @@ impl Version {
             served: version["served"] == true,
             storage: version["storage"] == true,
             deprecation_warning: (version["deprecated"] == true)
-                .then(|| warning.unwrap_or_else(usual)),
+                .then(|| warning.unwrap_or_else(default_text)),
             written_schema: schema.map(compress).unwrap_or_default(),
             is_open: spec["preserveUnknownFields"] == true,
             schema: OnceLock::new(),
@@ -365,12 +370,13 @@ impl Column {
     fn parse(column: &Value) -> Option<Self> {
         let path = text(column, "/jsonPath");
         let warning = text(column, "/description");
-        let usual = || format!("Custom resource definition column (in JSONPath format): {path}");
+        let default_text =
+            || format!("Custom resource definition column (in JSONPath format): {path}");
         Some(Self {
             name: text(column, "/name").to_owned(),
             type_: text(column, "/type").to_owned(),
             format: text(column, "/format").to_owned(),
-            description: if warning.is_empty() { usual() } else { warning.to_owned() },
+            description: if warning.is_empty() { default_text() } else { warning.to_owned() },
             priority: column["priority"].as_i64().unwrap_or(0),
             path: JsonPath::parse(path).ok()?,
         })
@@ -417,14 +423,14 @@ mod tests {
         let mut old = json!({
             "spec": {"versions": [{"schema": {"openAPIV3Schema": {"properties": {"spec": spec}}}}]},
         });
-        let is_open = |object: &Value| {
-            let definition = Definition::parse(object);
-            definition.versions[0].schema().map(|schema| {
-                schema.is_open_to_applies && schema.properties["spec"].is_open_to_applies
+        let preserve_unknown_fields = |object: &Value| {
+            let crd = Definition::parse(object);
+            crd.versions[0].schema().map(|schema| {
+                schema.apply_preserves_unknown && schema.properties["spec"].apply_preserves_unknown
             })
         };
-        assert_eq!(is_open(&old), Some(false));
+        assert_eq!(preserve_unknown_fields(&old), Some(false));
         old["spec"]["preserveUnknownFields"] = json!(true);
-        assert_eq!(is_open(&old), Some(true));
+        assert_eq!(preserve_unknown_fields(&old), Some(true));
     }
 }

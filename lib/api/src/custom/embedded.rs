@@ -3,7 +3,7 @@
 
 use serde_json::{Map, Value};
 
-use super::{outcome::ERRORS_MAX, schema::Schema};
+use super::{schema::Schema, validation_result::ERRORS_MAX};
 use crate::{
     field::FieldError,
     names,
@@ -50,34 +50,33 @@ fn check(
 ) {
     for name in ["apiVersion", "kind"] {
         let field = &Path::Field(path, name);
-        let problem = match fields.get(name) {
+        let field_error = match fields.get(name) {
             None => Some(FieldError::required(field, "")),
-            Some(Value::String(text)) => {
-                wrong(name, text).map(|why| FieldError::invalid(field, &text.as_str().into(), why))
-            }
+            Some(Value::String(text)) => type_meta_error(name, text)
+                .map(|reason| FieldError::invalid(field, &text.as_str().into(), reason)),
             Some(other) => Some(FieldError::invalid(field, other, "must be a string")),
         };
-        errors.extend(problem);
+        errors.extend(field_error);
     }
-    let mut of_metadata = Vec::new();
+    let mut metadata_errors = Vec::new();
     let name = meta::name(object);
     if !name.is_empty() {
-        of_metadata.extend(
+        metadata_errors.extend(
             names::path_segment(name)
                 .into_iter()
-                .map(|why| FieldError::invalid("metadata.name", &name.into(), why)),
+                .map(|reason| FieldError::invalid("metadata.name", &name.into(), reason)),
         );
     }
-    object::validate_maps(object, &mut of_metadata);
+    object::validate_maps(object, &mut metadata_errors);
     errors.extend(
-        of_metadata.into_iter().map(|error| FieldError {
+        metadata_errors.into_iter().map(|error| FieldError {
             field: Path::Field(path, &error.field).to_string(),
             ..error
         }),
     );
 }
 
-fn wrong(field: &str, text: &str) -> Option<String> {
+fn type_meta_error(field: &str, text: &str) -> Option<String> {
     if text.is_empty() {
         return Some("must not be empty".to_owned());
     }
@@ -108,18 +107,19 @@ mod tests {
                 },
             },
         }));
-        let of = |template: Value| -> Vec<String> {
+        let errors_for = |template: Value| -> Vec<String> {
             validate_embedded(&json!({ "template": template }), &schema)
                 .iter()
                 .map(ToString::to_string)
                 .collect()
         };
         assert!(
-            of(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}})).is_empty()
+            errors_for(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}}))
+                .is_empty()
         );
-        assert_eq!(of(json!({"kind": "Pod"})), ["template.apiVersion: Required value"]);
+        assert_eq!(errors_for(json!({"kind": "Pod"})), ["template.apiVersion: Required value"]);
         assert_eq!(
-            of(json!({"apiVersion": "a/b/c", "kind": "", "metadata": {"name": "a/b"}})),
+            errors_for(json!({"apiVersion": "a/b/c", "kind": "", "metadata": {"name": "a/b"}})),
             [
                 "template.apiVersion: Invalid value: \"a/b/c\": unexpected GroupVersion string: \
                  a/b/c",

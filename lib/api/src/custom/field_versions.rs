@@ -26,22 +26,21 @@ pub(super) fn with_schema<R>(version: &Version, call: impl FnOnce(&Owned<'_>) ->
 }
 
 /// All versions of a served resource's CRD.
+#[deprecated(note = "Defined=>CrdVersions")]
 pub struct Defined<'s>(pub &'s Served);
 
 impl Defined<'_> {
-    fn in_version(&self, api_version: &str) -> Option<&Version> {
-        let definition = &self.0.definition;
-        definition
-            .versions
-            .iter()
-            .find(|version| definition.api_version(&version.name) == api_version)
+    fn find_version(&self, api_version: &str) -> Option<&Version> {
+        let crd = &self.0.definition;
+        crd.versions.iter().find(|version| crd.api_version(&version.name) == api_version)
     }
 }
 
 impl Versions for Defined<'_> {
     fn with_schema(&self, api_version: &str, call: &mut dyn FnMut(&Owned<'_>)) {
-        let asks = self.0.definition.webhook.is_some();
-        let version = if asks { Some(self.0.version()) } else { self.in_version(api_version) };
+        let uses_webhook = self.0.definition.webhook.is_some();
+        let version =
+            if uses_webhook { Some(self.0.version()) } else { self.find_version(api_version) };
         version.into_iter().for_each(|version| with_schema(version, &mut *call));
     }
 
@@ -49,7 +48,7 @@ impl Versions for Defined<'_> {
         if self.0.definition.webhook.is_some() {
             return Some(object.clone());
         }
-        self.in_version(api_version)?;
+        self.find_version(api_version)?;
         let mut object = object.clone();
         object["apiVersion"] = api_version.into();
         Some(object)
@@ -88,31 +87,31 @@ mod tests {
             "items": item,
         });
         let schema = json!({"type": "object", "properties": {"items": items_schema}});
-        let definition = Definition::parse(&json!({"spec": {"group": "g", "names": {"kind": "K"},
+        let crd = Definition::parse(&json!({"spec": {"group": "g", "names": {"kind": "K"},
             "versions": [{"name": "v1", "schema": {"openAPIV3Schema": schema}}]}}));
-        let served = Served::new(&Arc::new(definition), 0).unwrap();
+        let served = Served::new(&Arc::new(crd), 0).unwrap();
         let config =
             json!({"apiVersion": "g/v1", "kind": "K", "metadata": {"name": "a"}, "items": items});
         let writer =
             Writer { manager, api_version: "g/v1", subresource: "", now: Timestamp::UNIX_EPOCH };
-        let application = Application {
+        let request = Application {
             config: &config,
             writer,
             kind: "K",
             force: false,
             ignored: &FieldSet::default(),
         };
-        served.owned(|owned| apply(owned, &Defined(&served), live, &application))
+        served.owned(|object_schema| apply(object_schema, &Defined(&served), live, &request))
     }
 
     #[test]
     fn item_owner_owns_whole_list_after_it_becomes_atomic() {
         let live = apply_items("map", None, "one", json!([{"k": "a"}])).unwrap();
-        let refused = apply_items("atomic", Some(&live), "other", json!([{"k": "b"}])).unwrap_err();
+        let error = apply_items("atomic", Some(&live), "other", json!([{"k": "b"}])).unwrap_err();
         assert_eq!(
-            (refused.code, refused.message.ends_with("conflict with \"one\": .items")),
+            (error.code, error.message.ends_with("conflict with \"one\": .items")),
             (409, true),
-            "{refused}"
+            "{error}"
         );
         let same = apply_items("atomic", Some(&live), "one", json!([{"k": "b"}])).unwrap();
         assert_eq!(

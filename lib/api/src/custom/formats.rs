@@ -8,7 +8,7 @@ use regex::Regex;
 use crate::cidr::{self, Cidr};
 
 /// Formats validated by a regular expression, keyed by name without dashes.
-static EXPRESSIONS: LazyLock<BTreeMap<&str, Regex>> = LazyLock::new(|| {
+static REGEXES: LazyLock<BTreeMap<&str, Regex>> = LazyLock::new(|| {
     const COLOR: &str = r"\s*(0|[1-9][0-9]?|1[0-9]{2}|2[0-4][0-9]|25[0-5])\s*";
     // The characters of a hostname. Lengths are checked separately.
     const HOST: &str = r"a-zA-Z0-9\p{S}\p{L}";
@@ -62,7 +62,7 @@ static EXPRESSIONS: LazyLock<BTreeMap<&str, Regex>> = LazyLock::new(|| {
 });
 
 /// Formats without a regular expression.
-const OTHERS: [&str; 13] = [
+const OTHER_FORMATS: [&str; 13] = [
     "cidr",
     "creditcard",
     "date",
@@ -84,7 +84,7 @@ pub fn is_known(type_: &str, format: &str) -> bool {
     match type_ {
         "" | "string" => {
             let name = format.replace('-', "");
-            EXPRESSIONS.contains_key(name.as_str()) || OTHERS.contains(&name.as_str())
+            REGEXES.contains_key(name.as_str()) || OTHER_FORMATS.contains(&name.as_str())
         }
         "integer" => matches!(format, "int32" | "int64"),
         "number" => matches!(format, "float" | "double"),
@@ -96,15 +96,15 @@ pub fn is_known(type_: &str, format: &str) -> bool {
 #[must_use]
 pub fn is_valid(format: &str, text: &str) -> bool {
     let name = format.replace('-', "");
-    if let Some(expression) = EXPRESSIONS.get(name.as_str()) {
-        let fits = match name.as_str() {
+    if let Some(regex) = REGEXES.get(name.as_str()) {
+        let passes_extra_checks = match name.as_str() {
             "datetime" => is_date(text.split(['T', 't']).next().unwrap_or_default()),
             "hostname" => text.len() <= 255 && text.split('.').all(|label| label.len() <= 63),
             "k8sshortname" => text.len() <= 63,
             "k8slongname" => text.len() <= 253,
             _ => true,
         };
-        return fits && expression.is_match(text);
+        return passes_extra_checks && regex.is_match(text);
     }
     match name.as_str() {
         "cidr" => Cidr::parse(text).is_some(),
@@ -152,10 +152,10 @@ fn is_email(text: &str) -> bool {
         .map_or(text, |(_, address)| address);
     let is_atom = |atom: &str| {
         !atom.is_empty()
-            && atom.chars().all(|letter| {
-                !letter.is_ascii()
-                    || letter.is_ascii_alphanumeric()
-                    || "!#$%&'*+-/=?^_`{|}~".contains(letter)
+            && atom.chars().all(|character| {
+                !character.is_ascii()
+                    || character.is_ascii_alphanumeric()
+                    || "!#$%&'*+-/=?^_`{|}~".contains(character)
             })
     };
     let is_quoted = |text: &str| text.len() > 2 && text.starts_with('"') && text.ends_with('"');
@@ -185,37 +185,37 @@ fn is_uri(text: &str) -> bool {
         .skip(1)
         .all(|after| after.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2);
     let port = host.rsplit_once(':').map_or("", |(_, port)| port);
-    let has_port = host.ends_with(']') || port.bytes().all(|byte| byte.is_ascii_digit());
+    let has_valid_port = host.ends_with(']') || port.bytes().all(|byte| byte.is_ascii_digit());
     text.bytes().all(|byte| !byte.is_ascii_control())
         && !host.contains([' ', '<', '>', '"'])
         && (is_escaped || !path.starts_with('/'))
-        && has_port
+        && has_valid_port
 }
 
 fn is_credit_card(text: &str) -> bool {
-    let digits: Vec<u32> = text.chars().filter_map(|letter| letter.to_digit(10)).collect();
-    let starts =
+    let digits: Vec<u32> = text.chars().filter_map(|character| character.to_digit(10)).collect();
+    let prefix =
         |length: usize| digits.iter().take(length).fold(0, |number, digit| number * 10 + digit);
-    let is_issued = match digits.len() {
-        13 => starts(1) == 4,
-        14 => matches!(starts(3), 300..=305) || matches!(starts(2), 36 | 38),
-        15 => matches!(starts(2), 34 | 37) || matches!(starts(4), 2131 | 1800),
-        16 => starts(1) == 4 || matches!(starts(2), 51..=55 | 35 | 65) || starts(4) == 6011,
+    let has_known_issuer = match digits.len() {
+        13 => prefix(1) == 4,
+        14 => matches!(prefix(3), 300..=305) || matches!(prefix(2), 36 | 38),
+        15 => matches!(prefix(2), 34 | 37) || matches!(prefix(4), 2131 | 1800),
+        16 => prefix(1) == 4 || matches!(prefix(2), 51..=55 | 35 | 65) || prefix(4) == 6011,
         _ => false,
     };
     let doubled = |(index, digit): (usize, &u32)| {
         if index % 2 == 1 { digit * 2 / 10 + digit * 2 % 10 } else { *digit }
     };
-    is_issued && digits.iter().rev().enumerate().map(doubled).sum::<u32>() % 10 == 0
+    has_known_issuer && digits.iter().rev().enumerate().map(doubled).sum::<u32>() % 10 == 0
 }
 
 /// The digits of an ISBN. A final `X` is 10.
 fn isbn_digits(text: &str) -> Option<Vec<u32>> {
     let digits: String =
-        text.chars().filter(|letter| !letter.is_whitespace() && *letter != '-').collect();
+        text.chars().filter(|character| !character.is_whitespace() && *character != '-').collect();
     let last = digits.len().checked_sub(1)?;
-    let digit = |(index, letter): (usize, char)| {
-        if letter == 'X' && index == last { Some(10) } else { letter.to_digit(10) }
+    let digit = |(index, character): (usize, char)| {
+        if character == 'X' && index == last { Some(10) } else { character.to_digit(10) }
     };
     digits.chars().enumerate().map(digit).collect()
 }

@@ -18,7 +18,6 @@ pub mod field_versions;
 pub mod formats;
 pub mod lists;
 pub mod names;
-mod outcome;
 pub mod prune;
 pub mod rules;
 mod scalars;
@@ -28,6 +27,7 @@ pub mod shape;
 pub mod strategy;
 pub mod structural;
 pub mod validate;
+mod validation_result;
 pub mod versions;
 
 pub use crate::registry::custom as resource;

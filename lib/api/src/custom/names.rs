@@ -14,6 +14,7 @@ use crate::object::{Pointer, set_condition};
 
 /// Names that are taken in a group.
 #[derive(Clone, Debug, Default)]
+#[deprecated(note = "Taken=>UsedNames")]
 pub struct Taken {
     /// Plurals, singulars and short names.
     pub resources: BTreeSet<String>,
@@ -42,58 +43,72 @@ struct Conflict {
 }
 
 /// Returns the accepted names, and the conflict if any requested name is in use.
-fn accept(requested: &Names, accepted: &Names, taken: &Taken) -> (Names, Option<Conflict>) {
+fn accept(requested: &Names, accepted: &Names, used_names: &Taken) -> (Names, Option<Conflict>) {
     let mut names = accepted.clone();
     let in_use = |name: &str| format!("{name:?} is already in use");
-    let one =
-        |requested: &str, accepted: &mut String, taken: &BTreeSet<String>, reason: &'static str| {
-            if requested != accepted && taken.contains(requested) {
-                return Some(Conflict { reason, message: in_use(requested) });
-            }
-            requested.clone_into(accepted);
-            None
-        };
+    let accept_name = |requested: &str,
+                       accepted: &mut String,
+                       used_names: &BTreeSet<String>,
+                       reason: &'static str| {
+        if requested != accepted && used_names.contains(requested) {
+            return Some(Conflict { reason, message: in_use(requested) });
+        }
+        requested.clone_into(accepted);
+        None
+    };
     // If there are several conflicts, the last is reported.
-    let mut problem = one(&requested.plural, &mut names.plural, &taken.resources, "PluralConflict");
-    problem = one(&requested.singular, &mut names.singular, &taken.resources, "SingularConflict")
-        .or(problem);
+    let mut conflict =
+        accept_name(&requested.plural, &mut names.plural, &used_names.resources, "PluralConflict");
+    conflict = accept_name(
+        &requested.singular,
+        &mut names.singular,
+        &used_names.resources,
+        "SingularConflict",
+    )
+    .or(conflict);
     let conflicts: Vec<String> = requested
         .short_names
         .iter()
-        .filter(|name| !accepted.short_names.contains(name) && taken.resources.contains(*name))
+        .filter(|name| !accepted.short_names.contains(name) && used_names.resources.contains(*name))
         .map(|name| in_use(name))
         .collect();
     match conflicts.as_slice() {
         [] => names.short_names.clone_from(&requested.short_names),
         [message] => {
-            problem = Some(Conflict { reason: "ShortNamesConflict", message: message.clone() })
+            conflict = Some(Conflict { reason: "ShortNamesConflict", message: message.clone() })
         }
         many => {
-            problem = Some(Conflict {
+            conflict = Some(Conflict {
                 reason: "ShortNamesConflict",
                 message: format!("[{}]", many.join(", ")),
             })
         }
     }
-    problem = one(&requested.kind, &mut names.kind, &taken.kinds, "KindConflict").or(problem);
-    problem = one(&requested.list_kind, &mut names.list_kind, &taken.kinds, "ListKindConflict")
-        .or(problem);
+    conflict = accept_name(&requested.kind, &mut names.kind, &used_names.kinds, "KindConflict")
+        .or(conflict);
+    conflict = accept_name(
+        &requested.list_kind,
+        &mut names.list_kind,
+        &used_names.kinds,
+        "ListKindConflict",
+    )
+    .or(conflict);
     names.categories.clone_from(&requested.categories);
-    (names, problem)
+    (names, conflict)
 }
 
 /// Returns the CRD with its accepted names and conditions updated.
 #[must_use]
-pub fn reconcile(object: &Value, taken: &Taken, now: Timestamp) -> Value {
-    let mut next = object.clone();
+pub fn reconcile(object: &Value, used_names: &Taken, now: Timestamp) -> Value {
+    let mut updated = object.clone();
     let accepted = Names::parse(object.at("/status/acceptedNames").unwrap_or(&Value::Null));
-    let (names, problem) = accept(&Names::parse(&object["spec"]["names"]), &accepted, taken);
-    match &problem {
+    let (names, conflict) = accept(&Names::parse(&object["spec"]["names"]), &accepted, used_names);
+    match &conflict {
         Some(Conflict { reason, message }) => {
-            set_condition(&mut next, "NamesAccepted", "False", reason, message, now)
+            set_condition(&mut updated, "NamesAccepted", "False", reason, message, now)
         }
         None => set_condition(
-            &mut next,
+            &mut updated,
             "NamesAccepted",
             "True",
             "NoConflicts",
@@ -102,15 +117,15 @@ pub fn reconcile(object: &Value, taken: &Taken, now: Timestamp) -> Value {
         ),
     }
     let established = super::definition::has_condition(object, "Established");
-    if !established && problem.is_none() {
+    if !established && conflict.is_none() {
         let (status, reason, message) = match ca_bundle::problem(&object["spec"]["conversion"]) {
             Some(_) => ("False", "InvalidCABundle", "The conversion webhook CABundle is invalid"),
             None => ("True", "InitialNamesAccepted", "the initial names have been accepted"),
         };
-        set_condition(&mut next, "Established", status, reason, message, now);
+        set_condition(&mut updated, "Established", status, reason, message, now);
     } else if !established {
         set_condition(
-            &mut next,
+            &mut updated,
             "Established",
             "False",
             "NotAccepted",
@@ -118,19 +133,19 @@ pub fn reconcile(object: &Value, taken: &Taken, now: Timestamp) -> Value {
             now,
         );
     }
-    approval::set_approval_condition(&mut next, now);
-    next["status"]["acceptedNames"] = names.to_value();
+    approval::set_approval_condition(&mut updated, now);
+    updated["status"]["acceptedNames"] = names.to_value();
     match structural::condition_message(&object["spec"]) {
         Some(message) => {
-            set_condition(&mut next, "NonStructuralSchema", "True", "Violations", &message, now)
+            set_condition(&mut updated, "NonStructuralSchema", "True", "Violations", &message, now)
         }
         None => {
-            if let Some(conditions) = next["status"]["conditions"].as_array_mut() {
+            if let Some(conditions) = updated["status"]["conditions"].as_array_mut() {
                 conditions.retain(|condition| condition["type"] != "NonStructuralSchema");
             }
         }
     }
-    next
+    updated
 }
 
 #[cfg(test)]
@@ -139,7 +154,7 @@ mod tests {
 
     use super::*;
 
-    fn definition() -> Value {
+    fn crd() -> Value {
         json!({
             "spec": {
                 "names": {
@@ -156,40 +171,40 @@ mod tests {
     #[test]
     fn crd_without_name_conflicts_is_established() {
         let now = Timestamp::UNIX_EPOCH;
-        let next = reconcile(&definition(), &Taken::default(), now);
-        assert_eq!(next["status"]["acceptedNames"]["shortNames"], json!(["fo"]));
-        assert_eq!(next["status"]["conditions"][0]["reason"], "NoConflicts");
-        assert_eq!(next["status"]["conditions"][1]["reason"], "InitialNamesAccepted");
-        assert_eq!(reconcile(&next, &Taken::default(), now), next, "reconcile is idempotent");
+        let updated = reconcile(&crd(), &Taken::default(), now);
+        assert_eq!(updated["status"]["acceptedNames"]["shortNames"], json!(["fo"]));
+        assert_eq!(updated["status"]["conditions"][0]["reason"], "NoConflicts");
+        assert_eq!(updated["status"]["conditions"][1]["reason"], "InitialNamesAccepted");
+        assert_eq!(reconcile(&updated, &Taken::default(), now), updated, "reconcile is idempotent");
     }
 
     #[test]
     fn crd_with_invalid_ca_bundle_is_not_established() {
         let now = Timestamp::UNIX_EPOCH;
-        let mut definition = definition();
-        definition["spec"]["conversion"] =
+        let mut crd = crd();
+        crd["spec"]["conversion"] =
             json!({"strategy": "Webhook", "webhook": {"clientConfig": {"caBundle": "Cg=="}}});
-        let next = reconcile(&definition, &Taken::default(), now);
-        let established = &next["status"]["conditions"][1];
+        let updated = reconcile(&crd, &Taken::default(), now);
+        let established = &updated["status"]["conditions"][1];
         assert_eq!(
             (&established["status"], &established["reason"]),
             (&json!("False"), &json!("InvalidCABundle"))
         );
-        assert_eq!(reconcile(&next, &Taken::default(), now), next, "reconcile is idempotent");
+        assert_eq!(reconcile(&updated, &Taken::default(), now), updated, "reconcile is idempotent");
     }
 
     #[test]
     fn legacy_crd_gets_non_structural_schema_condition() {
         let now = Timestamp::UNIX_EPOCH;
-        let mut old = definition();
+        let mut old = crd();
         old["spec"]["preserveUnknownFields"] = json!(true);
         old["spec"]["versions"] = json!([{"name": "v1"}]);
-        let mut next = reconcile(&old, &Taken::default(), now);
-        let why = "spec.preserveUnknownFields: Invalid value: true: must be false";
-        assert_eq!(next["status"]["conditions"][2]["message"], why);
-        next["spec"]["preserveUnknownFields"] = json!(false);
+        let mut updated = reconcile(&old, &Taken::default(), now);
+        let reason = "spec.preserveUnknownFields: Invalid value: true: must be false";
+        assert_eq!(updated["status"]["conditions"][2]["message"], reason);
+        updated["spec"]["preserveUnknownFields"] = json!(false);
         assert_eq!(
-            reconcile(&next, &Taken::default(), now)["status"]["conditions"]
+            reconcile(&updated, &Taken::default(), now)["status"]["conditions"]
                 .as_array()
                 .map(Vec::len),
             Some(2)
@@ -199,15 +214,15 @@ mod tests {
     #[test]
     fn conflicting_name_is_rejected_unless_already_accepted() {
         let now = Timestamp::UNIX_EPOCH;
-        let mut taken = Taken::default();
-        taken.add(&Names { kind: "Foo".into(), plural: "bars".into(), ..Names::default() });
-        let next = reconcile(&definition(), &taken, now);
-        assert_eq!(next["status"]["conditions"][0]["reason"], "KindConflict");
-        assert_eq!(next["status"]["conditions"][0]["message"], "\"Foo\" is already in use");
-        assert_eq!(next["status"]["conditions"][1]["status"], "False");
-        assert_eq!(next["status"]["acceptedNames"]["kind"], "");
-        let established = reconcile(&definition(), &Taken::default(), now);
-        let later = reconcile(&established, &taken, now);
+        let mut used_names = Taken::default();
+        used_names.add(&Names { kind: "Foo".into(), plural: "bars".into(), ..Names::default() });
+        let updated = reconcile(&crd(), &used_names, now);
+        assert_eq!(updated["status"]["conditions"][0]["reason"], "KindConflict");
+        assert_eq!(updated["status"]["conditions"][0]["message"], "\"Foo\" is already in use");
+        assert_eq!(updated["status"]["conditions"][1]["status"], "False");
+        assert_eq!(updated["status"]["acceptedNames"]["kind"], "");
+        let established = reconcile(&crd(), &Taken::default(), now);
+        let later = reconcile(&established, &used_names, now);
         assert_eq!(
             later["status"]["conditions"][1]["status"], "True",
             "accepted names are not revoked"
@@ -216,13 +231,13 @@ mod tests {
 
     #[test]
     fn kind_conflict_takes_precedence_over_short_name_conflict() {
-        let mut taken = Taken::default();
-        taken.add(&Names {
+        let mut used_names = Taken::default();
+        used_names.add(&Names {
             kind: "Foo".into(),
             short_names: vec!["fo".into()],
             ..Names::default()
         });
-        let next = reconcile(&definition(), &taken, Timestamp::UNIX_EPOCH);
-        assert_eq!(next["status"]["conditions"][0]["reason"], "KindConflict");
+        let updated = reconcile(&crd(), &used_names, Timestamp::UNIX_EPOCH);
+        assert_eq!(updated["status"]["conditions"][0]["reason"], "KindConflict");
     }
 }

@@ -20,55 +20,66 @@ pub fn prune(
     is_resource: bool,
     unknown: Option<&mut Vec<String>>,
 ) {
-    Walk { unknown }.value(value, Some(schema), &Path::ROOT, is_resource, false);
+    Pruner { unknown }.value(value, Some(schema), &Path::ROOT, is_resource, false);
 }
 
-struct Walk<'a> {
+struct Pruner<'a> {
     unknown: Option<&'a mut Vec<String>>,
 }
 
-impl Walk<'_> {
-    /// An object without a schema loses all its fields. `is_open` is set for the items of a list
-    /// that preserves unknown fields.
+impl Pruner<'_> {
+    /// An object without a schema loses all its fields. `preserve_unknown` is set for the items of
+    /// a list that preserves unknown fields.
+    #[deprecated(note = "value=>prune_value")]
     fn value(
         &mut self,
         value: &mut Value,
         schema: Option<&Schema>,
         path: &Path<'_>,
         is_resource: bool,
-        is_open: bool,
+        preserve_unknown: bool,
     ) {
-        let is_open = is_open || schema.is_some_and(|schema| schema.preserve_unknown_fields);
-        let is_embedded =
-            |known: Option<&Schema>| known.is_some_and(|known| known.embedded_resource);
+        let preserve_unknown =
+            preserve_unknown || schema.is_some_and(|schema| schema.preserve_unknown_fields);
+        let is_embedded = |child_schema: Option<&Schema>| {
+            child_schema.is_some_and(|child_schema| child_schema.embedded_resource)
+        };
         match value {
             Value::Object(map) => map.retain(|name, inner| {
                 if is_resource && matches!(name.as_str(), "kind" | "apiVersion" | "metadata") {
                     return true;
                 }
-                let known = schema.and_then(|schema| values_of(schema, name));
+                let child_schema = schema.and_then(|schema| field_schema(schema, name));
                 let path = Path::Field(path, name);
-                match known {
-                    Some(known) => self.value(inner, known, &path, is_embedded(known), false),
-                    None if is_open => {}
-                    None => self.note(&path),
+                match child_schema {
+                    Some(child_schema) => {
+                        self.value(inner, child_schema, &path, is_embedded(child_schema), false)
+                    }
+                    None if preserve_unknown => {}
+                    None => self.record_unknown(&path),
                 }
-                known.is_some() || is_open
+                child_schema.is_some() || preserve_unknown
             }),
             Value::Array(items) => {
-                let known = schema.and_then(|schema| schema.items.as_deref());
-                if known.is_none() && is_open {
+                let child_schema = schema.and_then(|schema| schema.items.as_deref());
+                if child_schema.is_none() && preserve_unknown {
                     return;
                 }
                 for (index, item) in items.iter_mut().enumerate() {
-                    self.value(item, known, &Path::Index(path, index), is_embedded(known), is_open);
+                    self.value(
+                        item,
+                        child_schema,
+                        &Path::Index(path, index),
+                        is_embedded(child_schema),
+                        preserve_unknown,
+                    );
                 }
             }
             _ => {}
         }
     }
 
-    fn note(&mut self, path: &Path<'_>) {
+    fn record_unknown(&mut self, path: &Path<'_>) {
         if let Some(unknown) = self.unknown.as_mut().filter(|unknown| unknown.len() < UNKNOWN_MAX) {
             unknown.push(path.to_string());
         }
@@ -77,7 +88,7 @@ impl Walk<'_> {
 
 /// A field's schema: `Some(None)` if the field is allowed but has no schema, `None` if it is
 /// unknown.
-fn values_of<'s>(schema: &'s Schema, name: &str) -> Option<Option<&'s Schema>> {
+fn field_schema<'s>(schema: &'s Schema, name: &str) -> Option<Option<&'s Schema>> {
     match (schema.properties.get(name), &schema.additional) {
         (Some(field), _) => Some(Some(field)),
         (None, Additional::Schema(values)) => Some(Some(values)),
@@ -92,12 +103,12 @@ pub fn prune_nulls(value: &mut Value, schema: &Schema) {
     match value {
         Value::Object(map) => {
             map.retain(|name, value| {
-                let Some(known) = schema.member(name) else { return true };
-                !value.is_null() || known.nullable || known.default.is_some()
+                let Some(child_schema) = schema.member(name) else { return true };
+                !value.is_null() || child_schema.nullable || child_schema.default.is_some()
             });
             for (name, value) in map.iter_mut() {
-                if let Some(known) = schema.member(name) {
-                    prune_nulls(value, known);
+                if let Some(child_schema) = schema.member(name) {
+                    prune_nulls(value, child_schema);
                 }
             }
         }

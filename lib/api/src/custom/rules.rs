@@ -13,9 +13,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use kontiki_cel::{Budget, EvalError, Type, TypeTable, Value as CelValue, from_json};
 use serde_json::Value;
 
-use super::{lists::ItemsBefore, schema::Rule};
+use super::{lists::OldItems, schema::Rule};
 use crate::{cel::sanitize_message, field::FieldError};
-use compile::{Compiled, Node};
+use compile::{CompiledRule, Node};
 pub use compile::{compile, environment};
 
 /// Compiled rules of a schema and of everything below it.
@@ -35,68 +35,67 @@ impl Rules {
     /// Returns an error for each rule that fails.
     #[must_use]
     pub fn validate(&self, object: &Value, old: Option<&Value>) -> Vec<FieldError> {
-        self.validate_within(object, old, &mut Budget::new(Budget::PER_OBJECT))
+        self.validate_with_budget(object, old, &mut Budget::new(Budget::PER_OBJECT))
     }
 
     /// Like `validate`, but with a shared cost budget.
-    pub fn validate_within(
+    pub fn validate_with_budget(
         &self,
         object: &Value,
         old: Option<&Value>,
         budget: &mut Budget,
     ) -> Vec<FieldError> {
-        let mut run = Run { types: &self.types, budget, errors: Vec::new() };
+        let mut validator = Validator { types: &self.types, budget, errors: Vec::new() };
         // An exhausted budget is already recorded in `errors`.
-        let _ = run.node(&self.root, object, OldValue { value: old, around: None }, "");
-        run.errors
+        let _ = validator.node(&self.root, object, OldValue { value: old, ancestor: None }, "");
+        validator.errors
     }
 }
 
-struct Run<'a> {
+struct Validator<'a> {
     types: &'a TypeTable,
     budget: &'a mut Budget,
     errors: Vec<FieldError>,
 }
 
 /// The cost budget is exhausted.
-struct Exhausted;
+struct BudgetExhausted;
 
 /// The correlated old value, for transition rules and ratcheting.
 #[derive(Clone, Copy)]
 struct OldValue<'a> {
     value: Option<&'a Value>,
     /// The new and old values of the nearest ancestor that has an old value.
-    around: Option<(&'a Value, &'a Value)>,
+    ancestor: Option<(&'a Value, &'a Value)>,
 }
 
 impl<'a> OldValue<'a> {
     /// Descends into a child of `outer`. `value` is the child's old value.
+    #[deprecated(note = "inner=>child")]
     fn inner(self, outer: &'a Value, value: Option<&'a Value>) -> Self {
-        Self { value, around: self.value.map(|before| (outer, before)).or(self.around) }
+        Self { value, ancestor: self.value.map(|old| (outer, old)).or(self.ancestor) }
     }
 
     /// Whether the value is unchanged, so that the failure of a non-transition rule is ratcheted.
     fn is_unchanged(self, value: &Value) -> bool {
-        self.value
-            .map(|before| (value, before))
-            .or(self.around)
-            .is_some_and(|(now, before)| now == before)
+        self.value.map(|old| (value, old)).or(self.ancestor).is_some_and(|(new, old)| new == old)
     }
 }
 
-impl Run<'_> {
+impl Validator<'_> {
+    #[deprecated(note = "node=>validate_node")]
     fn node<'v>(
         &mut self,
         node: &Node,
         value: &'v Value,
-        before: OldValue<'v>,
+        old_value: OldValue<'v>,
         path: &str,
-    ) -> Result<(), Exhausted> {
+    ) -> Result<(), BudgetExhausted> {
         let Some(type_) = &node.type_ else { return Ok(()) };
-        if !node.own.is_empty() && !value.is_null() {
-            let variables = self.variables(type_, value, before.value);
-            for compiled in &node.own {
-                self.rule(node, compiled, &variables, (value, before), path)?;
+        if !node.rules.is_empty() && !value.is_null() {
+            let variables = self.variables(type_, value, old_value.value);
+            for compiled in &node.rules {
+                self.rule(node, compiled, &variables, (value, old_value), path)?;
             }
         }
         match value {
@@ -107,24 +106,29 @@ impl Run<'_> {
                         inner.or_else(|| node.additional.as_deref().map(|inner| (inner, false)));
                     let Some((inner, is_property)) = inner else { continue };
                     let old =
-                        before.value.and_then(|old| old.get(name)).filter(|old| !old.is_null());
+                        old_value.value.and_then(|old| old.get(name)).filter(|old| !old.is_null());
                     let path = match (is_property, path.is_empty()) {
                         (true, true) => name.clone(),
                         (true, false) => format!("{path}.{name}"),
                         (false, _) => format!("{path}[{name}]"),
                     };
-                    self.node(inner, member, before.inner(value, old), &path)?;
+                    self.node(inner, member, old_value.inner(value, old), &path)?;
                 }
             }
             Value::Array(items) => {
                 let Some(inner) = &node.items else { return Ok(()) };
-                let found = before
+                let old_items = old_value
                     .value
                     .filter(|_| node.is_list_map)
-                    .map(|old| ItemsBefore::new(old, &node.list_keys));
+                    .map(|old| OldItems::new(old, &node.list_keys));
                 for (index, item) in items.iter().enumerate() {
-                    let old = found.as_ref().and_then(|found| found.find(item));
-                    self.node(inner, item, before.inner(value, old), &format!("{path}[{index}]"))?;
+                    let old = old_items.as_ref().and_then(|old_items| old_items.find(item));
+                    self.node(
+                        inner,
+                        item,
+                        old_value.inner(value, old),
+                        &format!("{path}[{index}]"),
+                    )?;
                 }
             }
             _ => {}
@@ -146,17 +150,18 @@ impl Run<'_> {
         variables
     }
 
+    #[deprecated(note = "rule=>evaluate_rule")]
     fn rule(
         &mut self,
         node: &Node,
-        compiled: &Compiled,
+        compiled: &CompiledRule,
         variables: &BTreeMap<String, CelValue>,
-        (value, before): (&Value, OldValue<'_>),
+        (value, old_value): (&Value, OldValue<'_>),
         path: &str,
-    ) -> Result<(), Exhausted> {
+    ) -> Result<(), BudgetExhausted> {
         let rule = &compiled.rule;
         let optional = rule.optional_old_self == Some(true);
-        if compiled.is_transition && before.value.is_none() && !optional {
+        if compiled.is_transition && old_value.value.is_none() && !optional {
             return Ok(());
         }
         let mut variables = variables.clone();
@@ -165,25 +170,25 @@ impl Run<'_> {
             variables.insert("oldSelf".to_owned(), CelValue::Optional(old));
         }
         if self.budget.is_exhausted() {
-            self.refuse(
+            self.push_error(
                 node,
                 path,
                 "validation failed due to running out of cost budget, no further validation rules \
                  will be run"
                     .into(),
             );
-            return Err(Exhausted);
+            return Err(BudgetExhausted);
         }
         let mut budget = Budget::new(Budget::PER_CALL);
         let result = compiled.program.evaluate(&variables, &mut budget);
         let spent = self.budget.spend(budget.spent());
         match result {
             Ok(CelValue::Bool(true)) => {}
-            Ok(_) if !compiled.is_transition && before.is_unchanged(value) => {}
-            Ok(_) => self.failed(node, compiled, &variables, value, path),
+            Ok(_) if !compiled.is_transition && old_value.is_unchanged(value) => {}
+            Ok(_) => self.report_failure(node, compiled, &variables, value, path),
             Err(EvalError::CostExceeded) => {
                 let shown = shown(rule);
-                self.refuse(
+                self.push_error(
                     node,
                     path,
                     format!(
@@ -191,11 +196,11 @@ impl Run<'_> {
                          rules will be run due to call cost exceeds limit for rule: {shown}"
                     ),
                 );
-                return Err(Exhausted);
+                return Err(BudgetExhausted);
             }
             Err(error) if error == EvalError::no_such_overload() => {
                 let shown = shown(rule);
-                self.refuse(
+                self.push_error(
                     node,
                     path,
                     format!(
@@ -205,23 +210,23 @@ impl Run<'_> {
                 );
             }
             Err(error) => {
-                self.refuse(node, path, format!("{error} evaluating rule: {}", shown(rule)))
+                self.push_error(node, path, format!("{error} evaluating rule: {}", shown(rule)))
             }
         }
         if spent.is_err() {
-            self.refuse(
+            self.push_error(
                 node,
                 path,
                 "validation failed due to running out of cost budget, no further validation rules \
                  will be run"
                     .into(),
             );
-            return Err(Exhausted);
+            return Err(BudgetExhausted);
         }
         Ok(())
     }
 
-    fn refuse(&mut self, node: &Node, path: &str, detail: String) {
+    fn push_error(&mut self, node: &Node, path: &str, detail: String) {
         let path = if path.is_empty() { "<nil>" } else { path };
         self.errors.push(FieldError::invalid(
             path,
@@ -230,16 +235,16 @@ impl Run<'_> {
         ));
     }
 
-    fn failed(
+    fn report_failure(
         &mut self,
         node: &Node,
-        compiled: &Compiled,
+        compiled: &CompiledRule,
         variables: &BTreeMap<String, CelValue>,
         value: &Value,
         path: &str,
     ) {
         let rule = &compiled.rule;
-        let made = compiled.message.as_ref().and_then(|program| {
+        let computed_message = compiled.message.as_ref().and_then(|program| {
             let mut budget = Budget::new(Budget::PER_CALL);
             let value = program.evaluate(variables, &mut budget);
             // The next rule reports an exhausted budget.
@@ -247,8 +252,8 @@ impl Run<'_> {
             let value = value.ok()?;
             sanitize_message(value.as_text()?)
         });
-        let detail = match (made, rule.message.trim()) {
-            (Some(made), _) => made,
+        let detail = match (computed_message, rule.message.trim()) {
+            (Some(computed_message), _) => computed_message,
             (None, "") => format!("failed rule: {}", rule.rule.trim()),
             (None, message) => message.to_owned(),
         };
@@ -275,6 +280,7 @@ impl Run<'_> {
     }
 }
 
+#[deprecated(note = "shown=>describe_rule")]
 fn shown(rule: &Rule) -> String {
     if rule.message.trim().is_empty() {
         rule.rule.trim().to_owned()
@@ -518,12 +524,13 @@ mod tests {
             let found = error(schema, rule);
             assert!(found.contains(expected), "{rule}: {found}");
         }
-        let unseen = json!({
+        let undeclared = json!({
             "x-kubernetes-preserve-unknown-fields": true,
             "x-kubernetes-validations": [{"rule": "true"}],
         });
         assert!(
-            rules(unseen).1[0].contains("unable to convert structural schema to CEL declarations")
+            rules(undeclared).1[0]
+                .contains("unable to convert structural schema to CEL declarations")
         );
     }
 
@@ -558,8 +565,8 @@ mod tests {
             &["spec.x: Invalid value: 1: failed rule: self == oldSelf"],
         );
         let at = "s.properties[spec].items.properties[x].x-kubernetes-validations[0].rule";
-        let why = "oldSelf cannot be used on the uncorrelatable portion of the schema within \
+        let reason = "oldSelf cannot be used on the uncorrelatable portion of the schema within \
                    s.properties[spec]";
-        assert_eq!(errors, [format!("{at}: Invalid value: \"self >= oldSelf\": {why}")]);
+        assert_eq!(errors, [format!("{at}: Invalid value: \"self >= oldSelf\": {reason}")]);
     }
 }

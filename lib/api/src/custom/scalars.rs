@@ -5,29 +5,33 @@ use serde_json::{Value, json};
 
 use super::{
     formats,
-    outcome::{Outcome, at_root, error, general},
     schema::{Checks, Schema},
+    validation_result::{ValidationResult, error, error_path, pathless_error},
 };
 use crate::{
     field::{ErrorType, FieldError},
     path::Path,
 };
 
-pub(super) fn check_enum(value: &Value, checks: &Checks, path: &Path<'_>) -> Option<FieldError> {
-    if checks.enum_.is_empty()
-        || checks.enum_.iter().any(|allowed| !value.is_null() && same(allowed, value))
+pub(super) fn check_enum(
+    value: &Value,
+    constraints: &Checks,
+    path: &Path<'_>,
+) -> Option<FieldError> {
+    if constraints.enum_.is_empty()
+        || constraints.enum_.iter().any(|allowed| !value.is_null() && json_equal(allowed, value))
     {
         return None;
     }
     let text =
         |allowed: &Value| allowed.as_str().map_or_else(|| allowed.to_string(), str::to_owned);
-    let allowed: Vec<String> = checks.enum_.iter().map(text).collect();
+    let allowed: Vec<String> = constraints.enum_.iter().map(text).collect();
     let allowed: Vec<&str> = allowed.iter().map(String::as_str).collect();
-    Some(FieldError::not_supported(at_root(path), value, &allowed))
+    Some(FieldError::not_supported(error_path(path), value, &allowed))
 }
 
 /// JSON equality that treats 1 and 1.0 as equal.
-fn same(left: &Value, right: &Value) -> bool {
+fn json_equal(left: &Value, right: &Value) -> bool {
     match (left, right) {
         (Value::Number(left), Value::Number(right)) => left.as_f64() == right.as_f64(),
         _ => left == right,
@@ -35,72 +39,82 @@ fn same(left: &Value, right: &Value) -> bool {
 }
 
 /// The first length or pattern constraint that a string violates.
-pub(super) fn check_text(text: &str, checks: &Checks, path: &Path<'_>) -> Option<FieldError> {
+pub(super) fn check_string(
+    text: &str,
+    constraints: &Checks,
+    path: &Path<'_>,
+) -> Option<FieldError> {
     let length = text.chars().count() as u64;
-    if let Some(max) = checks.max_length.filter(|max| length > *max) {
+    if let Some(max) = constraints.max_length.filter(|max| length > *max) {
         return Some(FieldError::too_long(
-            at_root(path),
+            error_path(path),
             usize::try_from(max).unwrap_or(usize::MAX),
         ));
     }
-    let detail = if let Some(min) = checks.min_length.filter(|min| length < *min) {
+    let detail = if let Some(min) = constraints.min_length.filter(|min| length < *min) {
         format!("{path} in body should be at least {min} chars long")
-    } else if checks.expression.as_ref().is_some_and(|expression| !expression.is_match(text)) {
-        format!("{path} in body should match '{}'", checks.pattern)
+    } else if constraints.expression.as_ref().is_some_and(|expression| !expression.is_match(text)) {
+        format!("{path} in body should match '{}'", constraints.pattern)
     } else {
         return None;
     };
     Some(error(ErrorType::Invalid, path, text.into(), detail))
 }
 
-pub(super) fn check_format(text: &str, checks: &Checks, path: &Path<'_>) -> Option<FieldError> {
-    let detail = || format!("{path} in body must be of type {}: {text:?}", checks.format);
-    (!formats::is_valid(&checks.format, text))
+pub(super) fn check_format(
+    text: &str,
+    constraints: &Checks,
+    path: &Path<'_>,
+) -> Option<FieldError> {
+    let detail = || format!("{path} in body must be of type {}: {text:?}", constraints.format);
+    (!formats::is_valid(&constraints.format, text))
         .then(|| error(ErrorType::TypeInvalid, path, text.into(), detail()))
 }
 
-pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> Outcome {
-    let mut outcome = Outcome { match_count: 1, ..Outcome::default() };
-    let checks = &schema.checks;
-    let Some(number) = value.as_f64() else { return outcome };
-    let broken = |detail: String| error(ErrorType::Invalid, path, value.clone(), detail);
-    let checked = value.as_i64().map_or_else(|| whole(number), |whole| Some(whole.into()));
-    outcome.add_all(out_of_range("Checked", checked, schema, path));
-    if let Some(factor) = checks.multiple_of {
-        let (factor, problem) = limit("MultipleOf", factor, value, schema, path);
-        outcome.add_all(problem);
+pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> ValidationResult {
+    let mut result = ValidationResult { match_count: 1, ..ValidationResult::default() };
+    let constraints = &schema.checks;
+    let Some(number) = value.as_f64() else { return result };
+    let violation = |detail: String| error(ErrorType::Invalid, path, value.clone(), detail);
+    let integer = value.as_i64().map_or_else(|| whole(number), |integer| Some(integer.into()));
+    result.add_all(out_of_range("Checked", integer, schema, path));
+    if let Some(factor) = constraints.multiple_of {
+        let (factor, limit_error) = limit("MultipleOf", factor, value, schema, path);
+        result.add_all(limit_error);
         if factor <= 0.0 {
             let detail =
                 format!("factor MultipleOf declared for {path} must be positive: {factor}");
-            outcome.add(error(ErrorType::Invalid, path, json!(factor as i64), detail));
+            result.add(error(ErrorType::Invalid, path, json!(factor as i64), detail));
         } else if !is_multiple(value, factor) {
-            outcome.add(broken(format!("{path} in body should be a multiple of {factor}")));
+            result.add(violation(format!("{path} in body should be a multiple of {factor}")));
         }
     }
-    if let Some(min) = checks.minimum {
-        let (min, problem) = limit("Minimum boundary", min, value, schema, path);
-        outcome.add_all(problem);
-        if checks.exclusive_minimum && number <= min {
-            outcome.add(broken(format!("{path} in body should be greater than {min}")));
-        } else if !checks.exclusive_minimum && number < min {
-            outcome.add(broken(format!("{path} in body should be greater than or equal to {min}")));
+    if let Some(min) = constraints.minimum {
+        let (min, limit_error) = limit("Minimum boundary", min, value, schema, path);
+        result.add_all(limit_error);
+        if constraints.exclusive_minimum && number <= min {
+            result.add(violation(format!("{path} in body should be greater than {min}")));
+        } else if !constraints.exclusive_minimum && number < min {
+            result
+                .add(violation(format!("{path} in body should be greater than or equal to {min}")));
         }
     }
-    if let Some(max) = checks.maximum {
-        let (max, problem) = limit("Maximum boundary", max, value, schema, path);
-        outcome.add_all(problem);
-        if checks.exclusive_maximum && number >= max {
-            outcome.add(broken(format!("{path} in body should be less than {max}")));
-        } else if !checks.exclusive_maximum && number > max {
-            outcome.add(broken(format!("{path} in body should be less than or equal to {max}")));
+    if let Some(max) = constraints.maximum {
+        let (max, limit_error) = limit("Maximum boundary", max, value, schema, path);
+        result.add_all(limit_error);
+        if constraints.exclusive_maximum && number >= max {
+            result.add(violation(format!("{path} in body should be less than {max}")));
+        } else if !constraints.exclusive_maximum && number > max {
+            result.add(violation(format!("{path} in body should be less than or equal to {max}")));
         }
     }
-    outcome
+    result
 }
 
 /// Returns the effective minimum, maximum or `multipleOf` factor, and an error if it is invalid for
 /// the schema's type. A valid limit is truncated to an integer if the validated value is an
 /// integer.
+#[deprecated(note = "limit=>effective_limit")]
 fn limit(
     name: &str,
     limit: f64,
@@ -122,12 +136,13 @@ fn is_multiple(value: &Value, factor: f64) -> bool {
         return number % factor as i64 == 0;
     }
     let number = value.as_f64().unwrap_or_default();
-    let times = if factor < 1.0 { 1.0 / factor * number } else { number / factor };
-    let whole = times.round();
-    times == whole || (times - whole).abs() < TOLERANCE * whole.abs()
+    let quotient = if factor < 1.0 { 1.0 / factor * number } else { number / factor };
+    let rounded = quotient.round();
+    quotient == rounded || (quotient - rounded).abs() < TOLERANCE * rounded.abs()
 }
 
 /// The number as an integer, if it has no fractional part.
+#[deprecated(note = "whole=>as_integer")]
 fn whole(number: f64) -> Option<i128> {
     (number.fract() == 0.0).then_some(number as i128)
 }
@@ -135,7 +150,7 @@ fn whole(number: f64) -> Option<i128> {
 /// The error for a number that is fractional or out of range in an integer schema.
 fn out_of_range(
     name: &str,
-    whole: Option<i128>,
+    integer: Option<i128>,
     schema: &Schema,
     path: &Path<'_>,
 ) -> Option<FieldError> {
@@ -143,9 +158,14 @@ fn out_of_range(
         return None;
     }
     let (format, fits) = match schema.format() {
-        "int32" => ("with format int32", whole.is_some_and(|whole| i32::try_from(whole).is_ok())),
-        "int64" => ("with format int64", whole.is_some_and(|whole| i64::try_from(whole).is_ok())),
-        _ => ("(default format)", whole.is_some_and(|whole| i64::try_from(whole).is_ok())),
+        "int32" => {
+            ("with format int32", integer.is_some_and(|integer| i32::try_from(integer).is_ok()))
+        }
+        "int64" => {
+            ("with format int64", integer.is_some_and(|integer| i64::try_from(integer).is_ok()))
+        }
+        _ => ("(default format)", integer.is_some_and(|integer| i64::try_from(integer).is_ok())),
     };
-    (!fits).then(|| general(format!("{name} value must be of type integer {format} in {path}")))
+    (!fits)
+        .then(|| pathless_error(format!("{name} value must be of type integer {format} in {path}")))
 }

@@ -12,7 +12,7 @@ use crate::{
 /// Validates the desired replica count.
 #[must_use]
 pub fn validate_spec(object: &Value, scale: &Scale) -> Vec<FieldError> {
-    replicas(object, &scale.spec_replicas).into_iter().collect()
+    validate_replicas(object, &scale.spec_replicas).into_iter().collect()
 }
 
 /// Validates the observed replica count and the label selector.
@@ -22,38 +22,38 @@ pub fn validate_status(object: &Value, scale: &Scale) -> Vec<FieldError> {
         _ if scale.label_selector.is_empty() => None,
         Ok(None | Some(Value::String(_))) => None,
         Ok(Some(other)) => {
-            Some(AccessorError::new(&dotted(&scale.label_selector), other, "string"))
+            Some(AccessorError::new(&dotted_path(&scale.label_selector), other, "string"))
         }
         Err(error) => Some(error),
     };
     let selector = selector.map(|error| {
-        FieldError::invalid(dotted(&scale.label_selector), &"".into(), error.to_string())
+        FieldError::invalid(dotted_path(&scale.label_selector), &"".into(), error.to_string())
     });
-    replicas(object, &scale.status_replicas).into_iter().chain(selector).collect()
+    validate_replicas(object, &scale.status_replicas).into_iter().chain(selector).collect()
 }
 
-fn replicas(object: &Value, pointer: &str) -> Option<FieldError> {
-    let refuse = |value: i64, detail: String| {
-        Some(FieldError::invalid(dotted(pointer), &value.into(), detail))
+fn validate_replicas(object: &Value, pointer: &str) -> Option<FieldError> {
+    let invalid = |value: i64, detail: String| {
+        Some(FieldError::invalid(dotted_path(pointer), &value.into(), detail))
     };
     match find(object, pointer).map(|found| found.map(|value| (value, value.as_i64()))) {
         Ok(None) => None,
         Ok(Some((_, Some(count)))) if count < 0 => {
-            refuse(count, "should be a non-negative integer".to_owned())
+            invalid(count, "should be a non-negative integer".to_owned())
         }
         Ok(Some((_, Some(count)))) if count > i64::from(i32::MAX) => {
-            refuse(count, format!("should be less than or equal to {}", i32::MAX))
+            invalid(count, format!("should be less than or equal to {}", i32::MAX))
         }
         Ok(Some((_, Some(_)))) => None,
         Ok(Some((other, None))) => {
-            refuse(0, AccessorError::new(&dotted(pointer), other, "int64").to_string())
+            invalid(0, AccessorError::new(&dotted_path(pointer), other, "int64").to_string())
         }
-        Err(error) => refuse(0, error.to_string()),
+        Err(error) => invalid(0, error.to_string()),
     }
 }
 
 /// `/spec/replicas` as `.spec.replicas`.
-fn dotted(pointer: &str) -> String {
+fn dotted_path(pointer: &str) -> String {
     pointer.replace('/', ".")
 }
 
@@ -83,19 +83,19 @@ impl AccessorError {
 /// # Errors
 /// An intermediate value is not an object.
 fn find<'v>(object: &'v Value, pointer: &str) -> Result<Option<&'v Value>, AccessorError> {
-    let mut here = object;
+    let mut current = object;
     let mut path = String::new();
     for name in pointer.split('/').skip(1) {
         path = format!("{path}.{name}");
-        let next = match here {
+        let next = match current {
             Value::Object(members) => members.get(name),
             Value::Null => None,
             other => return Err(AccessorError::new(&path, other, "map[string]interface{}")),
         };
         let Some(next) = next else { return Ok(None) };
-        here = next;
+        current = next;
     }
-    Ok(Some(here))
+    Ok(Some(current))
 }
 
 #[cfg(test)]

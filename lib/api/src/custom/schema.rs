@@ -40,12 +40,13 @@ pub struct Schema {
     /// `x-kubernetes-map-type`.
     pub map_type: String,
     /// Validation constraints.
+    #[deprecated(note = "checks=>constraints")]
     pub checks: Checks,
     /// `x-kubernetes-validations`.
     pub rules: Vec<Rule>,
     /// Whether server-side apply accepts undeclared fields, because this node or an ancestor
     /// preserves unknown fields.
-    pub is_open_to_applies: bool,
+    pub apply_preserves_unknown: bool,
 }
 
 /// The value of `additionalProperties`.
@@ -61,6 +62,7 @@ pub enum Additional {
 
 /// The OpenAPI validation constraints of a schema node.
 #[derive(Clone, Debug, Default)]
+#[deprecated(note = "Checks=>Constraints")]
 pub struct Checks {
     /// Such as `date-time`.
     pub format: String,
@@ -76,6 +78,7 @@ pub struct Checks {
     /// The source of the regular expression.
     pub pattern: String,
     /// The compiled `pattern`; `None` if it is empty or malformed.
+    #[deprecated(note = "expression=>regex")]
     pub expression: Option<Expression>,
     pub max_items: Option<u64>,
     pub min_items: Option<u64>,
@@ -174,25 +177,26 @@ impl Schema {
                 .flatten()
                 .map(Rule::parse)
                 .collect(),
-            is_open_to_applies: false,
+            apply_preserves_unknown: false,
         };
         if schema.preserve_unknown_fields {
-            schema.open_to_applies();
+            schema.preserve_unknown_for_apply();
         }
         schema
     }
 
     /// Lets server-side apply manage undeclared fields, at any depth.
-    pub(super) fn open_to_applies(&mut self) {
-        self.is_open_to_applies = true;
-        self.properties.values_mut().for_each(Self::open_to_applies);
-        self.items.iter_mut().for_each(|items| items.open_to_applies());
+    pub(super) fn preserve_unknown_for_apply(&mut self) {
+        self.apply_preserves_unknown = true;
+        self.properties.values_mut().for_each(Self::preserve_unknown_for_apply);
+        self.items.iter_mut().for_each(|items| items.preserve_unknown_for_apply());
         if let Additional::Schema(values) = &mut self.additional {
-            values.open_to_applies();
+            values.preserve_unknown_for_apply();
         }
     }
 
     /// Extends `path` by `name`, as a property or as a map key.
+    #[deprecated(note = "step=>child_path")]
     pub(super) fn step<'a>(&self, path: &'a Path<'a>, name: &'a str) -> Path<'a> {
         if self.properties.contains_key(name) {
             Path::Field(path, name)
@@ -223,13 +227,13 @@ impl Schema {
             Additional::Schema(schema) => Some(schema.as_ref()),
             Additional::Unset | Additional::Any(_) => None,
         };
-        let checks = &self.checks;
-        let combined = checks
+        let constraints = &self.checks;
+        let combined = constraints
             .all_of
             .iter()
-            .chain(&checks.any_of)
-            .chain(&checks.one_of)
-            .chain(checks.not.as_deref());
+            .chain(&constraints.any_of)
+            .chain(&constraints.one_of)
+            .chain(constraints.not.as_deref());
         self.properties.values().chain(additional).chain(self.items.as_deref()).chain(combined)
     }
 }
@@ -277,14 +281,14 @@ impl Checks {
 
 impl Rule {
     fn parse(value: &Value) -> Self {
-        let part =
+        let string =
             |name: &str| value.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
         Self {
-            rule: part("rule"),
-            message: part("message"),
-            message_expression: part("messageExpression"),
-            reason: part("reason"),
-            field_path: part("fieldPath"),
+            rule: string("rule"),
+            message: string("message"),
+            message_expression: string("messageExpression"),
+            reason: string("reason"),
+            field_path: string("fieldPath"),
             optional_old_self: value.get("optionalOldSelf").and_then(Value::as_bool),
         }
     }

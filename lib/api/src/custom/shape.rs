@@ -15,7 +15,7 @@ pub struct Root<'s>(pub &'s Schema);
 
 impl ObjectShape for Root<'_> {
     fn field(&self, name: &str) -> Option<Node<'_>> {
-        implied(name).or_else(|| self.0.field(name))
+        implicit_field(name).or_else(|| self.0.field(name))
     }
 
     fn member(&self) -> Option<Node<'_>> {
@@ -24,7 +24,7 @@ impl ObjectShape for Root<'_> {
 }
 
 /// The nodes of the fields that every resource has implicitly.
-fn implied(name: &str) -> Option<Node<'static>> {
+fn implicit_field(name: &str) -> Option<Node<'static>> {
     match name {
         "metadata" => schema::find(OBJECT_META).map(Node::of),
         "kind" | "apiVersion" => Some(Node { kind: Kind::Scalar(Scalar::String), atomic: false }),
@@ -51,8 +51,8 @@ pub fn node(schema: &Schema) -> Node<'_> {
 
 impl ObjectShape for Schema {
     fn field(&self, name: &str) -> Option<Node<'_>> {
-        let of_object = if self.embedded_resource { implied(name) } else { None };
-        of_object.or_else(|| self.properties.get(name).map(node))
+        let implicit = if self.embedded_resource { implicit_field(name) } else { None };
+        implicit.or_else(|| self.properties.get(name).map(node))
     }
 
     fn member(&self) -> Option<Node<'_>> {
@@ -62,7 +62,7 @@ impl ObjectShape for Schema {
             // Apply accepts any field in an object without declared properties. Unknown fields are
             // pruned afterwards.
             Additional::Unset => {
-                (self.is_open_to_applies || self.properties.is_empty()).then_some(Node::ANY)
+                (self.apply_preserves_unknown || self.properties.is_empty()).then_some(Node::ANY)
             }
             Additional::Any(false) => None,
         }
@@ -113,12 +113,15 @@ mod tests {
             "properties": {"open": open, "typed": typed, "empty": {"type": "object"}},
         });
         let schema = Schema::parse(&schema);
-        let takes = |schema: &Schema| ObjectShape::member(schema).is_some();
+        let allows_additional = |schema: &Schema| ObjectShape::member(schema).is_some();
         assert!(
-            takes(&schema.properties["open"])
-                && takes(&schema.properties["open"].properties["inner"])
+            allows_additional(&schema.properties["open"])
+                && allows_additional(&schema.properties["open"].properties["inner"])
         );
-        assert!(takes(&schema.properties["empty"]) && !takes(&schema.properties["typed"]));
+        assert!(
+            allows_additional(&schema.properties["empty"])
+                && !allows_additional(&schema.properties["typed"])
+        );
     }
 
     #[test]

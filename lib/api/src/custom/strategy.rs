@@ -15,14 +15,13 @@ use super::{
     decode::{self, Nulls},
     defaults,
     definition::{Definition, Version},
-    embedded, field_versions, lists,
-    outcome::within,
-    scale,
+    embedded, field_versions, lists, scale,
     schema::Schema,
     validate,
+    validation_result::within,
 };
 use crate::{
-    decode::{Decoded, FieldValidation, strict_error, unhandled},
+    decode::{Decoded, FieldValidation, cannot_handle_kind, strict_error},
     field::{ErrorType, FieldError},
     managed::{FieldSet, Owned},
     names,
@@ -34,7 +33,9 @@ use crate::{
 
 /// One served version of a CRD.
 #[derive(Clone, Debug)]
+#[deprecated(note = "Served=>ServedVersion")]
 pub struct Served {
+    #[deprecated(note = "definition=>crd")]
     pub definition: Arc<Definition>,
     index: usize,
 }
@@ -42,9 +43,9 @@ pub struct Served {
 impl Served {
     /// Selects a version by its index in `spec.versions`; `None` if that is out of range.
     #[must_use]
-    pub fn new(definition: &Arc<Definition>, index: usize) -> Option<Self> {
-        definition.versions.get(index)?;
-        Some(Self { definition: Arc::clone(definition), index })
+    pub fn new(crd: &Arc<Definition>, index: usize) -> Option<Self> {
+        crd.versions.get(index)?;
+        Some(Self { definition: Arc::clone(crd), index })
     }
 
     #[must_use]
@@ -72,9 +73,10 @@ impl Served {
 
     /// The error for unknown or duplicate fields under `fieldValidation=Strict`.
     #[must_use]
-    pub fn refuse_strictly(&self, findings: &[String]) -> Status {
+    #[deprecated(note = "refuse_strictly=>strict_decoding_error")]
+    pub fn refuse_strictly(&self, strict_errors: &[String]) -> Status {
         let kind = &self.definition.names.kind;
-        unhandled((kind, &self.version().name), kind, &strict_error(findings))
+        cannot_handle_kind((kind, &self.version().name), kind, &strict_error(strict_errors))
     }
 
     /// Applies a patch.
@@ -91,17 +93,19 @@ impl Served {
     ) -> Result<Patched, Status> {
         let mut patched = patch::apply_untyped(patch_type, object, body)?;
         patch::check_custom(&patched, object)?;
-        let notes = patch::notes(patch_type, body, validation);
+        let warnings = patch::strict_errors(patch_type, body, validation);
         // Reapply the patch on failure, because the message quotes the unpruned result.
-        let refused = |error: String| match patch::apply_untyped(patch_type, object, body) {
-            Ok(patched) => patch::refuse(&patched.to_string(), error),
+        let invalid_patch = |error: String| match patch::apply_untyped(patch_type, object, body) {
+            Ok(patched) => patch::invalid_patch_error(&patched.to_string(), error),
             Err(status) => status,
         };
-        let strict = decode::clean(&mut patched, self.version(), Nulls::Drop, notes)
-            .map_err(|error| refused(error.to_string()))?;
+        let strict_errors = decode::clean(&mut patched, self.version(), Nulls::Drop, warnings)
+            .map_err(|error| invalid_patch(error.to_string()))?;
         match validation {
-            FieldValidation::Strict if !strict.is_empty() => Err(refused(strict_error(&strict))),
-            FieldValidation::Warn => Ok(Patched { object: patched, warnings: strict }),
+            FieldValidation::Strict if !strict_errors.is_empty() => {
+                Err(invalid_patch(strict_error(&strict_errors)))
+            }
+            FieldValidation::Warn => Ok(Patched { object: patched, warnings: strict_errors }),
             FieldValidation::Strict | FieldValidation::Ignore => {
                 Ok(Patched { object: patched, warnings: Vec::new() })
             }
@@ -109,15 +113,18 @@ impl Served {
     }
 
     /// Invokes `call` with the schema in the form that field management uses.
+    #[deprecated(note = "owned=>with_object_schema")]
     pub fn owned<R>(&self, call: impl FnOnce(&Owned<'_>) -> R) -> R {
         field_versions::with_schema(self.version(), call)
     }
 
     /// The top-level fields other than `status`, which a status update ignores.
     #[must_use]
+    #[deprecated(note = "fields_beside_status=>non_status_fields")]
     pub fn fields_beside_status(&self) -> FieldSet {
-        let known = self.version().schema().into_iter().flat_map(|schema| schema.properties.keys());
-        let others: Vec<[&str; 1]> = known
+        let declared =
+            self.version().schema().into_iter().flat_map(|schema| schema.properties.keys());
+        let others: Vec<[&str; 1]> = declared
             .map(String::as_str)
             .chain(["metadata", "spec"])
             .filter(|name| *name != "status")
@@ -134,14 +141,14 @@ impl Served {
 
     /// Prunes and defaults an object after a mutation.
     pub fn clean(&self, object: &mut Value) -> Result<Vec<String>, Status> {
-        let notes = self.prune(object)?;
+        let warnings = self.prune(object)?;
         self.set_defaults(object);
-        Ok(notes)
+        Ok(warnings)
     }
 
     /// Repairs, prunes and defaults a stored object, which may predate the current CRD.
     pub fn clean_stored(&self, object: &mut Value) -> Result<(), Status> {
-        decode::repair_own_metadata(object);
+        decode::repair_root_metadata(object);
         if self.prune(object).is_err() {
             if let Some(schema) = self.version().schema() {
                 decode::repair_embedded(object, schema);
@@ -172,28 +179,28 @@ impl Served {
     }
 
     /// Validates an object, ratcheting errors in values that are unchanged from `old`.
-    fn validate(&self, object: &Value, old: Option<&Value>, part: Part) -> Vec<FieldError> {
+    fn validate(&self, object: &Value, old: Option<&Value>, target: Target) -> Vec<FieldError> {
         let Some(schema) = self.version().schema() else { return Vec::new() };
-        let mut errors = match part {
-            Part::Whole => validate::validate(object, old, schema),
-            Part::Status => validate_status(object, old, schema),
+        let mut errors = match target {
+            Target::MainResource => validate::validate(object, old, schema),
+            Target::Status => validate_status(object, old, schema),
         };
         if let Some(scale) = &self.version().scale {
-            errors.extend(if part == Part::Whole {
+            errors.extend(if target == Target::MainResource {
                 scale::validate_spec(object, scale)
             } else {
                 Vec::new()
             });
             errors.extend(scale::validate_status(object, scale));
         }
-        if part == Part::Whole {
+        if target == Target::MainResource {
             errors.extend(embedded::validate_embedded(object, schema));
         }
-        let in_lists = lists::validate_lists(object, schema);
-        if !in_lists.is_empty()
+        let list_errors = lists::validate_lists(object, schema);
+        if !list_errors.is_empty()
             && old.is_none_or(|old| lists::validate_lists(old, schema).is_empty())
         {
-            errors.extend(in_lists);
+            errors.extend(list_errors);
         }
         if let Some(rules) = self.version().rules() {
             let is_nameless = meta::name(object).is_empty();
@@ -216,7 +223,7 @@ impl Served {
     #[must_use]
     pub fn selectable_value(&self, object: &Value, path: &str) -> Option<String> {
         let (_, selectable) =
-            self.version().selectable_fields.iter().find(|(known, _)| known == path)?;
+            self.version().selectable_fields.iter().find(|(field_path, _)| field_path == path)?;
         Some(match selectable.find(object).first() {
             Some(Value::String(text)) => text.clone(),
             Some(Value::Null) | None => String::new(),
@@ -233,8 +240,8 @@ impl Served {
 
 /// Whether a write targets the main resource or the status subresource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Part {
-    Whole,
+enum Target {
+    MainResource,
     Status,
 }
 
@@ -249,16 +256,16 @@ fn validate_status(object: &Value, old: Option<&Value>, schema: &Schema) -> Vec<
 
 /// Warnings for a finalizer name that is invalid or not domain-qualified.
 fn finalizer_warnings(name: &str) -> Vec<String> {
-    let describe = |why: &str| format!("metadata.finalizers: {name:?}: {why}");
+    let describe = |reason: &str| format!("metadata.finalizers: {name:?}: {reason}");
     let mut warnings: Vec<String> =
-        names::qualified_name(name).iter().map(|why| describe(why)).collect();
+        names::qualified_name(name).iter().map(|reason| describe(reason)).collect();
     if !name.contains('/') && !STANDARD_FINALIZERS.contains(&name) {
         let path = if name.contains('.') { " including a path (/)" } else { "" };
-        let why = format!(
+        let reason = format!(
             "prefer a domain-qualified finalizer name{path} to avoid accidental conflicts with \
              other finalizer writers"
         );
-        warnings.push(describe(&why));
+        warnings.push(describe(&reason));
     }
     warnings
 }
@@ -316,7 +323,7 @@ impl Strategy for CustomStrategy {
     }
 
     fn validate(&self, object: &Value) -> Vec<FieldError> {
-        self.current().validate(object, None, Part::Whole)
+        self.current().validate(object, None, Target::MainResource)
     }
 
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
@@ -328,7 +335,7 @@ impl Strategy for CustomStrategy {
     }
 
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
-        self.current().validate(new, Some(old), Part::Whole)
+        self.current().validate(new, Some(old), Target::MainResource)
     }
 
     fn metadata_kept_by_status(&self) -> &'static [&'static str] {
@@ -337,7 +344,7 @@ impl Strategy for CustomStrategy {
     }
 
     fn validate_status_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
-        self.current().validate(new, Some(old), Part::Status)
+        self.current().validate(new, Some(old), Target::Status)
     }
 
     fn has_generation(&self) -> bool {
@@ -353,16 +360,16 @@ impl Strategy for CustomStrategy {
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {
-        let known: Vec<&str> = old.into_iter().flat_map(meta::finalizers).collect();
+        let old_finalizers: Vec<&str> = old.into_iter().flat_map(meta::finalizers).collect();
         meta::finalizers(object)
-            .filter(|name| !known.contains(name))
+            .filter(|name| !old_finalizers.contains(name))
             .flat_map(finalizer_warnings)
             .collect()
     }
 }
 
 #[cfg(test)]
-mod changes;
+mod update_tests;
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -370,7 +377,7 @@ mod tests {
     use serde_json::json;
 
     pub(super) fn served(version: Value) -> CustomStrategy {
-        let definition = Definition::parse(&json!({
+        let crd = Definition::parse(&json!({
             "spec": {
                 "group": "g",
                 "scope": "Namespaced",
@@ -378,7 +385,7 @@ mod tests {
                 "versions": [version],
             },
         }));
-        CustomStrategy::new(Arc::new(Served::new(&Arc::new(definition), 0).unwrap()))
+        CustomStrategy::new(Arc::new(Served::new(&Arc::new(crd), 0).unwrap()))
     }
 
     #[test]
@@ -484,9 +491,9 @@ mod tests {
             },
         });
         let strategy = served(json!({"name": "v1", "schema": schema}));
-        for wrong in ["no", "nono"] {
-            let old = json!({"k": "x", "a": wrong});
-            let new = json!({"k": "x", "a": wrong, "b": "new"});
+        for invalid_value in ["no", "nono"] {
+            let old = json!({"k": "x", "a": invalid_value});
+            let new = json!({"k": "x", "a": invalid_value, "b": "new"});
             let other = json!({"k": "y", "a": "ok"});
             let update = |mut new: Value, old: Value| {
                 new["metadata"] = json!({"name": "n"});
@@ -513,12 +520,12 @@ mod tests {
         let schema =
             json!({"type": "object", "properties": {"list": list, "wrong": {"type": "string"}}});
         let strategy = served(json!({"name": "v1", "schema": {"openAPIV3Schema": schema}}));
-        let object = |first: usize, wrong: Value| {
+        let object = |first: usize, invalid_value: Value| {
             let items: Vec<Value> =
                 (first..first + 30_000).map(|item| json!({"k": item.to_string()})).collect();
-            json!({"metadata": {"name": "x"}, "list": items, "wrong": wrong})
+            json!({"metadata": {"name": "x"}, "list": items, "wrong": invalid_value})
         };
-        let begun = std::time::Instant::now();
+        let started_at = std::time::Instant::now();
         assert_eq!(
             strategy.validate_update(&object(100_000, json!("")), &object(0, json!(""))),
             []
@@ -528,6 +535,6 @@ mod tests {
             2
         );
         // A quadratic comparison would take minutes.
-        assert!(begun.elapsed().as_secs() < 30, "{:?}", begun.elapsed());
+        assert!(started_at.elapsed().as_secs() < 30, "{:?}", started_at.elapsed());
     }
 }

@@ -22,25 +22,25 @@ enum Level {
 #[must_use]
 pub fn validate(path: &str, schema: &Schema) -> Vec<FieldError> {
     let mut errors = Vec::new();
-    invariants(schema, Level::Root, path, &mut errors);
-    completeness(&schema.checks, schema, path, path, &mut errors);
+    check_invariants(schema, Level::Root, path, &mut errors);
+    check_completeness(&schema.checks, schema, path, path, &mut errors);
     errors.sort_by_key(ToString::to_string);
     errors
 }
 
-fn property(path: &str, name: &str) -> String {
+fn property_path(path: &str, name: &str) -> String {
     format!("{path}.properties[{name}]")
 }
 
-fn invariants(schema: &Schema, level: Level, path: &str, errors: &mut Vec<FieldError>) {
+fn check_invariants(schema: &Schema, level: Level, path: &str, errors: &mut Vec<FieldError>) {
     if schema.type_ == "array" && schema.items.is_none() {
         errors.push(FieldError::required(format!("{path}.items"), "must be specified"));
     }
     if let Some(items) = &schema.items {
-        invariants(items, Level::Item, &format!("{path}.items"), errors);
+        check_invariants(items, Level::Item, &format!("{path}.items"), errors);
     }
     for (name, field) in &schema.properties {
-        invariants(field, Level::Field, &property(path, name), errors);
+        check_invariants(field, Level::Field, &property_path(path, name), errors);
     }
     if !matches!(schema.additional, Additional::Unset) && level == Level::Root {
         errors.push(FieldError::forbidden(
@@ -49,9 +49,9 @@ fn invariants(schema: &Schema, level: Level, path: &str, errors: &mut Vec<FieldE
         ));
     }
     if let Additional::Schema(values) = &schema.additional {
-        invariants(values, Level::Field, &format!("{path}.additionalProperties"), errors);
+        check_invariants(values, Level::Field, &format!("{path}.additionalProperties"), errors);
     }
-    extensions(schema, path, errors);
+    check_extensions(schema, path, errors);
     let first_all_of =
         schema.checks.all_of.first().is_some_and(|first| is_int_or_string(&first.checks.any_of));
     values(&schema.checks, is_int_or_string(&schema.checks.any_of), first_all_of, path, errors);
@@ -61,12 +61,16 @@ fn invariants(schema: &Schema, level: Level, path: &str, errors: &mut Vec<FieldE
         if let Some(field) =
             schema.properties.get(name).filter(|field| has_metadata && field.type_ != "string")
         {
-            let at = format!("{}.type", property(path, name));
-            errors.push(FieldError::invalid(at, &field.type_.as_str().into(), "must be string"));
+            let field_path = format!("{}.type", property_path(path, name));
+            errors.push(FieldError::invalid(
+                field_path,
+                &field.type_.as_str().into(),
+                "must be string",
+            ));
         }
     }
     if let Some(metadata) = schema.properties.get("metadata") {
-        check_metadata(metadata, has_metadata, level, &property(path, "metadata"), errors);
+        check_metadata(metadata, has_metadata, level, &property_path(path, "metadata"), errors);
     }
     if schema.embedded_resource && !schema.preserve_unknown_fields && schema.properties.is_empty() {
         let detail = "must not be empty if x-kubernetes-embedded-resource is true without \
@@ -75,7 +79,7 @@ fn invariants(schema: &Schema, level: Level, path: &str, errors: &mut Vec<FieldE
     }
 }
 
-fn extensions(schema: &Schema, path: &str, errors: &mut Vec<FieldError>) {
+fn check_extensions(schema: &Schema, path: &str, errors: &mut Vec<FieldError>) {
     let detail = "must be false if x-kubernetes-int-or-string is true";
     if schema.int_or_string && schema.preserve_unknown_fields {
         errors.push(FieldError::invalid(
@@ -94,13 +98,13 @@ fn extensions(schema: &Schema, path: &str, errors: &mut Vec<FieldError>) {
 }
 
 fn check_type(schema: &Schema, level: Level, path: &str, errors: &mut Vec<FieldError>) {
-    let at = format!("{path}.type");
+    let field_path = format!("{path}.type");
     if schema.embedded_resource && schema.type_ != "object" {
         let detail = "must be object if x-kubernetes-embedded-resource is true";
         errors.push(if schema.type_.is_empty() {
-            FieldError::required(at.clone(), detail)
+            FieldError::required(field_path.clone(), detail)
         } else {
-            FieldError::invalid(at.clone(), &schema.type_.as_str().into(), detail)
+            FieldError::invalid(field_path.clone(), &schema.type_.as_str().into(), detail)
         });
     } else if schema.type_.is_empty() && !schema.int_or_string && !schema.preserve_unknown_fields {
         let detail = match level {
@@ -108,7 +112,7 @@ fn check_type(schema: &Schema, level: Level, path: &str, errors: &mut Vec<FieldE
             Level::Item => "must not be empty for specified array items",
             Level::Field => "must not be empty for specified object fields",
         };
-        errors.push(FieldError::required(at.clone(), detail));
+        errors.push(FieldError::required(field_path.clone(), detail));
     }
     if schema.embedded_resource && !matches!(schema.additional, Additional::Unset) {
         let detail = "must not be used if x-kubernetes-embedded-resource is set";
@@ -116,7 +120,7 @@ fn check_type(schema: &Schema, level: Level, path: &str, errors: &mut Vec<FieldE
     }
     if level == Level::Root && !schema.type_.is_empty() && schema.type_ != "object" {
         errors.push(FieldError::invalid(
-            at,
+            field_path,
             &schema.type_.as_str().into(),
             "must be object at the root",
         ));
@@ -189,34 +193,40 @@ impl Checks {
     }
 }
 
+#[deprecated(note = "values=>check_constraints")]
 fn values(
-    checks: &Checks,
+    constraints: &Checks,
     skip_any_of: bool,
     skip_first_all_of: bool,
     path: &str,
     errors: &mut Vec<FieldError>,
 ) {
     if !skip_any_of {
-        for (index, schema) in checks.any_of.iter().enumerate() {
-            nested(schema, false, &format!("{path}.anyOf[{index}]"), errors);
+        for (index, schema) in constraints.any_of.iter().enumerate() {
+            check_nested(schema, false, &format!("{path}.anyOf[{index}]"), errors);
         }
     }
-    for (index, schema) in checks.all_of.iter().enumerate() {
-        nested(schema, skip_first_all_of && index == 0, &format!("{path}.allOf[{index}]"), errors);
+    for (index, schema) in constraints.all_of.iter().enumerate() {
+        check_nested(
+            schema,
+            skip_first_all_of && index == 0,
+            &format!("{path}.allOf[{index}]"),
+            errors,
+        );
     }
-    for (index, schema) in checks.one_of.iter().enumerate() {
-        nested(schema, false, &format!("{path}.oneOf[{index}]"), errors);
+    for (index, schema) in constraints.one_of.iter().enumerate() {
+        check_nested(schema, false, &format!("{path}.oneOf[{index}]"), errors);
     }
-    if let Some(schema) = &checks.not {
-        nested(schema, false, &format!("{path}.not"), errors);
+    if let Some(schema) = &constraints.not {
+        check_nested(schema, false, &format!("{path}.not"), errors);
     }
-    if !checks.pattern.is_empty()
-        && let Err(error) = kontiki_cel::compile_expression(&checks.pattern)
+    if !constraints.pattern.is_empty()
+        && let Err(error) = kontiki_cel::compile_expression(&constraints.pattern)
     {
         let detail = format!("must be a valid regular expression, but isn't: {error}");
         errors.push(FieldError::invalid(
             format!("{path}.pattern"),
-            &checks.pattern.as_str().into(),
+            &constraints.pattern.as_str().into(),
             detail,
         ));
     }
@@ -224,13 +234,13 @@ fn values(
 
 /// A schema inside `allOf`, `anyOf`, `oneOf` or `not` may only add constraints, not declare
 /// structure.
-fn nested(schema: &Schema, skip_any_of: bool, path: &str, errors: &mut Vec<FieldError>) {
+fn check_nested(schema: &Schema, skip_any_of: bool, path: &str, errors: &mut Vec<FieldError>) {
     values(&schema.checks, skip_any_of, false, path, errors);
     if let Some(items) = &schema.items {
-        nested(items, false, &format!("{path}.items"), errors);
+        check_nested(items, false, &format!("{path}.items"), errors);
     }
     for (name, field) in &schema.properties {
-        nested(field, false, &property(path, name), errors);
+        check_nested(field, false, &property_path(path, name), errors);
     }
     let forbidden = [
         (!schema.type_.is_empty(), "type", "must be empty to be structural"),
@@ -271,14 +281,14 @@ fn nested(schema: &Schema, skip_any_of: bool, path: &str, errors: &mut Vec<Field
         ),
         (!schema.rules.is_empty(), "x-kubernetes-validations", "must be empty to be structural"),
     ];
-    for (broken, field, detail) in forbidden {
-        if broken {
+    for (is_violated, field, detail) in forbidden {
+        if is_violated {
             errors.push(FieldError::forbidden(format!("{path}.{field}"), detail));
         }
     }
     if schema.properties.contains_key("metadata") {
         errors.push(FieldError::forbidden(
-            property(path, "metadata"),
+            property_path(path, "metadata"),
             "must not be specified in a nested context",
         ));
     }
@@ -286,52 +296,69 @@ fn nested(schema: &Schema, skip_any_of: bool, path: &str, errors: &mut Vec<Field
 
 /// Checks that each field constrained inside `allOf`, `anyOf`, `oneOf` or `not` is also declared
 /// outside. This is enforced only for those keywords at the root.
-fn completeness(
-    checks: &Checks,
-    skeleton: &Schema,
-    from: &str,
-    to: &str,
+fn check_completeness(
+    constraints: &Checks,
+    structure: &Schema,
+    nested_path: &str,
+    structure_path: &str,
     errors: &mut Vec<FieldError>,
 ) {
-    if let Some(schema) = &checks.not {
-        complete_nested(schema, Some(skeleton), &format!("{from}.not"), to, errors);
+    if let Some(schema) = &constraints.not {
+        check_nested_completeness(
+            schema,
+            Some(structure),
+            &format!("{nested_path}.not"),
+            structure_path,
+            errors,
+        );
     }
-    for (name, schemas) in
-        [("allOf", &checks.all_of), ("anyOf", &checks.any_of), ("oneOf", &checks.one_of)]
-    {
+    for (name, schemas) in [
+        ("allOf", &constraints.all_of),
+        ("anyOf", &constraints.any_of),
+        ("oneOf", &constraints.one_of),
+    ] {
         for (index, schema) in schemas.iter().enumerate() {
-            complete_nested(schema, Some(skeleton), &format!("{from}.{name}[{index}]"), to, errors);
+            check_nested_completeness(
+                schema,
+                Some(structure),
+                &format!("{nested_path}.{name}[{index}]"),
+                structure_path,
+                errors,
+            );
         }
     }
 }
 
-fn complete_nested(
+fn check_nested_completeness(
     schema: &Schema,
-    skeleton: Option<&Schema>,
-    from: &str,
-    to: &str,
+    structure: Option<&Schema>,
+    nested_path: &str,
+    structure_path: &str,
     errors: &mut Vec<FieldError>,
 ) {
-    let Some(skeleton) = skeleton else {
-        errors.push(FieldError::required(to, format!("because it is defined in {from}")));
+    let Some(structure) = structure else {
+        errors.push(FieldError::required(
+            structure_path,
+            format!("because it is defined in {nested_path}"),
+        ));
         return;
     };
-    completeness(&schema.checks, skeleton, from, to, errors);
+    check_completeness(&schema.checks, structure, nested_path, structure_path, errors);
     if let Some(items) = &schema.items {
-        complete_nested(
+        check_nested_completeness(
             items,
-            skeleton.items.as_deref(),
-            &format!("{from}.items"),
-            &format!("{to}.items"),
+            structure.items.as_deref(),
+            &format!("{nested_path}.items"),
+            &format!("{structure_path}.items"),
             errors,
         );
     }
     for (name, field) in &schema.properties {
-        complete_nested(
+        check_nested_completeness(
             field,
-            skeleton.properties.get(name),
-            &property(from, name),
-            &property(to, name),
+            structure.properties.get(name),
+            &property_path(nested_path, name),
+            &property_path(structure_path, name),
             errors,
         );
     }
@@ -361,10 +388,10 @@ pub fn condition_message(spec: &Value) -> Option<String> {
     }
     match errors.as_slice() {
         [] => None,
-        [one] => Some(one.to_string()),
-        many => Some(format!(
+        [error] => Some(error.to_string()),
+        violations => Some(format!(
             "[{}]",
-            many.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+            violations.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
         )),
     }
 }

@@ -6,10 +6,10 @@
 use serde_json::Value;
 
 use super::{
-    lists::{ItemsBefore, is_unchanged},
-    outcome::{ERRORS_MAX, Outcome, error, general},
-    scalars::{check_enum, check_format, check_number, check_text},
+    lists::{OldItems, is_unchanged},
+    scalars::{check_enum, check_format, check_number, check_string},
     schema::{Additional, Checks, Schema},
+    validation_result::{ERRORS_MAX, ValidationResult, error, pathless_error},
 };
 use crate::{
     field::{ErrorType, FieldError},
@@ -21,6 +21,7 @@ const SAFE_INTEGER_MAX: f64 = 9_007_199_254_740_991.0;
 
 /// The JSON Schema type name of a value.
 #[must_use]
+#[deprecated(note = "type_of=>json_type")]
 pub fn type_of(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
@@ -45,11 +46,11 @@ pub fn validate(value: &Value, old: Option<&Value>, schema: &Schema) -> Vec<Fiel
     }
 }
 
-fn check(value: &Value, old: Option<&Value>, schema: &Schema, path: &Path<'_>) -> Outcome {
-    let outcome = check_constraints(value, old, schema, path);
-    let is_old =
-        !outcome.errors.is_empty() && old.is_some_and(|old| is_unchanged(value, old, schema));
-    if is_old { Outcome::default() } else { outcome }
+fn check(value: &Value, old: Option<&Value>, schema: &Schema, path: &Path<'_>) -> ValidationResult {
+    let result = check_constraints(value, old, schema, path);
+    let is_ratcheted =
+        !result.errors.is_empty() && old.is_some_and(|old| is_unchanged(value, old, schema));
+    if is_ratcheted { ValidationResult::default() } else { result }
 }
 
 fn check_constraints(
@@ -57,59 +58,66 @@ fn check_constraints(
     old: Option<&Value>,
     schema: &Schema,
     path: &Path<'_>,
-) -> Outcome {
-    let mut outcome = Outcome::default();
-    let checks = &schema.checks;
-    let choice = || Outcome::of(check_enum(value, checks, path));
+) -> ValidationResult {
+    let mut result = ValidationResult::default();
+    let constraints = &schema.checks;
+    let enum_result = || ValidationResult::from_errors(check_enum(value, constraints, path));
     let type_ = || {
         let error = check_type(value, schema, path);
-        Outcome { match_count: u32::from(error.is_none()), ..Outcome::of(error) }
+        ValidationResult {
+            match_count: u32::from(error.is_none()),
+            ..ValidationResult::from_errors(error)
+        }
     };
     if value.is_null() {
-        outcome.merge(type_());
-        outcome.merge(choice());
-        return outcome;
+        result.merge(type_());
+        result.merge(enum_result());
+        return result;
     }
     let format = schema.format();
     if schema.int_or_string || !schema.type_.is_empty() || !format.is_empty() {
-        outcome.checked(type_());
+        result.checked(type_());
     }
-    outcome.checked(check_combinations(value, old, checks, path));
+    result.checked(check_combinations(value, old, constraints, path));
     match value {
         Value::String(text) => {
-            outcome.checked(Outcome::of(check_text(text, checks, path)));
+            result.checked(ValidationResult::from_errors(check_string(text, constraints, path)));
             if !format.is_empty() {
-                outcome.checked(Outcome::of(check_format(text, checks, path)));
+                result.checked(ValidationResult::from_errors(check_format(
+                    text,
+                    constraints,
+                    path,
+                )));
             }
         }
-        Value::Number(_) => outcome.checked(check_number(value, schema, path)),
-        Value::Array(items) => outcome.checked(check_array(items, old, schema, path)),
+        Value::Number(_) => result.checked(check_number(value, schema, path)),
+        Value::Array(items) => result.checked(check_array(items, old, schema, path)),
         _ => {}
     }
-    outcome.checked(choice());
+    result.checked(enum_result());
     if let Value::Object(map) = value {
-        outcome.checked(check_object(map, old, schema, path));
+        result.checked(check_object(map, old, schema, path));
     }
-    outcome.match_count += 1;
-    outcome
+    result.match_count += 1;
+    result
 }
 
 fn check_type(value: &Value, schema: &Schema, path: &Path<'_>) -> Option<FieldError> {
     let found = type_of(value);
     let format = schema.format();
-    let fits = match (schema.type_.as_str(), found) {
+    let is_valid = match (schema.type_.as_str(), found) {
         (_, "null") => schema.nullable || schema.type_.is_empty() && !schema.int_or_string,
         ("", found) if schema.int_or_string => {
-            matches!(found, "integer" | "string") || is_whole(value)
+            matches!(found, "integer" | "string") || is_integer(value)
         }
-        ("integer", "number") => is_whole(value),
+        ("integer", "number") => is_integer(value),
         ("number", "integer") => true,
         ("", found) => format.is_empty() || matches!(found, "string" | "array"),
-        (wanted, found) => wanted == found,
+        (expected, found) => expected == found,
     };
     // With a format, the message names formats instead of types. Booleans and objects have an empty
     // format.
-    let (wanted, found) = match value {
+    let (expected, found) = match value {
         Value::Number(number) if !format.is_empty() => {
             (format, if number.is_f64() { "float64" } else { "int64" })
         }
@@ -117,40 +125,45 @@ fn check_type(value: &Value, schema: &Schema, path: &Path<'_>) -> Option<FieldEr
         _ if schema.int_or_string => ("integer,string", found),
         _ => (schema.type_.as_str(), found),
     };
-    let detail = || format!("{path} in body must be of type {wanted}: {found:?}");
-    (!fits).then(|| error(ErrorType::TypeInvalid, path, found.into(), detail()))
+    let detail = || format!("{path} in body must be of type {expected}: {found:?}");
+    (!is_valid).then(|| error(ErrorType::TypeInvalid, path, found.into(), detail()))
 }
 
 /// Whether a float counts as an integer. Floats with a magnitude above `SAFE_INTEGER_MAX` do not,
 /// because they are imprecise.
-fn is_whole(value: &Value) -> bool {
+fn is_integer(value: &Value) -> bool {
     value.as_f64().is_some_and(|number| number.fract() == 0.0 && number.abs() <= SAFE_INTEGER_MAX)
 }
 
-fn check_array(items: &[Value], old: Option<&Value>, schema: &Schema, path: &Path<'_>) -> Outcome {
-    let mut outcome = Outcome { match_count: 1, ..Outcome::default() };
-    let checks = &schema.checks;
+fn check_array(
+    items: &[Value],
+    old: Option<&Value>,
+    schema: &Schema,
+    path: &Path<'_>,
+) -> ValidationResult {
+    let mut result = ValidationResult { match_count: 1, ..ValidationResult::default() };
+    let constraints = &schema.checks;
     let count = items.len() as u64;
     if let Some(inner) = &schema.items {
-        let before = old
+        let old_items = old
             .filter(|_| schema.list_type == "map")
-            .map(|old| ItemsBefore::new(old, &schema.list_map_keys));
+            .map(|old| OldItems::new(old, &schema.list_map_keys));
         for (index, item) in items.iter().enumerate() {
-            if outcome.errors.len() >= ERRORS_MAX {
+            if result.errors.len() >= ERRORS_MAX {
                 break;
             }
-            let old = before.as_ref().and_then(|before| before.find(item));
-            outcome.merge(check(item, old, inner, &Path::Index(path, index)));
+            let old = old_items.as_ref().and_then(|old_items| old_items.find(item));
+            result.merge(check(item, old, inner, &Path::Index(path, index)));
         }
     }
-    if let Some(min) = checks.min_items.filter(|min| count < *min) {
+    if let Some(min) = constraints.min_items.filter(|min| count < *min) {
         let detail = format!("{path} in body should have at least {min} items");
-        outcome.add(error(ErrorType::Invalid, path, count.into(), detail));
+        result.add(error(ErrorType::Invalid, path, count.into(), detail));
     }
-    if let Some(max) = checks.max_items.filter(|max| count > *max) {
-        outcome.add(too_many(path, count, max));
+    if let Some(max) = constraints.max_items.filter(|max| count > *max) {
+        result.add(too_many(path, count, max));
     }
-    outcome
+    result
 }
 
 fn too_many(path: &Path<'_>, count: u64, max: u64) -> FieldError {
@@ -163,102 +176,107 @@ fn check_object(
     old: Option<&Value>,
     schema: &Schema,
     path: &Path<'_>,
-) -> Outcome {
-    let mut outcome = Outcome::default();
-    let checks = &schema.checks;
+) -> ValidationResult {
+    let mut result = ValidationResult::default();
+    let constraints = &schema.checks;
     let count = map.len() as u64;
-    if let Some(min) = checks.min_properties.filter(|min| count < *min) {
+    if let Some(min) = constraints.min_properties.filter(|min| count < *min) {
         let detail = format!("{path} in body should have at least {min} properties");
-        outcome.add(error(ErrorType::Invalid, path, count.into(), detail));
+        result.add(error(ErrorType::Invalid, path, count.into(), detail));
     }
-    if let Some(max) = checks.max_properties.filter(|max| count > *max) {
-        outcome.add(too_many(path, count, max));
+    if let Some(max) = constraints.max_properties.filter(|max| count > *max) {
+        result.add(too_many(path, count, max));
     }
     for (name, value) in map {
         // `apiVersion` and `kind` are determined by the request, so they are never ratcheted.
-        let is_type = path.is_empty() && matches!(name.as_str(), "apiVersion" | "kind");
-        let old = old.filter(|_| !is_type).and_then(|old| old.get(name));
+        let is_type_meta = path.is_empty() && matches!(name.as_str(), "apiVersion" | "kind");
+        let old = old.filter(|_| !is_type_meta).and_then(|old| old.get(name));
         match (schema.properties.get(name), &schema.additional) {
-            (Some(field), _) => outcome.merge(check(value, old, field, &Path::Field(path, name))),
+            (Some(field), _) => result.merge(check(value, old, field, &Path::Field(path, name))),
             (None, Additional::Schema(values)) => {
-                outcome.merge(check(value, old, values, &Path::Field(path, name)))
+                result.merge(check(value, old, values, &Path::Field(path, name)))
             }
             (None, Additional::Unset | Additional::Any(_)) => {}
         }
     }
-    for name in checks.required.iter().filter(|name| !map.contains_key(*name)) {
-        outcome.add(FieldError::required(&Path::Field(path, name), ""));
+    for name in constraints.required.iter().filter(|name| !map.contains_key(*name)) {
+        result.add(FieldError::required(&Path::Field(path, name), ""));
     }
-    outcome
+    result
 }
 
 /// The failed alternative with the highest match count.
-fn best(failures: Vec<Outcome>) -> Outcome {
-    let first_of_best = |best: Outcome, next: Outcome| {
+#[deprecated(note = "best=>best_failure")]
+fn best(failures: Vec<ValidationResult>) -> ValidationResult {
+    let pick_better = |best: ValidationResult, next: ValidationResult| {
         if next.match_count > best.match_count { next } else { best }
     };
-    failures.into_iter().reduce(first_of_best).unwrap_or_default()
+    failures.into_iter().reduce(pick_better).unwrap_or_default()
 }
 
 fn check_combinations(
     value: &Value,
     old: Option<&Value>,
-    checks: &Checks,
+    constraints: &Checks,
     path: &Path<'_>,
-) -> Outcome {
-    let mut outcome = Outcome { match_count: 1, ..Outcome::default() };
-    let judge = |schemas: &[Schema]| -> (Vec<Outcome>, Vec<Outcome>) {
+) -> ValidationResult {
+    let mut result = ValidationResult { match_count: 1, ..ValidationResult::default() };
+    let partition = |schemas: &[Schema]| -> (Vec<ValidationResult>, Vec<ValidationResult>) {
         schemas
             .iter()
             .map(|schema| check(value, old, schema, path))
-            .partition(|outcome| outcome.errors.is_empty())
+            .partition(|result| result.errors.is_empty())
     };
-    if !checks.any_of.is_empty() {
+    if !constraints.any_of.is_empty() {
         let mut failures = Vec::new();
-        let fitting = checks.any_of.iter().find_map(|schema| {
-            let judged = check(value, old, schema, path);
-            let fits = judged.errors.is_empty();
-            if fits {
-                Some(judged)
+        let passed = constraints.any_of.iter().find_map(|schema| {
+            let candidate = check(value, old, schema, path);
+            let is_valid = candidate.errors.is_empty();
+            if is_valid {
+                Some(candidate)
             } else {
-                failures.push(judged);
+                failures.push(candidate);
                 None
             }
         });
-        if fitting.is_none() {
-            outcome.add(general(format!("{path:?} must validate at least one schema (anyOf)")));
+        if passed.is_none() {
+            result
+                .add(pathless_error(format!("{path:?} must validate at least one schema (anyOf)")));
         }
-        outcome.merge(fitting.unwrap_or_else(|| best(failures)));
+        result.merge(passed.unwrap_or_else(|| best(failures)));
     }
-    if !checks.one_of.is_empty() {
-        let (fitting, failures) = judge(&checks.one_of);
-        let found = match fitting.len() {
+    if !constraints.one_of.is_empty() {
+        let (passed, failures) = partition(&constraints.one_of);
+        let found = match passed.len() {
             1 => None,
             0 => Some("Found none valid".to_owned()),
             count => Some(format!("Found {count} valid alternatives")),
         };
         if let Some(found) = &found {
-            outcome.add(general(format!(
+            result.add(pathless_error(format!(
                 "{path:?} must validate one and only one schema (oneOf). {found}"
             )));
         }
-        if fitting.len() <= 1 {
-            outcome.merge(fitting.into_iter().next().unwrap_or_else(|| best(failures)));
+        if passed.len() <= 1 {
+            result.merge(passed.into_iter().next().unwrap_or_else(|| best(failures)));
         }
     }
-    if !checks.all_of.is_empty() {
-        let (fitting, failures) = judge(&checks.all_of);
-        let none = if fitting.is_empty() { ". None validated" } else { "" };
+    if !constraints.all_of.is_empty() {
+        let (passed, failures) = partition(&constraints.all_of);
+        let suffix = if passed.is_empty() { ". None validated" } else { "" };
         let message = (!failures.is_empty())
-            .then(|| format!("{path:?} must validate all the schemas (allOf){none}"));
-        fitting.into_iter().chain(failures).for_each(|each| outcome.merge(each));
-        message.into_iter().for_each(|message| outcome.add(general(message)));
+            .then(|| format!("{path:?} must validate all the schemas (allOf){suffix}"));
+        passed.into_iter().chain(failures).for_each(|alternative| result.merge(alternative));
+        message.into_iter().for_each(|message| result.add(pathless_error(message)));
     }
-    if checks.not.as_deref().is_some_and(|schema| check(value, old, schema, path).errors.is_empty())
+    if constraints
+        .not
+        .as_deref()
+        .is_some_and(|schema| check(value, old, schema, path).errors.is_empty())
     {
-        outcome.add(general(format!("{path:?} must not validate the schema (not)")));
+        result.add(pathless_error(format!("{path:?} must not validate the schema (not)")));
     }
-    outcome
+    result
 }
 
 #[cfg(test)]
@@ -358,7 +376,7 @@ mod tests {
                  int32 in a",
             ],
         );
-        for (factor, value, fits) in [
+        for (factor, value, is_valid) in [
             (0.01, 0.07, true),
             (0.1, 0.3, true),
             (0.1, 0.35, false),
@@ -370,7 +388,7 @@ mod tests {
                 None,
                 &Schema::parse(&json!({"properties": {"a": {"multipleOf": factor}}})),
             );
-            assert_eq!(found.is_empty(), fits, "{value} with multipleOf {factor}");
+            assert_eq!(found.is_empty(), is_valid, "{value} with multipleOf {factor}");
         }
         let list = json!({
             "type": "array",

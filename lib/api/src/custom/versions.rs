@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 
 /// The sort key of a version. Preferred versions sort first.
 #[must_use]
+#[deprecated(note = "rank=>version_sort_key")]
 pub fn rank(version: &str) -> (u8, Reverse<u64>, Reverse<u64>, String) {
     let digits = |text: &str| text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let other = || (3, Reverse(0), Reverse(0), version.to_owned());

@@ -8,7 +8,7 @@ use serde_json::{Map, Number, Value, map::Entry};
 use crate::path::Path;
 
 /// Limit on reported duplicate fields.
-const FINDINGS_MAX: usize = 100;
+const DUPLICATES_MAX: usize = 100;
 /// 2^53, up to which an `f64` represents every integer exactly.
 const EXACT_INTEGER_MAX: f64 = 9_007_199_254_740_992.0;
 
@@ -101,15 +101,15 @@ impl<'de> Visitor<'de> for Walk<'_> {
                 ..self
             })?;
             match members.entry(name) {
-                Entry::Vacant(place) => drop(place.insert(value)),
-                Entry::Occupied(mut place) => {
-                    if self.duplicates.len() < FINDINGS_MAX {
+                Entry::Vacant(entry) => drop(entry.insert(value)),
+                Entry::Occupied(mut entry) => {
+                    if self.duplicates.len() < DUPLICATES_MAX {
                         self.duplicates.push(format!(
                             "duplicate field \"{}\"",
-                            Path::Field(&self.path, place.key())
+                            Path::Field(&self.path, entry.key())
                         ));
                     }
-                    place.insert(value);
+                    entry.insert(value);
                 }
             }
         }

@@ -8,14 +8,14 @@ use crate::schema::{Scalar, Shape};
 
 /// Embedded Go structs, whose names appear in the paths of Kubernetes' decoder errors: outer type,
 /// embedded type, and its fields.
-const EMBEDDED: [(&str, &str, Fields); 4] = [
-    ("Volume", "VolumeSource", Fields::AllBut(&["name"])),
-    ("EphemeralContainer", "EphemeralContainerCommon", Fields::AllBut(&["targetContainerName"])),
+const EMBEDDED_STRUCTS: [(&str, &str, Fields); 4] = [
+    ("Volume", "VolumeSource", Fields::AllExcept(&["name"])),
+    ("EphemeralContainer", "EphemeralContainerCommon", Fields::AllExcept(&["targetContainerName"])),
     ("Probe", "ProbeHandler", Fields::Only(&["exec", "httpGet", "tcpSocket", "grpc"])),
     (
         "PersistentVolumeSpec",
         "PersistentVolumeSource",
-        Fields::AllBut(&[
+        Fields::AllExcept(&[
             "accessModes",
             "capacity",
             "claimRef",
@@ -31,17 +31,17 @@ const EMBEDDED: [(&str, &str, Fields); 4] = [
 
 enum Fields {
     Only(&'static [&'static str]),
-    AllBut(&'static [&'static str]),
+    AllExcept(&'static [&'static str]),
 }
 
 /// The embedded struct that contains a field, if any.
-pub(super) fn embedded(owner: &str, field: &str) -> Option<&'static str> {
-    let (_, name, fields) = EMBEDDED.iter().find(|(outer, ..)| *outer == owner)?;
-    let is_in = match fields {
+pub(super) fn embedded_struct(owner: &str, field: &str) -> Option<&'static str> {
+    let (_, name, fields) = EMBEDDED_STRUCTS.iter().find(|(outer, ..)| *outer == owner)?;
+    let is_embedded = match fields {
         Fields::Only(fields) => fields.contains(&field),
-        Fields::AllBut(fields) => !fields.contains(&field),
+        Fields::AllExcept(fields) => !fields.contains(&field),
     };
-    is_in.then_some(*name)
+    is_embedded.then_some(*name)
 }
 
 /// The error message for a body that is not a JSON object.
@@ -52,11 +52,11 @@ pub fn not_an_object(value: &Value) -> String {
 
 pub(crate) fn not_an_object_error(value: &Value) -> DecodeError {
     const TYPE_META: &str = r#"struct { APIVersion string "json:\"apiVersion,omitempty\""; Kind string "json:\"kind,omitempty\"" }"#;
-    DecodeError::WrongType { json_type: go_value(value), go_type: TYPE_META }
+    DecodeError::WrongType { json_type: go_json_type(value), go_type: TYPE_META }
 }
 
 /// The name of a value's JSON type in Go's decoder errors.
-pub(crate) fn go_value(value: &Value) -> String {
+pub(crate) fn go_json_type(value: &Value) -> String {
     match value {
         Value::Null => "null".to_owned(),
         Value::Bool(_) => "bool".to_owned(),
@@ -67,14 +67,14 @@ pub(crate) fn go_value(value: &Value) -> String {
     }
 }
 
-/// Like [`go_value`], but includes the number if it is fractional or out of range for an integer
-/// field.
-pub(super) fn go_number(value: &Value, shape: &Shape) -> String {
+/// Like [`go_json_type`], but includes the number if it is fractional or out of range for an
+/// integer field.
+pub(super) fn go_json_type_with_number(value: &Value, shape: &Shape) -> String {
     match (value, shape) {
         (Value::Number(number), Shape::Scalar(Scalar::Int32 | Scalar::Int64)) => {
             format!("number {number}")
         }
-        _ => go_value(value),
+        _ => go_json_type(value),
     }
 }
 
@@ -113,8 +113,8 @@ fn go_type(shape: &Shape) -> String {
     }
 }
 
-pub(super) fn converter_mismatch(got: &Value, shape: &Shape) -> String {
-    let kind = match got {
+pub(super) fn converter_mismatch(actual: &Value, shape: &Shape) -> String {
+    let kind = match actual {
         Value::Null => "invalid",
         Value::Bool(_) => "bool",
         Value::Number(number) if number.is_f64() => "float64",
@@ -129,7 +129,7 @@ pub(super) fn converter_mismatch(got: &Value, shape: &Shape) -> String {
             format!("cannot restore slice from {kind}")
         }
         Shape::Map(_) => format!("cannot restore map from {kind}"),
-        Shape::Scalar(_) | Shape::Any => match (got, shape) {
+        Shape::Scalar(_) | Shape::Any => match (actual, shape) {
             (Value::Number(_), Shape::Scalar(Scalar::String | Scalar::Int32 | Scalar::Int64)) => {
                 format!("cannot convert {kind} to {}", go_type(shape))
             }

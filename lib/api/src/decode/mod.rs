@@ -22,12 +22,12 @@ use crate::status::Status;
 pub(crate) use any::{parse, parse_with};
 pub use error::{DecodeError, TimeError};
 pub use mismatch::not_an_object;
-pub(crate) use mismatch::{go_value, not_an_object_error};
+pub(crate) use mismatch::{go_json_type, not_an_object_error};
 pub(crate) use scalar::is_zero;
 pub use scalar::{read_base64, read_time};
 pub use syntax::go_syntax_error;
 pub use walk::Dialect;
-use walk::Findings;
+use walk::Problems;
 pub(crate) use walk::{walk_changes, walk_text, walk_value};
 
 /// The scheme name in Kubernetes' error for a delete body that is not DeleteOptions.
@@ -61,6 +61,7 @@ impl FieldValidation {
 
 /// The object type that an endpoint accepts.
 #[derive(Clone, Copy, Debug)]
+#[deprecated(note = "Expected=>ExpectedType")]
 pub struct Expected<'a> {
     /// Empty for the core group.
     pub group: &'a str,
@@ -119,28 +120,29 @@ pub fn decode_object(
 }
 
 fn into_decoded(
-    (mut object, findings): (Value, Findings),
+    (mut object, problems): (Value, Problems),
     expected: Expected<'_>,
     validation: FieldValidation,
 ) -> Result<Decoded, Status> {
     check_kind(&mut object, expected)?;
-    if let Some(error) = findings.error {
+    if let Some(error) = problems.error {
         return Err(cannot_be_handled(&object, expected, &error));
     }
     let warnings = match validation {
         FieldValidation::Ignore => Vec::new(),
-        FieldValidation::Warn => findings.strict,
-        FieldValidation::Strict if findings.strict.is_empty() => Vec::new(),
+        FieldValidation::Warn => problems.strict,
+        FieldValidation::Strict if problems.strict.is_empty() => Vec::new(),
         FieldValidation::Strict => {
-            return Err(cannot_be_handled(&object, expected, &strict_error(&findings.strict)));
+            return Err(cannot_be_handled(&object, expected, &strict_error(&problems.strict)));
         }
     };
     Ok(Decoded { object, warnings })
 }
 
 /// The error for unknown or duplicate fields in strict mode.
-pub(crate) fn refuse_strictly(expected: Expected<'_>, findings: &[String]) -> Status {
-    cannot_be_handled(&Value::Null, expected, &strict_error(findings))
+#[deprecated(note = "refuse_strictly=>strict_decoding_error")]
+pub(crate) fn refuse_strictly(expected: Expected<'_>, strict_errors: &[String]) -> Status {
+    cannot_be_handled(&Value::Null, expected, &strict_error(strict_errors))
 }
 
 /// Decodes the body of a delete. An empty body yields the default options.
@@ -158,9 +160,9 @@ pub fn decode_delete_options(body: &[u8]) -> Result<Value, Status> {
         return Ok(Value::Object(Map::new()));
     }
 
-    let (object, findings) = walk_text(body, type_)
+    let (object, problems) = walk_text(body, type_)
         .map_err(|error| Status::bad_request(error.in_type_meta().to_string()))?;
-    if let Some(error) = findings.error {
+    if let Some(error) = problems.error {
         return Err(Status::bad_request(error));
     }
     // Reject other kinds, so that an object sent by mistake does not trigger a deletion.
@@ -176,18 +178,22 @@ pub fn decode_delete_options(body: &[u8]) -> Result<Value, Status> {
 
 /// Formats strict decoding errors as one message.
 #[must_use]
-pub fn strict_error(findings: &[String]) -> String {
-    format!("strict decoding error: {}", findings.join(", "))
+pub fn strict_error(strict_errors: &[String]) -> String {
+    format!("strict decoding error: {}", strict_errors.join(", "))
 }
 
 fn cannot_be_handled(object: &Value, expected: Expected<'_>, error: &str) -> Status {
     let kind = object["kind"].as_str().unwrap_or(expected.kind);
     let version = object["apiVersion"].as_str().unwrap_or(expected.version);
-    unhandled((kind, version), expected.kind, error)
+    cannot_handle_kind((kind, version), expected.kind, error)
 }
 
 /// The error for a body with a known kind and version but invalid contents.
-pub(crate) fn unhandled((kind, version): (&str, &str), expected: &str, error: &str) -> Status {
+pub(crate) fn cannot_handle_kind(
+    (kind, version): (&str, &str),
+    expected: &str,
+    error: &str,
+) -> Status {
     let version = version.rsplit('/').next().unwrap_or(version);
     Status::bad_request(format!(
         "{kind} in version {version:?} cannot be handled as a {expected}: {error}"
@@ -196,12 +202,14 @@ pub(crate) fn unhandled((kind, version): (&str, &str), expected: &str, error: &s
 
 /// Rejects a body that is not a JSON object; `expected` is the endpoint's kind.
 #[must_use]
+#[deprecated(note = "unparsable=>unparsable_body_error")]
 pub fn unparsable(expected: &str, body: &[u8], error: &str) -> Status {
     unrecognized(expected, body, &format!("couldn't get version/kind; json parse error: {error}"))
 }
 
 /// Rejects a body whose kind cannot be determined; `expected` is the endpoint's kind.
 #[must_use]
+#[deprecated(note = "unrecognized=>unrecognized_body_error")]
 pub fn unrecognized(expected: &str, body: &[u8], error: &str) -> Status {
     let summary = summarize(body);
     Status::bad_request(format!(
@@ -211,8 +219,8 @@ pub fn unrecognized(expected: &str, body: &[u8], error: &str) -> Status {
 
 /// Fills in a missing `kind` or `apiVersion`, and rejects values that do not match the endpoint.
 fn check_kind(object: &mut Value, expected: Expected<'_>) -> Result<(), Status> {
-    let wanted = expected.api_version();
-    for (field, value) in [("kind", expected.kind), ("apiVersion", wanted.as_str())] {
+    let expected_version = expected.api_version();
+    for (field, value) in [("kind", expected.kind), ("apiVersion", expected_version.as_str())] {
         if object[field].as_str().unwrap_or_default().is_empty() {
             object[field] = value.into();
         }
@@ -225,7 +233,7 @@ fn check_kind(object: &mut Value, expected: Expected<'_>) -> Result<(), Status> 
     }
     let kind = object["kind"].as_str().unwrap_or_default();
     let version = object["apiVersion"].as_str().unwrap_or_default();
-    if kind == expected.kind && version == wanted {
+    if kind == expected.kind && version == expected_version {
         return Ok(());
     }
     if !(expected.is_registered)(version, kind) {
@@ -238,14 +246,16 @@ fn check_kind(object: &mut Value, expected: Expected<'_>) -> Result<(), Status> 
     if kind == expected.kind {
         return Err(Status::bad_request(format!(
             "the API version in the data ({version}) does not match the expected API version \
-             ({wanted})"
+             ({expected_version})"
         )));
     }
-    let short = version.rsplit('/').next().unwrap_or(version);
+    let short_version = version.rsplit('/').next().unwrap_or(version);
     let package =
         expected.group.split('.').next().filter(|group| !group.is_empty()).unwrap_or("core");
-    let error =
-        format!("converting ({short}.{kind}) to ({package}.{}): unknown conversion", expected.kind);
+    let error = format!(
+        "converting ({short_version}.{kind}) to ({package}.{}): unknown conversion",
+        expected.kind
+    );
     Err(cannot_be_handled(object, expected, &error))
 }
 
@@ -253,13 +263,13 @@ fn check_kind(object: &mut Value, expected: Expected<'_>) -> Result<(), Status> 
 fn summarize(body: &[u8]) -> String {
     const LENGTH_MAX: usize = 30;
     let start = &body[..body.len().min(LENGTH_MAX)];
-    let more = if body.len() > LENGTH_MAX { " ..." } else { "" };
+    let ellipsis = if body.len() > LENGTH_MAX { " ..." } else { "" };
     match body.first() {
         None => "<empty>".to_owned(),
-        Some(b'{') => format!("{}{more}", String::from_utf8_lossy(start)),
+        Some(b'{') => format!("{}{ellipsis}", String::from_utf8_lossy(start)),
         Some(_) => {
             let digits: String = start.iter().map(|byte| format!("{byte:02x}")).collect();
-            format!("{digits}{more}")
+            format!("{digits}{ellipsis}")
         }
     }
 }

@@ -9,15 +9,17 @@ use base64::{
 use kontiki_cel::Instant;
 use serde_json::{Map, Value};
 
-use super::TimeError;
-use super::mismatch::{go_number, go_value};
+use super::{
+    TimeError,
+    mismatch::{go_json_type, go_json_type_with_number},
+};
 use crate::schema::{self, Scalar, Shape};
 
 pub(super) enum ScalarError {
     /// The wrong JSON type.
     Mismatch(Value),
     /// A malformed value, with the complete error message.
-    Text(String),
+    Malformed(String),
 }
 
 pub(super) fn convert(scalar: Scalar, value: Value) -> Result<Value, ScalarError> {
@@ -37,9 +39,9 @@ pub(super) fn convert(scalar: Scalar, value: Value) -> Result<Value, ScalarError
             Ok(value)
         }
         (Scalar::IntOrString, other) => {
-            let got = go_number(other, &Shape::Scalar(Scalar::Int32));
-            Err(ScalarError::Text(format!(
-                "json: cannot unmarshal {got} into Go value of type int32"
+            let actual = go_json_type_with_number(other, &Shape::Scalar(Scalar::Int32));
+            Err(ScalarError::Malformed(format!(
+                "json: cannot unmarshal {actual} into Go value of type int32"
             )))
         }
         // A numeric quantity is normalized to a string.
@@ -53,11 +55,11 @@ pub(super) fn convert(scalar: Scalar, value: Value) -> Result<Value, ScalarError
         (Scalar::Time | Scalar::MicroTime, Value::String(text)) => {
             read_time(text, scalar == Scalar::MicroTime)
                 .map(Value::String)
-                .map_err(|error| ScalarError::Text(error.to_string()))
+                .map_err(|error| ScalarError::Malformed(error.to_string()))
         }
-        (Scalar::Time | Scalar::MicroTime, other) => Err(ScalarError::Text(format!(
+        (Scalar::Time | Scalar::MicroTime, other) => Err(ScalarError::Malformed(format!(
             "json: cannot unmarshal {} into Go value of type string",
-            go_value(other)
+            go_json_type(other)
         ))),
         _ => Err(ScalarError::Mismatch(value)),
     }
@@ -66,12 +68,13 @@ pub(super) fn convert(scalar: Scalar, value: Value) -> Result<Value, ScalarError
 pub(super) fn quantity(text: &str) -> Result<Value, ScalarError> {
     match crate::quantity::canonical(text) {
         Ok(text) => Ok(text.into()),
-        Err(error) => Err(ScalarError::Text(error.to_string())),
+        Err(error) => Err(ScalarError::Malformed(error.to_string())),
     }
 }
 
 /// Decodes base64 as Go does, allowing line breaks and non-zero trailing bits.
 #[must_use]
+#[deprecated(note = "read_base64=>decode_base64")]
 pub fn read_base64(text: &str) -> Option<Vec<u8>> {
     let lenient = GeneralPurpose::new(
         &STANDARD,
@@ -80,40 +83,43 @@ pub fn read_base64(text: &str) -> Option<Vec<u8>> {
     lenient.decode(text.replace(['\r', '\n'], "")).ok()
 }
 
+#[deprecated(note = "bytes=>canonical_base64")]
 fn bytes(text: &str) -> Result<Value, ScalarError> {
     match read_base64(text) {
         Some(bytes) => Ok(BASE64_STANDARD.encode(bytes).into()),
-        None => Err(ScalarError::Text(format!(
+        None => Err(ScalarError::Malformed(format!(
             "illegal base64 data at input byte {}",
-            illegal_byte(text.as_bytes())
+            illegal_byte_offset(text.as_bytes())
         ))),
     }
 }
 
 /// The offset that Go reports for invalid base64: an invalid character, or an incomplete group of
 /// four.
-fn illegal_byte(text: &[u8]) -> usize {
-    let is_break = |at: usize| matches!(text.get(at), Some(b'\r' | b'\n'));
-    let mut at = 0;
-    let mut letters = 0;
-    while let Some(letter) = text.get(at) {
-        match letter {
+fn illegal_byte_offset(text: &[u8]) -> usize {
+    let is_break = |offset: usize| matches!(text.get(offset), Some(b'\r' | b'\n'));
+    let mut offset = 0;
+    let mut group_length = 0;
+    while let Some(character) = text.get(offset) {
+        match character {
             b'\r' | b'\n' => {}
-            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'+' | b'/' => letters = (letters + 1) % 4,
-            b'=' if letters >= 2 => {
-                at += 1;
-                at += (at..text.len()).take_while(|at| is_break(*at)).count();
-                return match text.get(at) {
-                    Some(b'=') if letters == 2 => at + 1,
-                    Some(_) if letters == 2 => at - 1,
-                    _ => at,
+            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'+' | b'/' => {
+                group_length = (group_length + 1) % 4
+            }
+            b'=' if group_length >= 2 => {
+                offset += 1;
+                offset += (offset..text.len()).take_while(|offset| is_break(*offset)).count();
+                return match text.get(offset) {
+                    Some(b'=') if group_length == 2 => offset + 1,
+                    Some(_) if group_length == 2 => offset - 1,
+                    _ => offset,
                 };
             }
-            _ => return at,
+            _ => return offset,
         }
-        at += 1;
+        offset += 1;
     }
-    at - letters
+    offset - group_length
 }
 
 /// Parses an RFC 3339 time and normalizes it to UTC, in whole seconds or, with `micro`, in
@@ -121,6 +127,7 @@ fn illegal_byte(text: &[u8]) -> usize {
 ///
 /// # Errors
 /// The time is invalid. The message matches Go's.
+#[deprecated(note = "read_time=>normalize_time")]
 pub fn read_time(text: &str, micro: bool) -> Result<String, TimeError> {
     let layout =
         if micro { "2006-01-02T15:04:05.000000Z07:00" } else { "2006-01-02T15:04:05Z07:00" };
@@ -161,7 +168,7 @@ pub(crate) fn is_zero(value: &Value) -> bool {
 }
 
 /// The Go zero value of a shape, which replaces a null in a list or map.
-pub(super) fn zero(shape: &Shape) -> Value {
+pub(super) fn zero_value(shape: &Shape) -> Value {
     match shape {
         Shape::Scalar(Scalar::Int32 | Scalar::Int64 | Scalar::Double | Scalar::IntOrString) => {
             0.into()
@@ -173,7 +180,9 @@ pub(super) fn zero(shape: &Shape) -> Value {
         Shape::Map(_) => Value::Object(Map::new()),
         Shape::Object(name) => {
             let fields = schema::find(name).into_iter().flat_map(schema::Type::always);
-            Value::Object(fields.map(|field| (field.name.to_owned(), zero(&field.shape))).collect())
+            Value::Object(
+                fields.map(|field| (field.name.to_owned(), zero_value(&field.shape))).collect(),
+            )
         }
         Shape::List(_) => Value::Array(Vec::new()),
     }

@@ -25,7 +25,7 @@ pub fn go_syntax_error(error: &serde_json::Error, body: &[u8]) -> String {
         ("expected ident", "in literal"),
         ("expected value", "looking for beginning of value"),
     ];
-    match (context.iter().find(|(known, _)| text.starts_with(known)), byte_at(error, body)) {
+    match (context.iter().find(|(prefix, _)| text.starts_with(prefix)), byte_at(error, body)) {
         (Some((_, context)), Some(byte)) => format!("invalid character {} {context}", quote(byte)),
         _ => text,
     }

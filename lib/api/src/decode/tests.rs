@@ -9,7 +9,7 @@ fn expected(kind: &str) -> Expected<'static> {
         .unwrap()
 }
 
-fn refusal(kind: &str, body: &str) -> String {
+fn error_message(kind: &str, body: &str) -> String {
     let status = decode(body.as_bytes(), expected(kind), FieldValidation::Strict).unwrap_err();
     assert_eq!((status.code, status.reason.as_str()), (400, "BadRequest"));
     status.message
@@ -23,7 +23,7 @@ fn clean(kind: &str, body: &Value) -> Value {
 fn strict_decoding_reports_all_unknown_and_duplicate_fields() {
     let body = r#"{"spec":{"replicas":1,"foo":2,"replicas":3,"template":{"spec":{"containers":[{"name":"a"},{"name":"b","imagee":"x"}]}}},"bar":1}"#;
     assert_eq!(
-        refusal("Deployment", body),
+        error_message("Deployment", body),
         "Deployment in version \"v1\" cannot be handled as a Deployment: strict decoding error: \
          unknown field \"spec.foo\", duplicate field \"spec.replicas\", unknown field \
          \"spec.template.spec.containers[1].imagee\", unknown field \"bar\""
@@ -83,7 +83,7 @@ fn nested_crd_schemas_are_pruned_and_type_checked() {
     let schema = |object: &Value| object["spec"]["versions"][0]["schema"].clone();
     assert_eq!(schema(&decoded.object), schema(&inner(&kept, &json!({}))));
     let schema = "JSONSchemaProps.spec.versions.schema.openAPIV3Schema.properties.items";
-    for (wrong, expected_text) in [
+    for (invalid, expected_text) in [
         (
             json!({"minLength": "x"}),
             format!(
@@ -96,8 +96,9 @@ fn nested_crd_schemas_are_pruned_and_type_checked() {
         ),
         (json!({"additionalProperties": "x"}), "boolean or JSON schema expected".to_owned()),
     ] {
-        let refused = refusal("CustomResourceDefinition", &inner(&kept, &wrong).to_string());
-        assert!(refused.ends_with(&expected_text), "{refused}");
+        let message =
+            error_message("CustomResourceDefinition", &inner(&kept, &invalid).to_string());
+        assert!(message.ends_with(&expected_text), "{message}");
     }
 }
 
@@ -105,7 +106,8 @@ fn nested_crd_schemas_are_pruned_and_type_checked() {
 fn duplicate_map_keys_are_reported() {
     let body = r#"{"data":{"a":"1","a":"2"}}"#;
     assert!(
-        refusal("ConfigMap", body).ends_with("strict decoding error: duplicate field \"data.a\"")
+        error_message("ConfigMap", body)
+            .ends_with("strict decoding error: duplicate field \"data.a\"")
     );
 }
 
@@ -179,7 +181,7 @@ fn type_errors_match_go_messages() {
         ),
     ] {
         assert_eq!(
-            refusal(kind, body),
+            error_message(kind, body),
             format!("{kind} in version \"v1\" cannot be handled as a {kind}: {tail}")
         );
     }
@@ -215,7 +217,7 @@ fn wrong_kind_and_invalid_json_are_rejected() {
              to (core.Pod): unknown conversion",
         ),
     ] {
-        assert_eq!(refusal("Pod", body), message);
+        assert_eq!(error_message("Pod", body), message);
     }
 }
 
@@ -286,34 +288,34 @@ fn normalization_is_idempotent() {
         "Pod",
         &json!({"spec": {"containers": [{"name": "c", "ports": [{"containerPort": 80}]}]}}),
     );
-    let (again, findings) = walk_value(pod.clone(), type_, Dialect::Json);
-    assert_eq!(again, pod);
-    assert!(findings.strict.is_empty() && findings.error.is_none());
-    let (_, findings) = walk_value(
+    let (renormalized, problems) = walk_value(pod.clone(), type_, Dialect::Json);
+    assert_eq!(renormalized, pod);
+    assert!(problems.strict.is_empty() && problems.error.is_none());
+    let (_, problems) = walk_value(
         json!({"spec": {"x": 1, "b": 2, "nodeName": 5}, "a": 1}),
         type_,
         Dialect::Converter,
     );
     assert_eq!(
-        findings.strict,
+        problems.strict,
         ["unknown field \"a\"", "unknown field \"spec.b\"", "unknown field \"spec.x\""]
     );
-    assert_eq!(findings.error.unwrap(), "cannot convert int64 to string");
+    assert_eq!(problems.error.unwrap(), "cannot convert int64 to string");
 }
 
 #[test]
 fn converter_dialect_truncates_int32_and_wraps_base64_errors() {
     let walked =
         |kind: &str, object: Value| walk_value(object, expected(kind).type_, Dialect::Converter);
-    let (pod, findings) = walked("Pod", json!({"spec": {"priority": 2_147_483_648_i64}}));
+    let (pod, problems) = walked("Pod", json!({"spec": {"priority": 2_147_483_648_i64}}));
     assert_eq!(
-        (&pod["spec"]["priority"], findings.error),
+        (&pod["spec"]["priority"], problems.error),
         (&json!(i32::MIN), None),
         "the value is truncated to 32 bits without a decoding error"
     );
-    let (_, findings) = walked("Secret", json!({"data": {"a": "%"}}));
+    let (_, problems) = walked("Secret", json!({"data": {"a": "%"}}));
     assert_eq!(
-        findings.error.unwrap(),
+        problems.error.unwrap(),
         "error decoding from json: illegal base64 data at input byte 0"
     );
 }
@@ -329,11 +331,11 @@ fn delete_options_may_be_empty() {
 
 #[test]
 fn delete_body_of_another_kind_is_rejected() {
-    let refused =
+    let error =
         decode_delete_options(br#"{"kind":"ConfigMap","apiVersion":"v1","metadata":{"name":"a"}}"#)
             .unwrap_err();
     let message = r#"no kind "ConfigMap" is registered for version "v1" in scheme "k8s.io/apimachinery/pkg/apis/meta/internalversion/scheme/register.go:27""#;
-    assert_eq!((refused.code, refused.message.as_str()), (400, message));
+    assert_eq!((error.code, error.message.as_str()), (400, message));
 }
 
 #[test]

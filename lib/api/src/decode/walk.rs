@@ -11,10 +11,11 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
-use super::{DecodeError, not_an_object_error};
 use super::{
-    mismatch::{converter_mismatch, embedded, go_number, go_type_of_field},
-    scalar::{ScalarError, convert, is_zero, zero},
+    DecodeError,
+    mismatch::{converter_mismatch, embedded_struct, go_json_type_with_number, go_type_of_field},
+    not_an_object_error,
+    scalar::{ScalarError, convert, is_zero, zero_value},
     syntax::go_syntax_error,
 };
 use crate::{
@@ -24,7 +25,7 @@ use crate::{
 };
 
 /// Limit on reported unknown and duplicate fields.
-const FINDINGS_MAX: usize = 100;
+const STRICT_ERRORS_MAX: usize = 100;
 
 /// Selects which of Kubernetes' two decoders to match in type errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,8 +38,9 @@ pub enum Dialect {
 
 /// The problems found during a walk.
 #[derive(Debug, Default)]
-pub(crate) struct Findings {
+pub(crate) struct Problems {
     /// One message for each unknown or duplicate field.
+    #[deprecated(note = "strict=>strict_errors")]
     pub strict: Vec<String>,
     /// The first type error.
     pub error: Option<String>,
@@ -46,14 +48,14 @@ pub(crate) struct Findings {
 
 struct Context {
     dialect: Dialect,
-    findings: Findings,
+    problems: Problems,
     /// The current field path, for type errors.
     fields: Vec<&'static str>,
     /// The innermost type, for type errors.
-    owner: &'static str,
+    type_name: &'static str,
     /// Suppresses reports of unknown and duplicate fields in subtrees that Kubernetes decodes
     /// separately and non-strictly.
-    quiet: bool,
+    is_lenient: bool,
 }
 
 /// Decodes JSON text as `type_`.
@@ -63,7 +65,7 @@ struct Context {
 pub(crate) fn walk_text(
     text: &[u8],
     type_: &'static Type,
-) -> Result<(Value, Findings), DecodeError> {
+) -> Result<(Value, Problems), DecodeError> {
     let mut parser = serde_json::Deserializer::from_slice(text);
     let mut context = Context::new(Dialect::Json, type_);
     let walked = Walk {
@@ -77,7 +79,7 @@ pub(crate) fn walk_text(
     .and_then(|value| parser.end().map(|()| value))
     .map_err(|error| DecodeError::Syntax(go_syntax_error(&error, text)))?;
     match walked {
-        Some(value @ Value::Object(_)) => Ok((value, context.findings)),
+        Some(value @ Value::Object(_)) => Ok((value, context.problems)),
         other => Err(not_an_object_error(&other.unwrap_or(Value::Null))),
     }
 }
@@ -87,7 +89,7 @@ pub(crate) fn walk_value(
     mut value: Value,
     type_: &'static Type,
     dialect: Dialect,
-) -> (Value, Findings) {
+) -> (Value, Problems) {
     // Keep `fieldsV1` out of the walk, which rebuilds every value: it needs no normalization and is
     // often half of the object.
     let pointer = if type_.field("managedFields").is_some() {
@@ -95,20 +97,20 @@ pub(crate) fn walk_value(
     } else {
         "/metadata/managedFields"
     };
-    let spared: Vec<_> = owned_sets(&mut value, pointer).map(std::mem::take).collect();
-    let (mut value, findings) = walk_whole(value, type_, dialect);
-    owned_sets(&mut value, pointer).zip(spared).for_each(|(place, set)| *place = set);
-    (value, findings)
+    let set_aside: Vec<_> = fields_v1_maps(&mut value, pointer).map(std::mem::take).collect();
+    let (mut value, problems) = walk_all_fields(value, type_, dialect);
+    fields_v1_maps(&mut value, pointer).zip(set_aside).for_each(|(slot, set)| *slot = set);
+    (value, problems)
 }
 
-fn owned_sets<'v>(
+fn fields_v1_maps<'v>(
     value: &'v mut Value,
     pointer: &str,
 ) -> impl Iterator<Item = &'v mut Map<String, Value>> {
     items_mut(value, pointer).filter_map(|entry| entry.get_mut("fieldsV1")?.as_object_mut())
 }
 
-fn walk_whole(value: Value, type_: &'static Type, dialect: Dialect) -> (Value, Findings) {
+fn walk_all_fields(value: Value, type_: &'static Type, dialect: Dialect) -> (Value, Problems) {
     let mut context = Context::new(dialect, type_);
     let walked = Walk {
         context: &mut context,
@@ -118,50 +120,50 @@ fn walk_whole(value: Value, type_: &'static Type, dialect: Dialect) -> (Value, F
         objects: None,
     }
     .deserialize(value);
-    let mut findings = context.findings;
+    let mut problems = context.problems;
     match walked {
         Ok(Some(value)) => {
             if dialect == Dialect::Converter {
-                findings.strict.sort();
+                problems.strict.sort();
             }
-            (value, findings)
+            (value, problems)
         }
-        Ok(None) => (Value::Null, findings),
+        Ok(None) => (Value::Null, problems),
         Err(error) => {
-            findings.error.get_or_insert(error.to_string());
-            (Value::Null, findings)
+            problems.error.get_or_insert(error.to_string());
+            (Value::Null, problems)
         }
     }
 }
 
-/// Like `walk_value` for a patched object, but skips the subtrees that equal those in `before`,
+/// Like `walk_value` for a patched object, but skips the subtrees that equal those in `old`,
 /// which was normalized when stored. Most patches change only the status or a label.
 pub(crate) fn walk_changes(
     mut value: Value,
-    before: &Value,
+    old: &Value,
     type_: &'static Type,
     dialect: Dialect,
-) -> (Value, Findings) {
-    let unchanged = take_unchanged(&mut value, before);
+) -> (Value, Problems) {
+    let unchanged = take_unchanged(&mut value, old);
     let unchanged_metadata =
-        value.get_mut("metadata").map(|metadata| take_unchanged(metadata, &before["metadata"]));
-    let (mut value, findings) = walk_value(value, type_, dialect);
+        value.get_mut("metadata").map(|metadata| take_unchanged(metadata, &old["metadata"]));
+    let (mut value, problems) = walk_value(value, type_, dialect);
     if let Some(members) = value.as_object_mut() {
         members.extend(unchanged);
     }
     if let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.extend(unchanged_metadata.into_iter().flatten());
     }
-    (value, findings)
+    (value, problems)
 }
 
-/// Removes and returns the object and array fields that equal those in `before`.
-fn take_unchanged(value: &mut Value, before: &Value) -> Vec<(String, Value)> {
+/// Removes and returns the object and array fields that equal those in `old`.
+fn take_unchanged(value: &mut Value, old: &Value) -> Vec<(String, Value)> {
     let mut unchanged = Vec::new();
     if let Some(members) = value.as_object_mut() {
         members.retain(|name, member| {
             let is_unchanged =
-                (member.is_object() || member.is_array()) && before.get(name) == Some(member);
+                (member.is_object() || member.is_array()) && old.get(name) == Some(member);
             if is_unchanged {
                 unchanged.push((name.clone(), member.take()));
             }
@@ -175,40 +177,43 @@ impl Context {
     fn new(dialect: Dialect, type_: &'static Type) -> Self {
         Self {
             dialect,
-            findings: Findings::default(),
+            problems: Problems::default(),
             fields: Vec::new(),
-            owner: type_.short_name(),
-            quiet: false,
+            type_name: type_.short_name(),
+            is_lenient: false,
         }
     }
 
-    fn strict(&mut self, what: &str, path: &Path<'_>) {
-        if self.quiet {
+    #[deprecated(note = "strict=>record_strict_error")]
+    fn strict(&mut self, problem: &str, path: &Path<'_>) {
+        if self.is_lenient {
             return;
         }
-        let text = format!("{what} field \"{path}\"");
-        if self.findings.strict.len() < FINDINGS_MAX && !self.findings.strict.contains(&text) {
-            self.findings.strict.push(text);
+        let text = format!("{problem} field \"{path}\"");
+        if self.problems.strict.len() < STRICT_ERRORS_MAX && !self.problems.strict.contains(&text) {
+            self.problems.strict.push(text);
         }
     }
 
+    #[deprecated(note = "error=>record_error")]
     fn error(&mut self, text: impl FnOnce(&Self) -> String) {
-        if self.findings.error.is_none() {
-            self.findings.error = Some(text(self));
+        if self.problems.error.is_none() {
+            self.problems.error = Some(text(self));
         }
     }
 
-    /// Records a type error for the value `got`, which should have the given shape.
-    fn mismatch(&mut self, got: &Value, shape: &Shape) {
+    /// Records a type error for the value `actual`, which should have the given shape.
+    #[deprecated(note = "mismatch=>record_mismatch")]
+    fn mismatch(&mut self, actual: &Value, shape: &Shape) {
         self.error(|context| match context.dialect {
             Dialect::Json => format!(
                 "json: cannot unmarshal {} into Go struct field {}.{} of type {}",
-                go_number(got, shape),
-                context.owner,
+                go_json_type_with_number(actual, shape),
+                context.type_name,
                 context.fields.join("."),
                 go_type_of_field(context.fields.last(), shape)
             ),
-            Dialect::Converter => converter_mismatch(got, shape),
+            Dialect::Converter => converter_mismatch(actual, shape),
         });
     }
 }
@@ -220,6 +225,7 @@ struct Walk<'c> {
     /// The object's type; set only at the root.
     root: Option<&'static Type>,
     /// The type for decoding JSON objects in a union field, whose shape is `Any`.
+    #[deprecated(note = "objects=>union_type")]
     objects: Option<&'static Type>,
 }
 
@@ -238,11 +244,11 @@ impl Walk<'_> {
             return Some(value);
         }
         let Shape::Scalar(scalar) = self.shape else {
-            let is_switch =
+            let is_schema_or_bool =
                 |field: &&str| matches!(*field, "additionalProperties" | "additionalItems");
             if self.objects.is_some()
                 && !value.is_boolean()
-                && self.context.fields.last().is_some_and(is_switch)
+                && self.context.fields.last().is_some_and(is_schema_or_bool)
             {
                 self.context.error(|_| "boolean or JSON schema expected".to_owned());
                 return None;
@@ -268,7 +274,7 @@ impl Walk<'_> {
                     }
                 }
             }
-            Err(ScalarError::Text(text)) => {
+            Err(ScalarError::Malformed(text)) => {
                 let is_wrapped =
                     self.context.dialect == Dialect::Converter && *scalar == Scalar::Bytes;
                 self.context.error(|_| {
@@ -288,9 +294,9 @@ impl<'de> Visitor<'de> for Walk<'_> {
     }
 
     fn visit_unit<E>(self) -> Result<Self::Value, E> {
-        let is_anything =
+        let is_schemaless =
             *self.shape == Shape::Any && self.root.is_none() && self.objects.is_none();
-        Ok((is_anything && !self.context.fields.is_empty()).then_some(Value::Null))
+        Ok((is_schemaless && !self.context.fields.is_empty()).then_some(Value::Null))
     }
 
     fn visit_bool<E>(self, value: bool) -> Result<Self::Value, E> {
@@ -338,7 +344,7 @@ impl<'de> Visitor<'de> for Walk<'_> {
                 objects: self.objects,
             };
             match sequence.next_element_seed(walk)? {
-                Some(value) => items.push(value.unwrap_or_else(|| zero(item))),
+                Some(value) => items.push(value.unwrap_or_else(|| zero_value(item))),
                 None => return Ok(Some(Value::Array(items))),
             }
         }
@@ -373,18 +379,23 @@ fn walk_map<'de, A: MapAccess<'de>>(
     context: &mut Context,
     outer: &Path<'_>,
     item: &Shape,
-    objects: Option<&'static Type>,
+    union_type: Option<&'static Type>,
     map: &mut A,
 ) -> Result<Option<Value>, A::Error> {
     let mut members = Map::new();
     while let Some(name) = map.next_key::<String>()? {
         let path = Path::Field(outer, &name);
-        let value =
-            map.next_value_seed(Walk { context, path, shape: item, root: None, objects })?;
+        let value = map.next_value_seed(Walk {
+            context,
+            path,
+            shape: item,
+            root: None,
+            objects: union_type,
+        })?;
         if members.contains_key(&name) {
             context.strict("duplicate", &path);
         }
-        members.insert(name, value.unwrap_or_else(|| zero(item)));
+        members.insert(name, value.unwrap_or_else(|| zero_value(item)));
     }
     Ok(Some(Value::Object(members)))
 }
@@ -395,31 +406,36 @@ fn walk_struct<'de, A: MapAccess<'de>>(
     type_: &'static Type,
     map: &mut A,
 ) -> Result<Option<Value>, A::Error> {
-    let owner = std::mem::replace(&mut context.owner, type_.short_name());
+    let type_name = std::mem::replace(&mut context.type_name, type_.short_name());
     let mut members = Map::new();
     let mut dropped = false;
-    let mut seen = 0_u128;
+    let mut seen_fields = 0_u128;
     while let Some(name) = map.next_key::<String>()? {
         let path = Path::Field(outer, &name);
-        let Some(place) = type_.place(&name) else {
+        let Some(index) = type_.place(&name) else {
             map.next_value::<IgnoredAny>()?;
             context.strict("unknown", &path);
             continue;
         };
-        let field = &type_.fields[place];
-        if seen & (1 << place) != 0 {
+        let field = &type_.fields[index];
+        if seen_fields & (1 << index) != 0 {
             context.strict("duplicate", &path);
         }
-        seen |= 1 << place;
+        seen_fields |= 1 << index;
         let depth = context.fields.len();
-        context.fields.extend(embedded(context.owner, field.name));
+        context.fields.extend(embedded_struct(context.type_name, field.name));
         context.fields.push(field.name);
-        let objects = field.objects();
-        let quiet = context.quiet;
-        context.quiet |= objects.is_some();
-        let value =
-            map.next_value_seed(Walk { context, path, shape: &field.shape, root: None, objects });
-        context.quiet = quiet;
+        let union_type = field.objects();
+        let is_lenient = context.is_lenient;
+        context.is_lenient |= union_type.is_some();
+        let value = map.next_value_seed(Walk {
+            context,
+            path,
+            shape: &field.shape,
+            root: None,
+            objects: union_type,
+        });
+        context.is_lenient = is_lenient;
         context.fields.truncate(depth);
         dropped |= field.closed;
         match value?.filter(|value| !field.closed && is_kept(field, value)) {
@@ -432,14 +448,14 @@ fn walk_struct<'de, A: MapAccess<'de>>(
             }
         }
     }
-    context.owner = owner;
+    context.type_name = type_name;
     // Drop a struct that contained only fields with disabled feature gates.
     if dropped && members.is_empty() {
         return Ok(None);
     }
     for field in type_.always() {
         if !members.contains_key(field.name) {
-            members.insert(field.name.to_owned(), zero(&field.shape));
+            members.insert(field.name.to_owned(), zero_value(&field.shape));
         }
     }
     Ok(Some(Value::Object(members)))

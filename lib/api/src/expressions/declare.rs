@@ -14,9 +14,10 @@ const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
 /// Returns the CEL type of a resource's objects and adds the nested types to `table`. `None` if
 /// there is no usable schema.
+#[deprecated(note = "of=>resource_type")]
 pub fn of(resource: &Resource, table: &mut TypeTable) -> Option<Type> {
     let Some(served) = resource.strategy.custom() else {
-        return resource.type_().map(|type_| built_in(type_, table));
+        return resource.type_().map(|type_| built_in_type(type_, table));
     };
     let name = format!("{}.{}", resource.key.api_version(), resource.key.kind);
     let type_ = declare(served.version().schema()?, &name, true, table)?;
@@ -27,7 +28,7 @@ pub fn of(resource: &Resource, table: &mut TypeTable) -> Option<Type> {
     Some(type_)
 }
 
-fn built_in(type_: &'static schema::Type, table: &mut TypeTable) -> Type {
+fn built_in_type(type_: &'static schema::Type, table: &mut TypeTable) -> Type {
     if !table.contains(type_.name) {
         // Insert a placeholder first, because some types are recursive.
         table.insert(type_.name, BTreeMap::new());
@@ -38,16 +39,19 @@ fn built_in(type_: &'static schema::Type, table: &mut TypeTable) -> Type {
 }
 
 fn fields(type_: &'static schema::Type, table: &mut TypeTable) -> BTreeMap<String, Type> {
-    let named = type_.fields.iter().filter_map(|field| Some((escape(field.name)?, &field.shape)));
-    named.map(|(name, shape)| (name, of_shape(shape, table))).collect()
+    let accessible =
+        type_.fields.iter().filter_map(|field| Some((escape(field.name)?, &field.shape)));
+    accessible.map(|(name, shape)| (name, shape_type(shape, table))).collect()
 }
 
-fn of_shape(shape: &'static Shape, table: &mut TypeTable) -> Type {
+fn shape_type(shape: &'static Shape, table: &mut TypeTable) -> Type {
     match shape {
         Shape::Any => Type::Dyn,
-        Shape::Object(name) => schema::find(name).map_or(Type::Dyn, |type_| built_in(type_, table)),
-        Shape::List(item) => Type::list(of_shape(item, table)),
-        Shape::Map(value) => Type::map(of_shape(value, table)),
+        Shape::Object(name) => {
+            schema::find(name).map_or(Type::Dyn, |type_| built_in_type(type_, table))
+        }
+        Shape::List(item) => Type::list(shape_type(item, table)),
+        Shape::Map(value) => Type::map(shape_type(value, table)),
         Shape::Scalar(scalar) => match scalar {
             Scalar::String => Type::String,
             Scalar::Bytes => Type::Bytes,

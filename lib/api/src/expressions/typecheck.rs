@@ -23,42 +23,44 @@ const KINDS_MAX: usize = 10;
 #[must_use]
 pub fn status(policy: &Value, served: &[&'static Resource]) -> Value {
     let warnings = warnings(policy, served);
-    let mut checked = json!({});
+    let mut type_checking = json!({});
     if !warnings.is_empty() {
-        checked["expressionWarnings"] = json!(warnings);
+        type_checking["expressionWarnings"] = json!(warnings);
     }
-    json!({ "observedGeneration": policy["metadata"]["generation"], "typeChecking": checked })
+    json!({ "observedGeneration": policy["metadata"]["generation"], "typeChecking": type_checking })
 }
 
 /// The kinds that a policy matches without wildcards, sorted.
 fn kinds(policy: &Value, served: &[&'static Resource]) -> Vec<&'static Resource> {
     let mut found: BTreeSet<(&str, &str, &str)> = BTreeSet::new();
     for rule in items(policy, "/spec/matchConstraints/resourceRules") {
-        let words = |field: &str| -> Vec<&str> {
+        let strings = |field: &str| -> Vec<&str> {
             items(rule, &format!("/{field}")).filter_map(Value::as_str).collect()
         };
-        let groups = words("apiGroups");
-        let versions = words("apiVersions");
-        let resources = words("resources");
-        if groups.iter().chain(&versions).any(|word| word.contains('*')) {
+        let groups = strings("apiGroups");
+        let versions = strings("apiVersions");
+        let resources = strings("resources");
+        if groups.iter().chain(&versions).any(|name| name.contains('*')) {
             continue;
         }
-        let is_meant = |resource: &&&'static Resource| {
+        let is_match = |resource: &&&'static Resource| {
             let key = &resource.key;
             groups.contains(&key.group)
                 && versions.contains(&key.version)
                 && resources.contains(&key.plural)
         };
-        let meant = served.iter().filter(is_meant).take(KINDS_MAX);
+        let matching = served.iter().filter(is_match).take(KINDS_MAX);
         found.extend(
-            meant.map(|resource| (resource.key.group, resource.key.version, resource.key.kind)),
+            matching.map(|resource| (resource.key.group, resource.key.version, resource.key.kind)),
         );
     }
     let by_kind = |(group, version, kind): (&str, &str, &str)| {
         served
             .iter()
-            .find(|one| {
-                one.key.group == group && one.key.version == version && one.key.kind == kind
+            .find(|candidate| {
+                candidate.key.group == group
+                    && candidate.key.version == version
+                    && candidate.key.kind == kind
             })
             .copied()
     };
@@ -72,12 +74,12 @@ fn scope(policy: &Value, resource: &Resource, served: &[&'static Resource]) -> O
     scope.object = declare::of(resource, &mut types)?;
     let kind = &policy["spec"]["paramKind"];
     if kind.is_object() {
-        let is_meant = |one: &&&'static Resource| {
-            one.key.api_version() == text(kind, "/apiVersion")
-                && one.key.kind == text(kind, "/kind")
+        let is_match = |candidate: &&&'static Resource| {
+            candidate.key.api_version() == text(kind, "/apiVersion")
+                && candidate.key.kind == text(kind, "/kind")
         };
         let params =
-            served.iter().find(is_meant).and_then(|resource| declare::of(resource, &mut types));
+            served.iter().find(is_match).and_then(|resource| declare::of(resource, &mut types));
         scope.params = Some(params.unwrap_or(Type::Dyn));
     }
     scope.types = types;
@@ -172,19 +174,19 @@ mod tests {
                 "spec.validations[2].expression"
             ]
         );
-        let words = found[0]["warning"].as_str().unwrap();
+        let strings = found[0]["warning"].as_str().unwrap();
         assert!(
-            words.starts_with(
+            strings.starts_with(
                 "apps/v1, Kind=Deployment: compilation failed: ERROR: <input>:1:7: undefined \
                  field 'foo'"
             ),
-            "{words}"
+            "{strings}"
         );
-        assert!(words.contains("\n\napps/v1, Kind=ReplicaSet: "), "{words}");
-        let words = found[2]["warning"].as_str().unwrap();
+        assert!(strings.contains("\n\napps/v1, Kind=ReplicaSet: "), "{strings}");
+        let strings = found[2]["warning"].as_str().unwrap();
         assert!(
-            words.starts_with("apps/v1, Kind=ReplicaSet: ") && !words.contains("Deployment"),
-            "{words}"
+            strings.starts_with("apps/v1, Kind=ReplicaSet: ") && !strings.contains("Deployment"),
+            "{strings}"
         );
         assert!(
             found[3]["warning"].as_str().unwrap().contains("found no matching overload for '_==_'"),

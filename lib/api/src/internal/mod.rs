@@ -8,7 +8,7 @@
 //! The text file in this directory describes the types of v1.36, grouped by package. Each line is
 //! one field: its name, its JSON name if that is not the same name with a lowercase initial, and
 //! its shape. `*` marks a nullable field, `+` a field that is inlined into the enclosing type, and
-//! `omit` a field that is omitted when empty.
+//! `omit_empty` a field that is omitted when empty.
 
 use std::{borrow::Cow, collections::HashMap, sync::LazyLock};
 
@@ -17,17 +17,17 @@ use similar::TextDiff;
 
 const TABLE: &str = include_str!("kubernetes-1.36.txt");
 /// Number of context lines in a diff.
-const CONTEXT: usize = 3;
+const DIFF_CONTEXT_LINES: usize = 3;
 /// Fields of the versioned PodSpec that the internal type stores in the pod's security context.
-const HOSTS: [&str; 5] =
+const SECURITY_CONTEXT_FIELDS: [&str; 5] =
     ["hostNetwork", "hostPID", "hostIPC", "shareProcessNamespace", "hostUsers"];
 
 struct Field {
     name: &'static str,
     /// The JSON name in the versioned API. Empty for a member of a union type.
-    written: Cow<'static, str>,
+    json_name: Cow<'static, str>,
     shape: &'static str,
-    omit: bool,
+    omit_empty: bool,
 }
 
 static TYPES: LazyLock<HashMap<&'static str, Vec<Field>>> = LazyLock::new(|| {
@@ -39,14 +39,14 @@ static TYPES: LazyLock<HashMap<&'static str, Vec<Field>>> = LazyLock::new(|| {
 });
 
 fn field(line: &'static str) -> Option<Field> {
-    let mut words = line.split_ascii_whitespace();
-    let name = words.next()?;
-    let shape = words.next()?;
-    let (name, written) = match name.split_once('=') {
-        Some((name, written)) => (name, Cow::Borrowed(written)),
+    let mut tokens = line.split_ascii_whitespace();
+    let name = tokens.next()?;
+    let shape = tokens.next()?;
+    let (name, json_name) = match name.split_once('=') {
+        Some((name, json_name)) => (name, Cow::Borrowed(json_name)),
         None => (name, Cow::Owned(name[..1].to_lowercase() + &name[1..])),
     };
-    Some(Field { name, written, shape, omit: words.next().is_some() })
+    Some(Field { name, json_name, shape, omit_empty: tokens.next().is_some() })
 }
 
 /// A value in Kubernetes' internal representation. Unlike JSON objects, structs preserve field
@@ -55,31 +55,31 @@ fn field(line: &'static str) -> Option<Field> {
 enum Internal {
     Scalar(Value),
     List(Vec<Internal>),
-    Structure(Vec<(String, Internal)>),
+    Struct(Vec<(String, Internal)>),
 }
 
 impl Internal {
-    fn of(shape: &str, value: &Value) -> Self {
+    fn convert(shape: &str, value: &Value) -> Self {
         if let Some(inner) = shape.strip_prefix('*') {
             return if value.is_null() {
                 Self::Scalar(Value::Null)
             } else {
-                Self::of(inner, value)
+                Self::convert(inner, value)
             };
         }
         if let Some(item) = shape.strip_prefix("[]") {
             let items = value
                 .as_array()
-                .map(|items| items.iter().map(|value| Self::of(item, value)).collect());
+                .map(|items| items.iter().map(|value| Self::convert(item, value)).collect());
             return items.map_or(Self::Scalar(Value::Null), Self::List);
         }
         if let Some(item) = shape.strip_prefix("{}") {
             let members = |map: &Map<String, Value>| {
-                map.iter().map(|(key, value)| (key.clone(), Self::of(item, value))).collect()
+                map.iter().map(|(key, value)| (key.clone(), Self::convert(item, value))).collect()
             };
             return value
                 .as_object()
-                .map_or(Self::Scalar(Value::Null), |map| Self::Structure(members(map)));
+                .map_or(Self::Scalar(Value::Null), |map| Self::Struct(members(map)));
         }
         match (shape, value) {
             ("string", Value::Null) => Self::Scalar("".into()),
@@ -87,7 +87,7 @@ impl Internal {
             ("int", Value::Null) => Self::Scalar(0.into()),
             ("bool", Value::Null) => Self::Scalar(false.into()),
             _ => match TYPES.get(shape) {
-                Some(fields) => Self::Structure(members(shape, fields, value)),
+                Some(fields) => Self::Struct(members(shape, fields, value)),
                 None => Self::Scalar(value.clone()),
             },
         }
@@ -99,7 +99,7 @@ impl Internal {
                 matches!(value, Value::Null | Value::Bool(false)) || *value == 0 || *value == ""
             }
             Self::List(items) => items.is_empty(),
-            Self::Structure(members) => members.is_empty(),
+            Self::Struct(members) => members.is_empty(),
         }
     }
 
@@ -108,7 +108,7 @@ impl Internal {
         let (open, close) = match self {
             Self::Scalar(value) => return text.push_str(&escape(value)),
             Self::List(_) => ('[', ']'),
-            Self::Structure(_) => ('{', '}'),
+            Self::Struct(_) => ('{', '}'),
         };
         let new_line = |depth: Option<usize>, text: &mut String| {
             if let Some(depth) = depth {
@@ -116,25 +116,25 @@ impl Internal {
                 text.extend(std::iter::repeat_n(' ', depth));
             }
         };
-        let deeper = depth.map(|depth| depth + 1);
+        let inner_depth = depth.map(|depth| depth + 1);
         text.push(open);
         let separate = |text: &mut String| {
             if !text.ends_with(open) {
                 text.push(',');
             }
-            new_line(deeper, text);
+            new_line(inner_depth, text);
         };
         match self {
             Self::Scalar(_) => {}
             Self::List(items) => items.iter().for_each(|item| {
                 separate(text);
-                item.write(deeper, text);
+                item.write(inner_depth, text);
             }),
-            Self::Structure(members) => members.iter().for_each(|(name, member)| {
+            Self::Struct(members) => members.iter().for_each(|(name, member)| {
                 separate(text);
                 text.push_str(&escape(&name.as_str().into()));
                 text.push_str(if depth.is_some() { ": " } else { ":" });
-                member.write(deeper, text);
+                member.write(inner_depth, text);
             }),
         }
         if !self.is_empty() {
@@ -158,16 +158,18 @@ fn members(shape: &str, fields: &[Field], value: &Value) -> Vec<(String, Interna
             // ObjectMeta is the only inlined struct that is nested (as `metadata`) in the versioned
             // type.
             let inner = if field.shape == "v1.ObjectMeta" { &value["metadata"] } else { value };
-            if let Internal::Structure(inner) = Internal::of(field.shape, inner) {
+            if let Internal::Struct(inner) = Internal::convert(field.shape, inner) {
                 members.extend(inner);
             }
             continue;
         }
-        let member = match field.written.as_ref() {
+        let member = match field.json_name.as_ref() {
             "" => union_member(field.shape, value),
-            written => Internal::of(field.shape, value.get(written).unwrap_or(&Value::Null)),
+            json_name => {
+                Internal::convert(field.shape, value.get(json_name).unwrap_or(&Value::Null))
+            }
         };
-        if !(field.omit && member.is_empty()) {
+        if !(field.omit_empty && member.is_empty()) {
             members.push((field.name.to_owned(), member));
         }
     }
@@ -177,20 +179,20 @@ fn members(shape: &str, fields: &[Field], value: &Value) -> Vec<(String, Interna
 /// Converts one member of a union type. The internal type has a separate field for each
 /// alternative.
 fn union_member(shape: &str, value: &Value) -> Internal {
-    let fits = match shape.as_bytes() {
+    let has_shape = match shape.as_bytes() {
         [b'*', ..] => value.is_object(),
         [b'[', ..] => value.is_array(),
         _ => return Internal::Scalar((*value != Value::Bool(false)).into()),
     };
-    Internal::of(shape, if fits { value } else { &Value::Null })
+    Internal::convert(shape, if has_shape { value } else { &Value::Null })
 }
 
 fn with_security_context(spec: &Value) -> Value {
     let mut spec = spec.clone();
     let Some(members) = spec.as_object_mut() else { return spec };
-    let hosts = HOSTS.map(|field| (field, members.remove(field)));
+    let moved_fields = SECURITY_CONTEXT_FIELDS.map(|field| (field, members.remove(field)));
     let context = members.entry("securityContext").or_insert_with(|| Map::new().into());
-    for (field, value) in hosts {
+    for (field, value) in moved_fields {
         context[field] = value.unwrap_or_default();
     }
     spec
@@ -198,6 +200,7 @@ fn with_security_context(spec: &Value) -> Value {
 
 /// Serializes to JSON with Go's HTML escaping.
 #[must_use]
+#[deprecated(note = "escape=>to_escaped_json")]
 pub fn escape(value: &Value) -> String {
     value.to_string().replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026")
 }
@@ -205,21 +208,23 @@ pub fn escape(value: &Value) -> String {
 /// Formats a value for an error message. `shape` is a type from the table, such as `core.PodSpec`
 /// or `[]core.ServicePort`.
 #[must_use]
+#[deprecated(note = "quote=>format_value")]
 pub fn quote(shape: &str, value: &Value) -> String {
     let mut text = String::new();
-    Internal::of(shape, value).write(None, &mut text);
+    Internal::convert(shape, value).write(None, &mut text);
     text
 }
 
 /// Returns a unified diff of two values of type `shape`, without the file header.
 #[must_use]
+#[deprecated(note = "difference=>unified_diff")]
 pub fn difference(shape: &str, old: &Value, new: &Value) -> String {
     let [old, new] = [old, new].map(|value| {
         let mut text = String::new();
-        Internal::of(shape, value).write(Some(0), &mut text);
+        Internal::convert(shape, value).write(Some(0), &mut text);
         text + "\n"
     });
-    TextDiff::from_lines(&old, &new).unified_diff().context_radius(CONTEXT).to_string()
+    TextDiff::from_lines(&old, &new).unified_diff().context_radius(DIFF_CONTEXT_LINES).to_string()
 }
 
 #[cfg(test)]

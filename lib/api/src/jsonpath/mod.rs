@@ -104,72 +104,75 @@ impl Evaluator {
             if !self.is_crd {
                 return self.step(step, &values);
             }
-            let mut found = Vec::new();
+            let mut matches = Vec::new();
             for value in values {
-                found.extend(self.step(step, &[value]).unwrap_or_default());
-                if found.len() > VALUES_MAX {
+                matches.extend(self.step(step, &[value]).unwrap_or_default());
+                if matches.len() > VALUES_MAX {
                     break;
                 }
             }
-            Ok(found)
+            Ok(matches)
         })
     }
 
     fn step<'a>(self, step: &'a Step, values: &[&'a Value]) -> Result<Vec<&'a Value>> {
-        let mut found = Vec::new();
-        let present = values.iter().copied().filter(|value| !value.is_null());
+        let mut matches = Vec::new();
+        let non_null = values.iter().copied().filter(|value| !value.is_null());
         match step {
             Step::Field(name) => {
-                found.extend(present.filter_map(|value| value.get(name)));
-                if !self.allow_missing && !values.is_empty() && found.is_empty() {
+                matches.extend(non_null.filter_map(|value| value.get(name)));
+                if !self.allow_missing && !values.is_empty() && matches.is_empty() {
                     return Err(Error::FieldNotFound(name.clone()));
                 }
             }
-            Step::Wildcard => found.extend(present.flat_map(children)),
-            Step::Descendants => present.for_each(|value| self.descendants(value, &mut found)),
-            Step::Literal(literal) => found.extend(values.iter().map(|_| literal)),
+            Step::Wildcard => matches.extend(non_null.flat_map(children)),
+            Step::Descendants => non_null.for_each(|value| self.descendants(value, &mut matches)),
+            Step::Literal(literal) => matches.extend(values.iter().map(|_| literal)),
             Step::Union(paths) => {
                 for path in paths {
-                    found.extend(self.path(path, values.to_vec())?);
-                    if self.is_crd && found.len() > VALUES_MAX {
+                    matches.extend(self.path(path, values.to_vec())?);
+                    if self.is_crd && matches.len() > VALUES_MAX {
                         break;
                     }
                 }
             }
             Step::Index(index) => {
-                for value in present {
+                for value in non_null {
                     let items = array(value)?;
                     let item =
                         position(*index, items.len()).and_then(|position| items.get(position));
-                    found.push(
+                    matches.push(
                         item.ok_or(Error::IndexOutOfBounds { index: *index, length: items.len() })?,
                     );
                 }
             }
             Step::Slice { start, end, step } => {
-                for value in present {
-                    found.extend(self.slice(array(value)?, *start, *end)?.iter().step_by(*step));
+                for value in non_null {
+                    matches.extend(self.slice(array(value)?, *start, *end)?.iter().step_by(*step));
                 }
             }
             Step::Filter(left, comparison) => {
-                for value in present {
+                for value in non_null {
                     for item in array(value)? {
                         if self.accepts(item, left, comparison.as_ref())? {
-                            found.push(item);
+                            matches.push(item);
                         }
                     }
                 }
             }
         }
-        Ok(found)
+        Ok(matches)
     }
 
-    fn descendants<'a>(self, value: &'a Value, found: &mut Vec<&'a Value>) {
-        let is_included =
-            if self.is_crd { found.len() <= VALUES_MAX } else { children(value).next().is_some() };
+    fn descendants<'a>(self, value: &'a Value, matches: &mut Vec<&'a Value>) {
+        let is_included = if self.is_crd {
+            matches.len() <= VALUES_MAX
+        } else {
+            children(value).next().is_some()
+        };
         if is_included {
-            found.push(value);
-            children(value).for_each(|child| self.descendants(child, found));
+            matches.push(value);
+            children(value).for_each(|child| self.descendants(child, matches));
         }
     }
 
@@ -292,9 +295,9 @@ mod tests {
             (".status.conditions[?(@.type=='Ready' && @.status=='True')]", json!([])),
             (".spec..name", json!(["a", "b"])),
         ] {
-            let found: Vec<Value> =
+            let matches: Vec<Value> =
                 JsonPath::parse(path).unwrap().find(&object).into_iter().cloned().collect();
-            assert_eq!(Value::Array(found), expected, "{path}");
+            assert_eq!(Value::Array(matches), expected, "{path}");
         }
         assert!(
             JsonPath::parse(".a[").is_err()

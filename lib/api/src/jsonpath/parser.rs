@@ -2,8 +2,7 @@
 
 use serde_json::Value;
 
-use super::Error;
-use super::{Result, ensure};
+use super::{Error, Result, ensure};
 
 /// Maximum number of steps in a CRD's path.
 const STEPS_MAX: usize = 64;

@@ -199,12 +199,12 @@ fn validate_strategy(strategy: &Value, errors: &mut Vec<FieldError>) {
             let rolling = At::new(&strategy["rollingUpdate"], "spec.strategy.rollingUpdate");
             let [unavailable, surge] =
                 ["maxUnavailable", "maxSurge"].map(|field| rolling.get(field));
-            unavailable.count_or_percent(errors);
-            surge.count_or_percent(errors);
-            if unavailable.counts_nothing() && surge.counts_nothing() {
+            unavailable.int_or_percent(errors);
+            surge.int_or_percent(errors);
+            if unavailable.is_zero_int_or_percent() && surge.is_zero_int_or_percent() {
                 unavailable.invalid("may not be 0 when `maxSurge` is 0", errors);
             }
-            unavailable.at_most_all(errors);
+            unavailable.at_most_100_percent(errors);
         }
         _ => errors.push(validate::unknown_strategy(
             &At::new(strategy, "spec.strategy"),

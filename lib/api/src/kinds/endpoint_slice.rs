@@ -74,11 +74,13 @@ fn check_endpoint(endpoint: &At<'_>, kind: &str, errors: &mut Errors) {
             _ => continue,
         };
         if let Some(error) = error {
-            address.quote_text(error, errors);
+            address.invalid_string(error, errors);
             continue;
         }
         if address.text().contains(':') != (kind == "IPv6") {
-            address.shown_at(&addresses.path).invalid(format!("must be an {kind} address"), errors);
+            address
+                .with_path(&addresses.path)
+                .invalid(format!("must be an {kind} address"), errors);
         }
         check_endpoint_address(&address, errors);
     }

@@ -39,7 +39,7 @@ pub struct EventStrategy;
 /// Additional validation for events with `eventTime`, which require a reporter, an action and a
 /// reason.
 fn check_new_form(event: &At<'_>, errors: &mut Errors) {
-    event.must_have(&["reportingComponent"], errors);
+    event.require_fields(&["reportingComponent"], errors);
     event.get("reportingComponent").validate_with(names::qualified_name, errors);
     for field in ["reportingInstance", "action", "reason"].map(|field| event.get(field)) {
         if field.is_empty() {
@@ -70,7 +70,7 @@ pub static NEW_EVENT: Kind = Kind {
 fn check_created(event: &At<'_>, errors: &mut Errors) {
     event.get("metadata.name").validate_with(names::dns_subdomain, errors);
     check_series(event, errors);
-    event.must_have(&["eventTime"], errors);
+    event.require_fields(&["eventTime"], errors);
     let type_ = event.get("type");
     if !matches!(type_.text(), "Normal" | "Warning") {
         type_.quote(&json!(""), format!("has invalid value: {}", type_.text()), errors);
@@ -105,11 +105,11 @@ fn check_changed(event: &At<'_>, old: &At<'_>, errors: &mut Errors) {
         check_series(event, errors);
     }
     for (field, shown) in IMMUTABLE_FIELDS {
-        let new = event.get(field).shown_at(shown);
+        let new = event.get(field).with_path(shown);
         let old = old.get(field);
         match old.value {
             Value::String(_) if new.text() == old.text() => {}
-            Value::String(_) => new.quote_text(IMMUTABLE, errors),
+            Value::String(_) => new.invalid_string(IMMUTABLE, errors),
             _ => new.immutable(&old, errors),
         }
     }
@@ -144,7 +144,7 @@ impl Strategy for EventStrategy {
             own => is_new || own == namespace,
         };
         if !is_there {
-            involved.quote_text("does not match event.namespace", &mut errors);
+            involved.invalid_string("does not match event.namespace", &mut errors);
         }
         if is_new {
             check_new_form(&event, &mut errors);
@@ -181,7 +181,7 @@ impl Strategy for EventStrategy {
                 .find(|component| !component.is_empty())
                 .unwrap_or_default()
                 .to_owned(),
-            _ => crate::strategy::selected_text(object, path),
+            _ => crate::strategy::selector_value(object, path),
         }
     }
 

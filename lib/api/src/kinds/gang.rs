@@ -26,8 +26,8 @@ pub(super) static POD_GROUP: Kind = Kind {
         let spec = At::root(object).get("spec");
         let workload = spec.get("podGroupTemplateRef.workload");
         if spec.get("podGroupTemplateRef").is_set() && workload.must_be_set(errors) {
-            workload.get("workloadName").must_be_named(names::dns_subdomain, errors);
-            workload.get("podGroupTemplateName").must_be_named(names::dns_label, errors);
+            workload.get("workloadName").require_valid_name(names::dns_subdomain, errors);
+            workload.get("podGroupTemplateName").require_valid_name(names::dns_label, errors);
         }
         check_policy(&spec, errors);
     },
@@ -64,8 +64,8 @@ pub(super) static WORKLOAD: Kind = Kind {
             .map(|field| At::root(object).get(field));
         if controller.is_set() {
             controller.get("apiGroup").named(names::dns_subdomain, errors);
-            controller.get("kind").must_be_named(names::path_segment, errors);
-            controller.get("name").must_be_named(names::path_segment, errors);
+            controller.get("kind").require_valid_name(names::path_segment, errors);
+            controller.get("name").require_valid_name(names::path_segment, errors);
         }
         if templates.is_empty() {
             templates.required("must have at least one item", errors);
@@ -74,7 +74,7 @@ pub(super) static WORKLOAD: Kind = Kind {
         let mut known = std::collections::BTreeSet::new();
         for template in templates.each() {
             let name = template.get("name");
-            name.must_be_named(names::dns_label, errors);
+            name.require_valid_name(names::dns_label, errors);
             if !known.insert(name.text()) {
                 name.duplicate(errors);
             }
@@ -97,7 +97,7 @@ fn check_immutable(fields: [&str; 2], new: &Value, old: &Value, errors: &mut Err
 fn check_policy(spec: &At<'_>, errors: &mut Errors) {
     let policy = spec.get("schedulingPolicy");
     if policy.get("basic").is_set() == policy.get("gang").is_set() {
-        policy.invalid_unquoted("must specify exactly one of: `basic`, `gang`", errors);
+        policy.invalid_without_value("must specify exactly one of: `basic`, `gang`", errors);
     }
     policy.get("gang.minCount").positive(errors);
     spec.get("disruptionMode").one_of(&["Pod"], errors);

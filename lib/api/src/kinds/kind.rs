@@ -12,7 +12,7 @@ use crate::{
     check::Errors,
     field::FieldError,
     names,
-    strategy::{Column, Strategy, selected_text},
+    strategy::{Column, Strategy, selector_value},
 };
 
 /// The flags and hooks that define a kind's strategy. Hooks that take two objects receive the new
@@ -87,7 +87,7 @@ impl Kind {
         validate_part: |_, _, _, _| {},
         fields: &[],
         selected_parts: None,
-        field_value: selected_text,
+        field_value: selector_value,
         columns: &[NAME, AGE],
         cells: |object, now| vec![common::name(object), common::age(object, now)],
         rank: |_| 0,
@@ -228,7 +228,7 @@ mod tests {
             ("spec.count", "3"),
             ("spec.none", ""),
         ] {
-            assert_eq!(selected_text(&object, path), value);
+            assert_eq!(selector_value(&object, path), value);
         }
     }
 }

@@ -62,7 +62,7 @@ impl Strategy for NamespaceStrategy {
     fn validate(&self, object: &Value) -> Vec<FieldError> {
         // On create, Kubernetes omits the list index from the error path.
         let finalizers =
-            At::root(object).items("spec.finalizers").map(|name| name.shown_at("spec.finalizers"));
+            At::root(object).items("spec.finalizers").map(|name| name.with_path("spec.finalizers"));
         check_finalizers(finalizers)
     }
 

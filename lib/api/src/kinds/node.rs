@@ -200,7 +200,7 @@ fn check_networks(networks: &At<'_>, errors: &mut Errors) {
 fn check_resources(object: &Value, errors: &mut Errors) {
     for field in ["capacity", "allocatable"] {
         for (name, amount) in At::root(object).get("status").members(field) {
-            let amount = amount.shown_at(format!("status.{field}.{name}"));
+            let amount = amount.with_path(format!("status.{field}.{name}"));
             let parsed = validate::quantity(amount.value, &amount.path, errors);
             if (name == "pods" || is_extended(name))
                 && parsed.is_some_and(|quantity| quantity.milli() % 1000 != 0)

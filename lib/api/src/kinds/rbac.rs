@@ -155,7 +155,7 @@ impl Strategy for BindingStrategy {
         if !self.kinds.contains(&kind) {
             errors.push(FieldError::not_supported("roleRef.kind", &json!(kind), self.kinds));
         }
-        At::root(object).get("roleRef.name").must_be_named(names::path_segment, &mut errors);
+        At::root(object).get("roleRef.name").require_valid_name(names::path_segment, &mut errors);
         for (index, subject) in items(object, "/subjects").enumerate() {
             let path = format!("subjects[{index}]");
             let kind = text(subject, "/kind");

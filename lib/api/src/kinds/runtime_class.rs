@@ -19,11 +19,11 @@ use crate::{
 pub static RUNTIME_CLASS: Kind = Kind {
     validate: |object, errors| {
         let root = At::root(object);
-        root.get("handler").must_be_named(names::dns_label, errors);
+        root.get("handler").require_valid_name(names::dns_label, errors);
         for (name, amount) in root.members("overhead.podFixed") {
             requirements::check_limit(
                 name,
-                &amount.shown_at(format!("overhead.limits[{name}]")),
+                &amount.with_path(format!("overhead.limits[{name}]")),
                 errors,
             );
         }

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use crate::check::{At, Errors};
-use crate::names;
+use crate::{
+    check::{At, Errors},
+    names,
+};
 
 const REASON_BYTES_MAX: usize = 1024;
 const MESSAGE_BYTES_MAX: usize = 32 * 1024;
@@ -74,7 +76,7 @@ pub(super) fn check_conditions(conditions: &At<'_>, errors: &mut Errors) {
             type_.duplicate(errors);
         }
         type_.validate_with(names::qualified_name, errors);
-        condition.get("status").text_one_of(&["False", "True", "Unknown"], errors);
+        condition.get("status").string_one_of(&["False", "True", "Unknown"], errors);
         let generation = condition.get("observedGeneration");
         if generation.number().is_some_and(|number| number < 0) {
             generation.invalid("must be greater than or equal to zero", errors);
@@ -87,8 +89,8 @@ pub(super) fn check_conditions(conditions: &At<'_>, errors: &mut Errors) {
         } else if !is_reason(reason.text()) {
             reason.invalid(REASON, errors);
         }
-        reason.at_most_bytes(REASON_BYTES_MAX, errors);
-        message.at_most_bytes(MESSAGE_BYTES_MAX, errors);
+        reason.max_bytes(REASON_BYTES_MAX, errors);
+        message.max_bytes(MESSAGE_BYTES_MAX, errors);
     }
 }
 

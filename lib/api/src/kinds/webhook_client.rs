@@ -7,8 +7,10 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use crate::check::{At, Errors};
-use crate::names;
+use crate::{
+    check::{At, Errors},
+    names,
+};
 
 /// Supported AdmissionReview and ConversionReview versions.
 const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
@@ -26,7 +28,7 @@ pub fn check(client: &At<'_>, errors: &mut Errors) {
         (false, true) => {
             // Kubernetes v1.36 swaps the error paths of these two fields.
             for (field, shown) in [("namespace", "name"), ("name", "namespace")] {
-                service.get(field).shown_at(service.get(shown).path).must_be_set(errors);
+                service.get(field).with_path(service.get(shown).path).must_be_set(errors);
             }
             let port = service.get("port");
             if port.number().is_some_and(|number| !(1..=65_535).contains(&number)) {

@@ -11,7 +11,7 @@ use super::{
     last_applied,
     update::{take, unowned_fields},
     versions::{self, Comparisons},
-    walk::{check, collect, remove, with_named},
+    walk::{check, collect, remove, with_parent_fields},
 };
 use crate::{
     object::{meta, text},
@@ -20,6 +20,7 @@ use crate::{
 
 /// A server-side apply request.
 #[derive(Clone, Copy)]
+#[deprecated(note = "Application=>ApplyParams")]
 pub struct Application<'a> {
     /// The applied configuration.
     pub config: &'a Value,
@@ -37,7 +38,7 @@ pub struct Application<'a> {
 /// client-side apply.
 const KUBECTL: &str = "kubectl";
 /// The manager assigned to existing fields on the first apply to an object without `managedFields`.
-const BEFORE: &str = "before-first-apply";
+const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 
 /// Applies a configuration to the live object. `live` is `None` if the object does not exist.
 ///
@@ -45,40 +46,43 @@ const BEFORE: &str = "before-first-apply";
 /// As in Kubernetes: 400 if the kind does not match the request path, 409 on a conflict with
 /// another manager, and 500 if the configuration violates the schema.
 pub fn apply(
-    owned: &Owned<'_>,
+    object_schema: &Owned<'_>,
     versions: &dyn Versions,
     live: Option<&Value>,
-    application: &Application<'_>,
+    request: &Application<'_>,
 ) -> Result<Value, Status> {
-    check_configuration(owned, application)?;
-    let mut entries = live.map(entries::of_stored).unwrap_or_default();
+    check_configuration(object_schema, request)?;
+    let mut entries = live.map(entries::from_stored_object).unwrap_or_default();
     versions::reconcile(versions, &mut entries);
     let base = live.map_or_else(|| json!({}), without_managed_fields);
     if entries.is_empty() && live.is_some() {
-        let all = owned.compare(&json!({}), &base).without(application.ignored);
-        let fields = all.into_changed().difference(unowned_fields());
-        let before = Writer { manager: BEFORE, ..application.writer };
-        entries.push(before.entry(Operation::Update, fields));
+        let existing = object_schema.compare(&json!({}), &base).without(request.ignored);
+        let fields = existing.into_changed().difference(unowned_fields());
+        let initial_writer = Writer { manager: BEFORE_FIRST_APPLY, ..request.writer };
+        entries.push(initial_writer.entry(Operation::Update, fields));
     }
     // Only kubectl's apply may be retried with force, to migrate from client-side apply.
-    let again = (application.writer.manager == KUBECTL).then(|| entries.clone());
-    let mut result = run(owned, versions, &base, entries, application, application.force);
+    let retry_entries = (request.writer.manager == KUBECTL).then(|| entries.clone());
+    let mut result =
+        merge_and_update_entries(object_schema, versions, &base, entries, request, request.force);
     if let Err(conflicts) = &mut result
-        && let Some(entries) = again
-        && let Some(own) = live
-            .and_then(|live| last_applied::unchanged(owned, live, application.writer.api_version))
+        && let Some(entries) = retry_entries
+        && let Some(client_side_fields) = live.and_then(|live| {
+            last_applied::unchanged_fields(object_schema, live, request.writer.api_version)
+        })
     {
         conflicts.retain_mut(|conflict| {
-            conflict.fields = std::mem::take(&mut conflict.fields).difference(&own);
+            conflict.fields = std::mem::take(&mut conflict.fields).difference(&client_side_fields);
             !conflict.fields.is_empty()
         });
         if conflicts.is_empty() {
-            result = run(owned, versions, &base, entries, application, true);
+            result =
+                merge_and_update_entries(object_schema, versions, &base, entries, request, true);
         }
     }
-    let (mut object, entries) = result.map_err(|conflicts| refuse(&conflicts))?;
-    if application.writer.manager == KUBECTL {
-        last_applied::update_annotation(&mut object, application.config);
+    let (mut object, entries) = result.map_err(|conflicts| conflict_error(&conflicts))?;
+    if request.writer.manager == KUBECTL {
+        last_applied::update_annotation(&mut object, request.config);
     }
     entries::set(&mut object, entries);
     Ok(object)
@@ -86,103 +90,111 @@ pub fn apply(
 
 /// Clones an object without `managedFields`, which can account for half of its size.
 fn without_managed_fields(object: &Value) -> Value {
-    let all_but = |object: &Value, left_out: &str| -> Map<String, Value> {
-        let kept = object.as_object().into_iter().flatten().filter(|(name, _)| *name != left_out);
+    let all_except = |object: &Value, excluded: &str| -> Map<String, Value> {
+        let kept = object.as_object().into_iter().flatten().filter(|(name, _)| *name != excluded);
         kept.map(|(name, value)| (name.clone(), value.clone())).collect()
     };
-    let mut copy = all_but(object, "metadata");
+    let mut copy = all_except(object, "metadata");
     copy.extend(
         object
             .get("metadata")
-            .map(|metadata| ("metadata".to_owned(), all_but(metadata, "managedFields").into())),
+            .map(|metadata| ("metadata".to_owned(), all_except(metadata, "managedFields").into())),
     );
     copy.into()
 }
 
-fn check_configuration(owned: &Owned<'_>, application: &Application<'_>) -> Result<(), Status> {
-    let config = application.config;
+fn check_configuration(object_schema: &Owned<'_>, request: &Application<'_>) -> Result<(), Status> {
+    let config = request.config;
     if (text(config, "/apiVersion"), text(config, "/kind"))
-        != (application.writer.api_version, application.kind)
+        != (request.writer.api_version, request.kind)
     {
-        return Err(Status::bad_request(format!("invalid object type: {}", type_of(config))));
+        return Err(Status::bad_request(format!("invalid object type: {}", format_gvk(config))));
     }
     if meta::get(config, "managedFields").is_some() {
         return Err(Status::bad_request("metadata.managedFields must be nil"));
     }
-    check(owned.node, config).map_err(|errors| {
+    check(object_schema.node, config).map_err(|errors| {
         Status::failure(
             500,
             "",
-            format!("failed to create typed patch object ({}): {errors}", described(config)),
+            format!("failed to create typed patch object ({}): {errors}", describe_object(config)),
         )
     })
 }
 
 /// Formats an object's group, version and kind for apply errors.
-fn type_of(object: &Value) -> String {
+fn format_gvk(object: &Value) -> String {
     let version = text(object, "/apiVersion");
     let kind = text(object, "/kind");
     let core = if version.contains('/') { "" } else { "/" };
     format!("{core}{version}, Kind={kind}")
 }
 
-fn described(object: &Value) -> String {
-    format!("{}/{}; {}", meta::namespace(object), meta::name(object), type_of(object))
+fn describe_object(object: &Value) -> String {
+    format!("{}/{}; {}", meta::namespace(object), meta::name(object), format_gvk(object))
 }
 
 /// The error for an apply whose merged object cannot be decoded as its type.
 #[must_use]
-pub fn refuse_result(config: &Value, error: &str) -> Status {
-    let described = described(config);
-    let type_ = type_of(config);
-    let why = format!("unable to convert unstructured object to {type_}: {error}");
+pub fn undecodable_result_error(config: &Value, error: &str) -> Status {
+    let description = describe_object(config);
+    let type_ = format_gvk(config);
+    let reason = format!("unable to convert unstructured object to {type_}: {error}");
     Status::failure(
         500,
         "",
-        format!("failed to convert new object ({described}) to proper version: {why}"),
+        format!("failed to convert new object ({description}) to proper version: {reason}"),
     )
 }
 
 type Conflicts = Vec<Entry>;
 
-fn run(
-    owned: &Owned<'_>,
+fn merge_and_update_entries(
+    object_schema: &Owned<'_>,
     versions: &dyn Versions,
     live: &Value,
     mut entries: Vec<Entry>,
-    application: &Application<'_>,
+    request: &Application<'_>,
     force: bool,
 ) -> Result<(Value, Vec<Entry>), Conflicts> {
-    let merged = merge(owned.node, Some(live), Some(application.config)).unwrap_or_default();
-    let wanted = collect(owned.node, application.config).without(application.ignored);
-    let mut own = application.writer.entry(Operation::Apply, wanted);
-    let last =
-        entries.iter().position(|entry| entry.is_of(&own)).map(|index| entries.remove(index));
-    entries.push(own.clone());
-    let object = match &last {
+    let merged = merge(object_schema.node, Some(live), Some(request.config)).unwrap_or_default();
+    let applied_fields = collect(object_schema.node, request.config).without(request.ignored);
+    let mut new_entry = request.writer.entry(Operation::Apply, applied_fields);
+    let last_applied_entry = entries
+        .iter()
+        .position(|entry| entry.is_same_manager(&new_entry))
+        .map(|index| entries.remove(index));
+    entries.push(new_entry.clone());
+    let object = match &last_applied_entry {
         // Fast path: most managers apply the same fields every time. There is nothing to prune, and
         // pruning is the most expensive step.
-        Some(last) if last.api_version == own.api_version && last.fields.is_within(&own.fields) => {
+        Some(last_applied_entry)
+            if last_applied_entry.api_version == new_entry.api_version
+                && last_applied_entry.fields.is_subset(&new_entry.fields) =>
+        {
             merged
         }
-        Some(last) if is_of_one_version(last, &entries, &own.api_version) => {
-            prune(owned, merged, &entries, &last.fields)
+        Some(last_applied_entry)
+            if all_use_version(last_applied_entry, &entries, &new_entry.api_version) =>
+        {
+            prune(object_schema, merged, &entries, &last_applied_entry.fields)
         }
         // Fields last applied in a removed API version cannot be located, so they are not pruned.
-        Some(last) => {
-            versions::prune(versions, &merged, &entries, last, &own.api_version).unwrap_or(merged)
+        Some(last_applied_entry) => {
+            versions::prune(versions, &merged, &entries, last_applied_entry, &new_entry.api_version)
+                .unwrap_or(merged)
         }
         None => merged,
     };
-    let comparison = owned.compare(live, &object).without(application.ignored);
+    let comparison = object_schema.compare(live, &object).without(request.ignored);
     let mut comparisons = Comparisons::new(
         versions,
         (live, &object),
-        application.ignored,
-        (&own.api_version, comparison),
+        request.ignored,
+        (&new_entry.api_version, comparison),
     );
     let mut conflicts: Conflicts = Vec::new();
-    for entry in entries.iter().filter(|entry| !entry.is_of(&own)) {
+    for entry in entries.iter().filter(|entry| !entry.is_same_manager(&new_entry)) {
         let Some(comparison) = comparisons.of(&entry.api_version) else { continue };
         let fields = entry
             .fields
@@ -195,43 +207,49 @@ fn run(
     if !force && !conflicts.is_empty() {
         return Err(conflicts);
     }
-    take(&mut entries, &mut comparisons, Some(&own));
+    take(&mut entries, &mut comparisons, Some(&new_entry));
     if object == *live {
-        own.time = last.and_then(|last| last.time);
+        new_entry.time = last_applied_entry.and_then(|last_applied_entry| last_applied_entry.time);
     }
-    own.fields = own.fields.difference(unowned_fields());
-    entries.retain(|entry| !entry.is_of(&own));
-    entries.push(own);
+    new_entry.fields = new_entry.fields.difference(unowned_fields());
+    entries.retain(|entry| !entry.is_same_manager(&new_entry));
+    entries.push(new_entry);
     Ok((object, entries))
 }
 
 /// Whether every entry uses the API version being written.
-fn is_of_one_version(last: &Entry, entries: &[Entry], api_version: &str) -> bool {
-    entries.iter().chain([last]).all(|entry| entry.api_version == api_version)
+fn all_use_version(last_applied_entry: &Entry, entries: &[Entry], api_version: &str) -> bool {
+    entries.iter().chain([last_applied_entry]).all(|entry| entry.api_version == api_version)
 }
 
 /// Removes the fields that the manager applied last time but omits this time, unless another
 /// manager owns them.
-fn prune(owned: &Owned<'_>, merged: Value, entries: &[Entry], last: &FieldSet) -> Value {
-    let node = owned.node;
-    let last = with_named(node, last);
-    let all = with_named(node, &collect(node, &merged));
-    let left = |value: &Value| with_named(node, &collect(node, value));
-    let pruned = remove(node, merged.clone(), &last);
-    let claimed =
-        entries.iter().fold(FieldSet::default(), |claimed, entry| claimed.union(&entry.fields));
-    let kept = left(&pruned).union(&with_named(node, &claimed));
-    let pruned = remove(node, merged.clone(), &all.clone().difference(&kept));
+fn prune(
+    object_schema: &Owned<'_>,
+    merged: Value,
+    entries: &[Entry],
+    last_applied_entry: &FieldSet,
+) -> Value {
+    let node = object_schema.node;
+    let last_applied_entry = with_parent_fields(node, last_applied_entry);
+    let all_fields = with_parent_fields(node, &collect(node, &merged));
+    let fields_in = |value: &Value| with_parent_fields(node, &collect(node, value));
+    let pruned = remove(node, merged.clone(), &last_applied_entry);
+    let owned_fields = entries
+        .iter()
+        .fold(FieldSet::default(), |owned_fields, entry| owned_fields.union(&entry.fields));
+    let kept = fields_in(&pruned).union(&with_parent_fields(node, &owned_fields));
+    let pruned = remove(node, merged.clone(), &all_fields.clone().difference(&kept));
     // Restore dangling fields that this manager never applied, along with their parents.
-    let gone = all.difference(&left(&pruned)).intersection(&last);
-    remove(node, merged, &gone)
+    let removed = all_fields.difference(&fields_in(&pruned)).intersection(&last_applied_entry);
+    remove(node, merged, &removed)
 }
 
-fn refuse(conflicts: &[Entry]) -> Status {
-    let mut named: Vec<(String, Vec<String>)> =
+fn conflict_error(conflicts: &[Entry]) -> Status {
+    let mut by_manager: Vec<(String, Vec<String>)> =
         conflicts.iter().map(|conflict| (conflict.describe(), conflict.fields.paths())).collect();
-    named.sort();
-    let causes: Vec<StatusCause> = named
+    by_manager.sort();
+    let causes: Vec<StatusCause> = by_manager
         .iter()
         .flat_map(|(manager, paths)| paths.iter().map(move |path| (manager, path)))
         .map(|(manager, path)| StatusCause {
@@ -241,15 +259,15 @@ fn refuse(conflicts: &[Entry]) -> Status {
         })
         .collect();
     let message = match causes.as_slice() {
-        [one] => format!("Apply failed with 1 conflict: {}: {}", one.message, one.field),
-        many => {
-            let lines = named.iter().flat_map(|(manager, paths)| {
+        [cause] => format!("Apply failed with 1 conflict: {}: {}", cause.message, cause.field),
+        several => {
+            let lines = by_manager.iter().flat_map(|(manager, paths)| {
                 std::iter::once(format!("conflicts with {manager}:"))
                     .chain(paths.iter().map(|path| format!("- {path}")))
             });
             format!(
                 "Apply failed with {} conflicts: {}",
-                many.len(),
+                several.len(),
                 lines.collect::<Vec<_>>().join("\n")
             )
         }
@@ -286,18 +304,21 @@ mod tests {
     }
 
     proptest! {
-        /// Justifies the fast path in `run` that skips pruning.
+        /// Justifies the fast path in `merge_and_update_entries` that skips pruning.
         #[test]
         fn applying_a_superset_of_previous_fields_prunes_nothing(live in any_pod(), before in any_pod(), more in any_pod()) {
-            let owned = Owned::of(schema::find("io.k8s.api.core.v1.Pod").unwrap());
-            let merged = |live: &Value, config: &Value| merge(owned.node, Some(live), Some(config)).unwrap();
+            let object_schema = Owned::of(schema::find("io.k8s.api.core.v1.Pod").unwrap());
+            let merged = |live: &Value, config: &Value| merge(object_schema.node, Some(live), Some(config)).unwrap();
             let config = merged(&before, &more);
             let writer = Writer { manager: "m", api_version: "v1", subresource: "", now: jiff::Timestamp::UNIX_EPOCH };
-            let last = collect(owned.node, &before);
-            let own = writer.entry(Operation::Apply, collect(owned.node, &config));
-            if last.is_within(&own.fields) {
+            let last_applied_entry = collect(object_schema.node, &before);
+            let new_entry = writer.entry(Operation::Apply, collect(object_schema.node, &config));
+            if last_applied_entry.is_subset(&new_entry.fields) {
                 let object = merged(&merged(&live, &before), &config);
-                prop_assert_eq!(prune(&owned, object.clone(), &[own], &last), object);
+                prop_assert_eq!(
+                    prune(&object_schema, object.clone(), &[new_entry], &last_applied_entry),
+                    object,
+                );
             }
         }
     }

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use serde_json::{Map, Value};
 
 use super::{
-    fields::{FieldSet, Step, Subtree},
-    shape::{Kind, ListShape, Node, item_step},
+    fields::{FieldSet, PathElement, Subtree},
+    shape::{Kind, ListShape, Node, item_element},
 };
 
 /// The difference between two states of an object. The three sets are disjoint.
@@ -21,6 +21,7 @@ pub struct Comparison {
 impl Comparison {
     /// Whether nothing differs.
     #[must_use]
+    #[deprecated(note = "is_same=>is_empty")]
     pub fn is_same(&self) -> bool {
         self.removed.is_empty() && self.modified.is_empty() && self.added.is_empty()
     }
@@ -47,16 +48,16 @@ impl Comparison {
 
     /// Whether all differences are contained in `fields`.
     #[must_use]
-    pub fn is_within(&self, fields: &FieldSet) -> bool {
+    pub fn is_subset(&self, fields: &FieldSet) -> bool {
         [&self.removed, &self.modified, &self.added]
             .iter()
-            .all(|differing| differing.is_within(fields))
+            .all(|differing| differing.is_subset(fields))
     }
 }
 
 #[must_use]
 pub fn compare(node: Node<'_>, old: &Value, new: &Value) -> Comparison {
-    visit_parts(node, Some(old), Some(new)).unwrap_or_default()
+    visit_children(node, Some(old), Some(new)).unwrap_or_default()
 }
 
 /// The difference for one value: its subtree in each of the three sets.
@@ -70,7 +71,7 @@ struct Difference {
 impl Comparison {
     /// Converts the comparison of a container's children into the difference for the container
     /// itself.
-    fn of_container(self, old: Option<&Value>, new: Option<&Value>) -> Difference {
+    fn into_container_difference(self, old: Option<&Value>, new: Option<&Value>) -> Difference {
         Difference {
             removed: self.removed.below(old.is_some() && new.is_none()),
             modified: self.modified.below(false),
@@ -78,10 +79,10 @@ impl Comparison {
         }
     }
 
-    fn add(&mut self, step: &Step<'_>, difference: Difference) {
-        self.removed.add(step, difference.removed);
-        self.modified.add(step, difference.modified);
-        self.added.add(step, difference.added);
+    fn add(&mut self, path_element: &PathElement<'_>, difference: Difference) {
+        self.removed.add(path_element, difference.removed);
+        self.modified.add(path_element, difference.modified);
+        self.added.add(path_element, difference.added);
     }
 }
 
@@ -103,8 +104,8 @@ fn items(value: Option<&Value>) -> &[Value] {
 }
 
 fn visit(node: Node<'_>, old: Option<&Value>, new: Option<&Value>) -> Difference {
-    match visit_parts(node, old, new) {
-        Some(parts) => parts.of_container(old, new),
+    match visit_children(node, old, new) {
+        Some(children) => children.into_container_difference(old, new),
         // When a schemaless value changes type, its old members count as removed and its new
         // members as added.
         None if matches!(node.kind, Kind::Any)
@@ -112,9 +113,9 @@ fn visit(node: Node<'_>, old: Option<&Value>, new: Option<&Value>) -> Difference
             && old.is_some()
             && new.is_some() =>
         {
-            let parts = visit_members(node, members(old), members(new));
-            let removed = parts.removed.below(false);
-            let added = parts.added.below(false);
+            let children = visit_members(node, members(old), members(new));
+            let removed = children.removed.below(false);
+            let added = children.added.below(false);
             Difference { removed, added, ..visit_leaf(old, new) }
         }
         None => visit_leaf(old, new),
@@ -122,7 +123,7 @@ fn visit(node: Node<'_>, old: Option<&Value>, new: Option<&Value>) -> Difference
 }
 
 /// Compares the children of a value. Returns `None` for a leaf.
-fn visit_parts(node: Node<'_>, old: Option<&Value>, new: Option<&Value>) -> Option<Comparison> {
+fn visit_children(node: Node<'_>, old: Option<&Value>, new: Option<&Value>) -> Option<Comparison> {
     if node.is_granular_object() && is_object_or_none(old) && is_object_or_none(new) {
         let left = members(old);
         let right = members(new);
@@ -138,12 +139,12 @@ fn visit_parts(node: Node<'_>, old: Option<&Value>, new: Option<&Value>) -> Opti
 }
 
 fn visit_leaf(old: Option<&Value>, new: Option<&Value>) -> Difference {
-    let whole = || FieldSet::default().below(true);
+    let leaf = || FieldSet::default().below(true);
     match (old, new) {
-        (None, _) => Difference { added: whole(), ..Difference::default() },
-        (_, None) => Difference { removed: whole(), ..Difference::default() },
+        (None, _) => Difference { added: leaf(), ..Difference::default() },
+        (_, None) => Difference { removed: leaf(), ..Difference::default() },
         (Some(old), Some(new)) if old != new => {
-            Difference { modified: whole(), ..Difference::default() }
+            Difference { modified: leaf(), ..Difference::default() }
         }
         _ => Difference::default(),
     }
@@ -154,22 +155,25 @@ fn visit_members(
     old: Option<&Map<String, Value>>,
     new: Option<&Map<String, Value>>,
 ) -> Comparison {
-    let mut found = Comparison::default();
+    let mut comparison = Comparison::default();
     let names = old.into_iter().flatten().map(|(name, _)| name);
-    let fresh = new
+    let added_names = new
         .into_iter()
         .flatten()
         .map(|(name, _)| name)
         .filter(|name| !old.is_some_and(|old| old.contains_key(*name)));
-    for name in names.chain(fresh) {
+    for name in names.chain(added_names) {
         let old = old.and_then(|old| old.get(name));
         let new = new.and_then(|new| new.get(name));
         // Skip equal subtrees: most of an updated object is unchanged.
         if old != new {
-            found.add(&Step::Field(name), visit(node.member(name).unwrap_or(Node::ANY), old, new));
+            comparison.add(
+                &PathElement::Field(name),
+                visit(node.member(name).unwrap_or(Node::ANY), old, new),
+            );
         }
     }
-    found
+    comparison
 }
 
 fn visit_items(list: &dyn ListShape, old: &[Value], new: &[Value]) -> Comparison {
@@ -177,33 +181,33 @@ fn visit_items(list: &dyn ListShape, old: &[Value], new: &[Value]) -> Comparison
     for (is_new, item) in
         old.iter().map(|item| (false, item)).chain(new.iter().map(|item| (true, item)))
     {
-        if let Ok(Step::Item(element)) = item_step(list, item) {
+        if let Ok(PathElement::Item(element)) = item_element(list, item) {
             let (old_items, new_items) = pairs.entry(element).or_default();
             if is_new { new_items.push(item) } else { old_items.push(item) }
         }
     }
-    let mut found = Comparison::default();
-    let whole = || FieldSet::default().below(true);
+    let mut comparison = Comparison::default();
+    let leaf = || FieldSet::default().below(true);
     for (element, (old, new)) in pairs {
         let difference = match (old.as_slice(), new.as_slice()) {
             ([] | [_], [] | [_]) => visit(list.item(), old.first().copied(), new.first().copied()),
             // Items with a duplicate key are treated as one atomic value.
             ([_, _, ..], [_, _, ..]) if old != new => {
-                Difference { modified: whole(), ..Difference::default() }
+                Difference { modified: leaf(), ..Difference::default() }
             }
             ([_, _, ..], [_, _, ..]) => Difference::default(),
             ([_, _, ..], _) => {
                 let single = new.first().map(|item| visit(list.item(), None, Some(item)));
-                Difference { removed: whole(), ..single.unwrap_or_default() }
+                Difference { removed: leaf(), ..single.unwrap_or_default() }
             }
             (_, _) => {
                 let single = old.first().map(|item| visit(list.item(), Some(item), None));
-                Difference { added: whole(), ..single.unwrap_or_default() }
+                Difference { added: leaf(), ..single.unwrap_or_default() }
             }
         };
-        found.add(&Step::Item(element), difference);
+        comparison.add(&PathElement::Item(element), difference);
     }
-    found
+    comparison
 }
 
 /// Merges an applied configuration into the live value.
@@ -249,48 +253,60 @@ fn merge_members(
 /// Merges two lists in the configuration's order. An item that is only in the live list keeps its
 /// position before the next item that is in both lists.
 fn merge_items(list: &dyn ListShape, live: &[Value], config: &[Value]) -> Vec<Value> {
-    let named = |items: &[Value]| -> Vec<Option<Step<'static>>> {
-        items.iter().map(|item| item_step(list, item).ok()).collect()
+    let elements = |items: &[Value]| -> Vec<Option<PathElement<'static>>> {
+        items.iter().map(|item| item_element(list, item).ok()).collect()
     };
-    let live_steps = named(live);
-    let config_steps = named(config);
-    let configured: HashSet<&Step<'_>> = config_steps.iter().flatten().collect();
-    let mut live_items: HashMap<&Step<'_>, Option<&Value>> = HashMap::with_capacity(live.len());
-    for (step, item) in
-        live_steps.iter().zip(live).filter_map(|(step, item)| Some((step.as_ref()?, item)))
+    let live_elements = elements(live);
+    let config_elements = elements(config);
+    let configured: HashSet<&PathElement<'_>> = config_elements.iter().flatten().collect();
+    let mut live_items: HashMap<&PathElement<'_>, Option<&Value>> =
+        HashMap::with_capacity(live.len());
+    for (path_element, item) in live_elements
+        .iter()
+        .zip(live)
+        .filter_map(|(path_element, item)| Some((path_element.as_ref()?, item)))
     {
         // Live items with a duplicate key are replaced instead of merged.
-        live_items.entry(step).and_modify(|found| *found = None).or_insert(Some(item));
+        live_items
+            .entry(path_element)
+            .and_modify(|live_element| *live_element = None)
+            .or_insert(Some(item));
     }
-    let in_config =
-        |step: &Option<Step<'_>>| step.as_ref().is_some_and(|step| configured.contains(step));
-    let live_item = |step: &Option<Step<'_>>| {
-        step.as_ref().and_then(|step| live_items.get(step).copied().flatten())
+    let in_config = |path_element: &Option<PathElement<'_>>| {
+        path_element.as_ref().is_some_and(|path_element| configured.contains(path_element))
     };
-    let is_live =
-        |step: &&Option<Step<'_>>| step.as_ref().is_some_and(|step| live_items.contains_key(step));
-    let mut shared = config_steps.iter().filter(is_live).peekable();
+    let live_item = |path_element: &Option<PathElement<'_>>| {
+        path_element
+            .as_ref()
+            .and_then(|path_element| live_items.get(path_element).copied().flatten())
+    };
+    let is_live = |path_element: &&Option<PathElement<'_>>| {
+        path_element.as_ref().is_some_and(|path_element| live_items.contains_key(path_element))
+    };
+    let mut shared = config_elements.iter().filter(is_live).peekable();
     let mut merged = Vec::with_capacity(live.len().max(config.len()));
-    let mut rest = live_steps.iter().zip(live).peekable();
-    for (step, item) in config_steps.iter().zip(config) {
-        while let Some((found, _)) = rest.peek() {
-            if in_config(found) && shared.peek().is_some_and(|next| next == found) {
+    let mut rest = live_elements.iter().zip(live).peekable();
+    for (path_element, item) in config_elements.iter().zip(config) {
+        while let Some((live_element, _)) = rest.peek() {
+            if in_config(live_element) && shared.peek().is_some_and(|next| next == live_element) {
                 break;
             }
-            if let Some((found, own)) = rest.next()
-                && !in_config(found)
+            if let Some((live_element, live_only)) = rest.next()
+                && !in_config(live_element)
             {
-                merged.push(own.clone());
+                merged.push(live_only.clone());
             }
         }
-        if rest.peek().is_some_and(|(found, _)| *found == step) {
+        if rest.peek().is_some_and(|(live_element, _)| *live_element == path_element) {
             rest.next();
         }
-        if shared.peek().is_some_and(|next| *next == step) {
+        if shared.peek().is_some_and(|next| *next == path_element) {
             shared.next();
         }
-        merged.extend(merge(list.item(), live_item(step), Some(item)));
+        merged.extend(merge(list.item(), live_item(path_element), Some(item)));
     }
-    merged.extend(rest.filter(|(step, _)| !in_config(step)).map(|(_, item)| item.clone()));
+    merged.extend(
+        rest.filter(|(path_element, _)| !in_config(path_element)).map(|(_, item)| item.clone()),
+    );
     merged
 }

@@ -4,8 +4,7 @@ use std::{cmp::Ordering, collections::HashMap};
 
 use serde_json::{Map, Value, json};
 
-use super::ManagedFieldsError;
-use super::fields::FieldSet;
+use super::{ManagedFieldsError, fields::FieldSet};
 use crate::object::meta;
 
 /// The type of write that produced an entry.
@@ -41,16 +40,16 @@ pub struct Entry {
 }
 
 /// Maximum number of Update entries. Beyond this, the oldest are merged.
-const UPDATERS_MAX: usize = 10;
+const UPDATE_ENTRIES_MAX: usize = 10;
 /// Manager name of the merged Update entries.
-const ANCIENT: &str = "ancient-changes";
+const ANCIENT_CHANGES_MANAGER: &str = "ancient-changes";
 
 impl Entry {
     /// Whether both entries identify the same manager. The API version is ignored for Apply
     /// entries.
     #[must_use]
-    pub fn is_of(&self, other: &Self) -> bool {
-        self.identity() == other.identity()
+    pub fn is_same_manager(&self, right: &Self) -> bool {
+        self.identity() == right.identity()
     }
 
     fn identity(&self) -> (Operation, &str, &str, &str) {
@@ -79,9 +78,9 @@ impl Entry {
     }
 
     /// Parses a stored entry without revalidating its field set.
-    fn trusted(mut value: Value) -> Option<Self> {
+    fn from_trusted(mut value: Value) -> Option<Self> {
         let fields =
-            FieldSet::trusted(value.get_mut("fieldsV1").map(Value::take).unwrap_or_default());
+            FieldSet::from_trusted(value.get_mut("fieldsV1").map(Value::take).unwrap_or_default());
         Some(Self { fields, ..Self::without_fields(&value).ok()? })
     }
 
@@ -98,7 +97,7 @@ impl Entry {
         match text("fieldsType") {
             "FieldsV1" => {}
             "" => return Err(ManagedFieldsError::MissingFieldsType),
-            other => return Err(ManagedFieldsError::InvalidFieldsType(other.to_owned())),
+            right => return Err(ManagedFieldsError::InvalidFieldsType(right.to_owned())),
         }
         Ok(Self {
             manager: text("manager").to_owned(),
@@ -126,24 +125,24 @@ impl Entry {
         Value::Object(entry)
     }
 
-    fn order(&self, other: &Self) -> Ordering {
-        self.rank().cmp(&other.rank())
+    fn compare(&self, right: &Self) -> Ordering {
+        self.sort_key().cmp(&right.sort_key())
     }
 
-    fn rank(&self) -> impl Ord {
+    fn sort_key(&self) -> impl Ord {
         (self.operation, &self.time, &self.manager, &self.api_version, &self.subresource)
     }
 }
 
 /// Returns a stored object's entries, or none if any of them is malformed.
 #[must_use]
-pub fn of_stored(object: &Value) -> Vec<Entry> {
-    trusted(meta::get(object, "managedFields").cloned().unwrap_or_default())
+pub fn from_stored_object(object: &Value) -> Vec<Entry> {
+    from_trusted(meta::get(object, "managedFields").cloned().unwrap_or_default())
 }
 
-fn trusted(stored: Value) -> Vec<Entry> {
+fn from_trusted(stored: Value) -> Vec<Entry> {
     let Value::Array(stored) = stored else { return Vec::new() };
-    stored.into_iter().map(Entry::trusted).collect::<Option<_>>().unwrap_or_default()
+    stored.into_iter().map(Entry::from_trusted).collect::<Option<_>>().unwrap_or_default()
 }
 
 /// The entries that a write starts from.
@@ -155,20 +154,21 @@ pub struct InitialEntries {
 /// Removes `managedFields` from `new` and returns the initial entries for the write. The client's
 /// entries are used if `client_may_set` is true and they are valid; otherwise the live object's are
 /// used. `[]` or `[{}]` clears all ownership.
+#[deprecated(note = "take=>take_initial")]
 pub fn take(live: &Value, new: &mut Value, client_may_set: bool) -> InitialEntries {
     let sent = meta::remove(new, "managedFields").unwrap_or_default();
     if meta::get(live, "managedFields") == Some(&sent) {
-        return InitialEntries { entries: deduplicate(trusted(sent)), from_client: false };
+        return InitialEntries { entries: deduplicate(from_trusted(sent)), from_client: false };
     }
-    let named: Option<Vec<Entry>> =
+    let client_entries: Option<Vec<Entry>> =
         match sent.as_array().map(Vec::as_slice).filter(|_| client_may_set) {
             Some([only]) if *only == json!({}) => Some(Vec::new()),
             Some(sent) => sent.iter().map(|entry| Entry::decode(entry).ok()).collect(),
             None => None,
         };
-    match named {
+    match client_entries {
         Some(entries) => InitialEntries { entries: deduplicate(entries), from_client: true },
-        None => InitialEntries { entries: of_stored(live), from_client: false },
+        None => InitialEntries { entries: from_stored_object(live), from_client: false },
     }
 }
 
@@ -176,13 +176,14 @@ pub fn take(live: &Value, new: &mut Value, client_may_set: bool) -> InitialEntri
 ///
 /// # Errors
 /// The decoding error, if the entries had to be restored.
+#[deprecated(note = "keep_readable=>restore_if_invalid")]
 pub fn keep_readable(object: &mut Value, before: &Value) -> Result<(), ManagedFieldsError> {
-    let now = meta::get(object, "managedFields");
+    let current = meta::get(object, "managedFields");
     let before = meta::get(before, "managedFields");
-    if now == before {
+    if current == before {
         return Ok(());
     }
-    let decoded = now
+    let decoded = current
         .and_then(Value::as_array)
         .into_iter()
         .flatten()
@@ -199,8 +200,8 @@ pub fn keep_readable(object: &mut Value, before: &Value) -> Result<(), ManagedFi
 /// Deduplicates entries, keeping the last one of each manager.
 fn deduplicate(mut entries: Vec<Entry>) -> Vec<Entry> {
     entries.reverse();
-    entries.sort_by(|one, other| one.identity().cmp(&other.identity()));
-    entries.dedup_by(|one, other| one.is_of(other));
+    entries.sort_by(|left, right| left.identity().cmp(&right.identity()));
+    entries.dedup_by(|left, right| left.is_same_manager(right));
     entries
 }
 
@@ -211,25 +212,27 @@ pub fn set(object: &mut Value, mut entries: Vec<Entry>) {
         meta::remove(object, "managedFields");
         return;
     }
-    entries.sort_by(Entry::order);
+    entries.sort_by(Entry::compare);
     meta::set(object, "managedFields", entries.into_iter().map(Entry::encode).collect::<Vec<_>>());
 }
 
-/// Merges the oldest Update entries of each API version to reduce their number to `UPDATERS_MAX`.
+/// Merges the oldest Update entries of each API version to reduce their number to
+/// `UPDATE_ENTRIES_MAX`.
 #[must_use]
+#[deprecated(note = "cap=>cap_update_entries")]
 pub fn cap(mut entries: Vec<Entry>) -> Vec<Entry> {
     let is_update = |entry: &Entry| entry.operation == Operation::Update;
     let mut excess =
-        entries.iter().filter(|entry| is_update(entry)).count().saturating_sub(UPDATERS_MAX);
+        entries.iter().filter(|entry| is_update(entry)).count().saturating_sub(UPDATE_ENTRIES_MAX);
     if excess == 0 {
         return entries;
     }
-    entries.sort_by(Entry::order);
+    entries.sort_by(Entry::compare);
     let ancient = entries
         .iter()
         .enumerate()
         .rev()
-        .filter(|(_, entry)| is_update(entry) && entry.manager == ANCIENT);
+        .filter(|(_, entry)| is_update(entry) && entry.manager == ANCIENT_CHANGES_MANAGER);
     let ancient: HashMap<String, usize> =
         ancient.map(|(position, entry)| (entry.api_version.clone(), position)).collect();
     let mut oldest: HashMap<String, usize> = HashMap::new();
@@ -239,14 +242,14 @@ pub fn cap(mut entries: Vec<Entry>) -> Vec<Entry> {
             continue;
         }
         let first = *oldest.entry(current.api_version.clone()).or_insert(position);
-        if first == position || current.manager == ANCIENT {
+        if first == position || current.manager == ANCIENT_CHANGES_MANAGER {
             continue;
         }
         let bucket = ancient.get(&current.api_version).copied().unwrap_or(first);
         let merged = std::mem::take(&mut entries[position].fields);
         let fields = std::mem::take(&mut entries[bucket].fields).union(&merged);
         entries[bucket] = Entry {
-            manager: ANCIENT.into(),
+            manager: ANCIENT_CHANGES_MANAGER.into(),
             subresource: String::new(),
             fields,
             ..entries[position].clone()

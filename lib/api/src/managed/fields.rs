@@ -9,8 +9,9 @@
 
 mod tree;
 
-use super::ManagedFieldsError;
 use serde_json::{Map, Value};
+
+use super::ManagedFieldsError;
 
 const SELF: &str = ".";
 
@@ -31,18 +32,18 @@ pub(super) struct Child {
 
 /// One element of a field path.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Step<'a> {
+pub enum PathElement<'a> {
     /// A struct field or map key.
     Field(&'a str),
     /// A list item, as its serialized path element: `k:{"name":"x"}` or `v:"x"`.
     Item(String),
 }
 
-impl Step<'_> {
+impl PathElement<'_> {
     fn element(&self) -> String {
         match self {
-            Step::Field(name) => ["f:", name].concat(),
-            Step::Item(element) => element.clone(),
+            PathElement::Field(name) => ["f:", name].concat(),
+            PathElement::Item(element) => element.clone(),
         }
     }
 }
@@ -58,7 +59,7 @@ impl FieldSet {
     }
 
     /// Wraps a stored set without validation, because it was validated when it was written.
-    pub(super) fn trusted(value: Value) -> Self {
+    pub(super) fn from_trusted(value: Value) -> Self {
         if let Value::Object(members) = value { Self(members) } else { Self::default() }
     }
 
@@ -70,10 +71,11 @@ impl FieldSet {
 
     /// Builds a set from paths of field names.
     #[must_use]
+    #[deprecated(note = "of=>from_paths")]
     pub fn of(paths: &[&[&str]]) -> Self {
         let mut set = Self::default();
         for path in paths {
-            set.insert(&path.iter().map(|name| Step::Field(name)).collect::<Vec<_>>());
+            set.insert(&path.iter().map(|name| PathElement::Field(name)).collect::<Vec<_>>());
         }
         set
     }
@@ -83,40 +85,41 @@ impl FieldSet {
         self.0.is_empty()
     }
 
-    pub fn insert(&mut self, path: &[Step<'_>]) {
+    pub fn insert(&mut self, path: &[PathElement<'_>]) {
         tree::insert(&mut self.0, path);
     }
 
     /// Converts the set into the subtree of a parent element. Returns `None` if the set is empty
     /// and the parent is not a member.
+    #[deprecated(note = "below=>into_subtree")]
     pub(super) fn below(self, is_member: bool) -> Option<Subtree> {
-        tree::assemble(is_member, self.0).map(Subtree)
+        tree::build_node(is_member, self.0).map(Subtree)
     }
 
     /// Adds a top-level element with its subtree. The element must not be present yet.
-    pub(super) fn add(&mut self, step: &Step<'_>, below: Option<Subtree>) {
-        if let Some(Subtree(below)) = below {
-            self.0.insert(step.element(), below);
+    pub(super) fn add(&mut self, path_element: &PathElement<'_>, subtree: Option<Subtree>) {
+        if let Some(Subtree(subtree)) = subtree {
+            self.0.insert(path_element.element(), subtree);
         }
     }
 
     /// Whether the path itself is a member, as opposed to only an ancestor of members.
     #[must_use]
-    pub fn has(&self, path: &[Step<'_>]) -> bool {
-        let mut at = &self.0;
-        for step in path {
-            match at.get(&step.element()).and_then(tree::node) {
-                Some(next) => at = next,
+    pub fn has(&self, path: &[PathElement<'_>]) -> bool {
+        let mut current = &self.0;
+        for path_element in path {
+            match current.get(&path_element.element()).and_then(tree::node) {
+                Some(next) => current = next,
                 None => return false,
             }
         }
-        !path.is_empty() && tree::is_member(at)
+        !path.is_empty() && tree::is_member(current)
     }
 
     /// Looks up a top-level element.
     #[must_use]
-    pub(super) fn descend(&self, step: &Step<'_>) -> Child {
-        match self.0.get(&step.element()).and_then(tree::node) {
+    pub(super) fn descend(&self, path_element: &PathElement<'_>) -> Child {
+        match self.0.get(&path_element.element()).and_then(tree::node) {
             None => Child::default(),
             Some(found) => {
                 let children = tree::below(found)
@@ -128,7 +131,7 @@ impl FieldSet {
 
     #[must_use]
     pub fn union(mut self, other: &Self) -> Self {
-        tree::unite(&mut self.0, &other.0);
+        tree::union_into(&mut self.0, &other.0);
         self
     }
 
@@ -148,8 +151,8 @@ impl FieldSet {
 
     /// Whether this is a subset of `other`.
     #[must_use]
-    pub fn is_within(&self, other: &Self) -> bool {
-        tree::is_within(&self.0, &other.0)
+    pub fn is_subset(&self, other: &Self) -> bool {
+        tree::is_subset(&self.0, &other.0)
     }
 
     #[must_use]
@@ -163,24 +166,24 @@ impl FieldSet {
     }
 
     /// Returns the set plus every struct field that has descendants in it. Given a schema node and
-    /// an element, `step` returns whether the element is a struct field (not a map key), and the
+    /// an element, `descend` returns whether the element is a struct field (not a map key), and the
     /// child node.
-    pub(super) fn with_named<P: Copy>(
+    pub(super) fn with_parent_fields<P: Copy>(
         &self,
         root: P,
-        step: &impl Fn(P, &str) -> (bool, P),
+        descend: &impl Fn(P, &str) -> (bool, P),
     ) -> Self {
-        Self(tree::name_all(&self.0, root, step))
+        Self(tree::add_parent_fields(&self.0, root, descend))
     }
 
-    /// Replaces the descendants of each atomic element with the element itself. `step` returns
+    /// Replaces the descendants of each atomic element with the element itself. `descend` returns
     /// whether an element is atomic, and the child schema node.
     pub(super) fn collapse_atomic<P: Copy>(
         &mut self,
         root: P,
-        step: &impl Fn(P, &str) -> (bool, P),
+        descend: &impl Fn(P, &str) -> (bool, P),
     ) {
-        tree::close(&mut self.0, root, step);
+        tree::collapse_atomic(&mut self.0, root, descend);
     }
 
     /// Formats all paths in the order used in conflict messages: the members of a level, then their
@@ -188,7 +191,7 @@ impl FieldSet {
     #[must_use]
     pub fn paths(&self) -> Vec<String> {
         let mut found = Vec::new();
-        tree::list(&self.0, "", &mut found);
+        tree::collect_paths(&self.0, "", &mut found);
         found
     }
 }
@@ -208,21 +211,21 @@ fn decode(
             continue;
         }
         let Some(element) = canonical(key)? else { continue };
-        let below = value
+        let subtree = value
             .as_object()
             .ok_or_else(|| ManagedFieldsError::ChildNotAnObject { key: key.clone() })?;
-        let below = decode(below, depth + 1)?;
+        let subtree = decode(subtree, depth + 1)?;
         match set.get_mut(&element).and_then(Value::as_object_mut) {
-            Some(known) => {
+            Some(existing) => {
                 let mut wrapped = Map::new();
-                wrapped.insert(element.clone(), Value::Object(std::mem::take(known)));
+                wrapped.insert(element.clone(), Value::Object(std::mem::take(existing)));
                 let mut other = Map::new();
-                other.insert(element.clone(), Value::Object(below));
-                tree::unite(&mut wrapped, &other);
+                other.insert(element.clone(), Value::Object(subtree));
+                tree::union_into(&mut wrapped, &other);
                 set.extend(wrapped);
             }
             None => {
-                set.insert(element, Value::Object(below));
+                set.insert(element, Value::Object(subtree));
             }
         }
     }
@@ -235,8 +238,8 @@ pub(super) fn to_go_json(value: &impl serde::Serialize) -> String {
     if !text.contains(['<', '>', '&', '\u{2028}', '\u{2029}']) {
         return text;
     }
-    let escape = |letter: char| match letter {
-        '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => format!("\\u{:04x}", u32::from(letter)),
+    let escape = |character: char| match character {
+        '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => format!("\\u{:04x}", u32::from(character)),
         other => other.to_string(),
     };
     text.chars().map(escape).collect()
@@ -247,7 +250,8 @@ fn canonical(key: &str) -> Result<Option<String>, ManagedFieldsError> {
     let Some((kind, content)) = key.split_once(':') else {
         return Err(ManagedFieldsError::MissingColon { key: key.to_owned() });
     };
-    let wrong = |error| ManagedFieldsError::InvalidPathElement { key: key.to_owned(), error };
+    let invalid_element =
+        |error| ManagedFieldsError::InvalidPathElement { key: key.to_owned(), error };
     Ok(match kind {
         "f" => Some(key.to_owned()),
         "i" => {
@@ -258,11 +262,11 @@ fn canonical(key: &str) -> Result<Option<String>, ManagedFieldsError> {
         }
         "k" => Some(format!(
             "k:{}",
-            to_go_json(&Value::Object(serde_json::from_str(content).map_err(wrong)?))
+            to_go_json(&Value::Object(serde_json::from_str(content).map_err(invalid_element)?))
         )),
         "v" => Some(format!(
             "v:{}",
-            to_go_json(&serde_json::from_str::<Value>(content).map_err(wrong)?)
+            to_go_json(&serde_json::from_str::<Value>(content).map_err(invalid_element)?)
         )),
         _ => None,
     })
@@ -299,11 +303,11 @@ mod tests {
     #[test]
     fn element_is_member_if_leaf_or_marked_with_dot() {
         let mut fields = FieldSet::of(&[&["spec", "replicas"]]);
-        assert!(!fields.has(&[Step::Field("spec")]));
-        fields.insert(&[Step::Field("spec")]);
+        assert!(!fields.has(&[PathElement::Field("spec")]));
+        fields.insert(&[PathElement::Field("spec")]);
         assert_eq!(fields, set(json!({"f:spec": {".": {}, "f:replicas": {}}})));
         let mut fields = FieldSet::of(&[&["spec"]]);
-        fields.insert(&[Step::Field("spec"), Step::Item("k:{\"a\":1}".into())]);
+        fields.insert(&[PathElement::Field("spec"), PathElement::Item("k:{\"a\":1}".into())]);
         assert_eq!(fields.clone().encode(), json!({"f:spec": {".": {}, "k:{\"a\":1}": {}}}));
         assert_eq!(fields.paths(), [".spec", ".spec[a=1]"]);
     }
@@ -334,8 +338,8 @@ mod tests {
     fn decode_canonicalizes_elements_and_rejects_malformed_ones() {
         let foreign = set(json!({"k:{\"b\": 1, \"a\":\"\\u003c\"}": {}, "x:unknown": {}}));
         assert_eq!(foreign.encode(), json!({"k:{\"a\":\"\\u003c\",\"b\":1}": {}}));
-        for wrong in [json!({"f": {}}), json!({"k:{": {}}), json!({"f:a": 1}), json!([])] {
-            assert!(FieldSet::decode(&wrong).is_err(), "{wrong}");
+        for invalid in [json!({"f": {}}), json!({"k:{": {}}), json!({"f:a": 1}), json!([])] {
+            assert!(FieldSet::decode(&invalid).is_err(), "{invalid}");
         }
     }
 
@@ -345,7 +349,7 @@ mod tests {
             let mut set = FieldSet::default();
             for path in paths {
                 let names: Vec<String> = path.iter().map(|number| format!("v:{number}")).collect();
-                set.insert(&names.into_iter().map(Step::Item).collect::<Vec<_>>());
+                set.insert(&names.into_iter().map(PathElement::Item).collect::<Vec<_>>());
             }
             set
         })
@@ -359,7 +363,7 @@ mod tests {
             let right = paths(&b);
             prop_assert_eq!(paths(&a.clone().union(&b)), &left | &right);
             prop_assert_eq!(paths(&a.clone().difference(&b)), &left - &right);
-            prop_assert_eq!(a.is_within(&b), left.is_subset(&right));
+            prop_assert_eq!(a.is_subset(&b), left.is_subset(&right));
             prop_assert_eq!(paths(&a.intersection(&b)), &left & &right);
             prop_assert_eq!(a.intersects(&b), !(&left & &right).is_empty());
             prop_assert_eq!(FieldSet::decode(&a.clone().encode()).unwrap(), a);

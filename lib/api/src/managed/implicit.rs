@@ -8,7 +8,7 @@ use std::{
 
 use serde_json::Value;
 
-use super::fields::{FieldSet, Step};
+use super::fields::{FieldSet, PathElement};
 use crate::{
     object::Pointer,
     schema::{self, Field, Shape, Type},
@@ -33,21 +33,22 @@ struct AtomicField {
 }
 
 /// Lazily filled cache, keyed by built-in type name.
-static KNOWN: LazyLock<RwLock<HashMap<&'static str, Arc<ImplicitFields>>>> =
+static CACHE: LazyLock<RwLock<HashMap<&'static str, Arc<ImplicitFields>>>> =
     LazyLock::new(RwLock::default);
 
 impl ImplicitFields {
     /// Returns the cached implicit fields of a built-in type.
     #[must_use]
+    #[deprecated(note = "of=>for_type")]
     pub fn of(type_: &'static Type) -> Arc<Self> {
         // Poisoning is ignored, because a panic cannot leave the map inconsistent.
-        if let Some(known) = KNOWN.read().unwrap_or_else(PoisonError::into_inner).get(type_.name) {
-            return Arc::clone(known);
+        if let Some(cached) = CACHE.read().unwrap_or_else(PoisonError::into_inner).get(type_.name) {
+            return Arc::clone(cached);
         }
         let mut implicit = Self::default();
         implicit.add(type_, &mut Vec::new());
         let implicit = Arc::new(implicit);
-        KNOWN
+        CACHE
             .write()
             .unwrap_or_else(PoisonError::into_inner)
             .insert(type_.name, Arc::clone(&implicit));
@@ -60,17 +61,18 @@ impl ImplicitFields {
             type_.fields.iter().filter(|field| field.by_value || field.null || field.always)
         {
             path.push(field.name);
-            let steps: Vec<Step<'_>> = path.iter().map(|name| Step::Field(name)).collect();
+            let path_elements: Vec<PathElement<'_>> =
+                path.iter().map(|name| PathElement::Field(name)).collect();
             if is_atomic(field) {
                 let mut set = FieldSet::default();
-                set.insert(&steps);
+                set.insert(&path_elements);
                 self.atomic_fields.push(AtomicField {
                     pointer: format!("/{}", path.join("/")),
                     set,
                     zero_is_null: field.null,
                 });
             } else {
-                self.containers.insert(&steps);
+                self.containers.insert(&path_elements);
             }
             if let Shape::Object(name) = &field.shape
                 && field.by_value
@@ -85,7 +87,7 @@ impl ImplicitFields {
 
     /// Removes the implicit fields from the set of fields that a write added.
     #[must_use]
-    pub fn taken_from(&self, mut added: FieldSet, new: &Value) -> FieldSet {
+    pub fn remove_from(&self, mut added: FieldSet, new: &Value) -> FieldSet {
         added = added.difference(&self.containers);
         for AtomicField { pointer, set, zero_is_null } in &self.atomic_fields {
             if new.at(pointer).is_some_and(|value| {

@@ -17,14 +17,19 @@ use crate::object::{Pointer, annotations_fit, meta, text};
 const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// Fields from the last client-side apply that still have the recorded values.
-pub(super) fn unchanged(owned: &Owned<'_>, live: &Value, api_version: &str) -> Option<FieldSet> {
+pub(super) fn unchanged_fields(
+    object_schema: &Owned<'_>,
+    live: &Value,
+    api_version: &str,
+) -> Option<FieldSet> {
     let applied: Value = serde_json::from_str(meta::annotation(live, ANNOTATION)?).ok()?;
-    if text(&applied, "/apiVersion") != api_version || check(owned.node, &applied).is_err() {
+    if text(&applied, "/apiVersion") != api_version || check(object_schema.node, &applied).is_err()
+    {
         return None;
     }
-    let since = compare(owned.node, &applied, live);
-    let changed = [&since.added, &since.modified, &since.removed];
-    Some(changed.into_iter().fold(collect(owned.node, &applied), FieldSet::difference))
+    let comparison = compare(object_schema.node, &applied, live);
+    let changed = [&comparison.added, &comparison.modified, &comparison.removed];
+    Some(changed.into_iter().fold(collect(object_schema.node, &applied), FieldSet::difference))
 }
 
 /// Updates an existing annotation to the applied configuration. Removes it if the annotations would

@@ -14,17 +14,17 @@ const ERRORS_MAX: usize = 100;
 
 /// Returns the request's `fieldManager`, or else the product name from its `User-Agent`.
 #[must_use]
-pub fn default_manager(named: &str, user_agent: &str) -> String {
-    if !named.is_empty() {
-        return named.to_owned();
+pub fn default_manager(field_manager: &str, user_agent: &str) -> String {
+    if !field_manager.is_empty() {
+        return field_manager.to_owned();
     }
     let program = user_agent.split('/').next().unwrap_or_default();
     let mut name = String::new();
-    for letter in program.chars().filter(|letter| is_printable(*letter)) {
-        if name.len() + letter.len_utf8() > LENGTH_MAX {
+    for character in program.chars().filter(|character| is_printable(*character)) {
+        if name.len() + character.len_utf8() > LENGTH_MAX {
             break;
         }
-        name.push(letter);
+        name.push(character);
     }
     name
 }
@@ -37,8 +37,10 @@ pub fn validate_manager(name: &str, path: &str) -> Vec<FieldError> {
         return vec![FieldError::too_long(path, LENGTH_MAX)];
     }
     let mut errors = Vec::new();
-    for (position, letter) in name.char_indices().filter(|(_, letter)| !is_printable(*letter)) {
-        let code = format!("U+{:04X}", u32::from(letter));
+    for (position, character) in
+        name.char_indices().filter(|(_, character)| !is_printable(*character))
+    {
+        let code = format!("U+{:04X}", u32::from(character));
         errors.push(FieldError::invalid(
             path,
             &name.into(),
@@ -65,13 +67,13 @@ pub(super) fn validate_names(object: &Value) -> Vec<FieldError> {
 }
 
 /// Whether the character is a letter, mark, number, punctuation, symbol or the ASCII space.
-fn is_printable(letter: char) -> bool {
-    let other_space = letter.is_whitespace() && letter != ' ';
+fn is_printable(character: char) -> bool {
+    let other_space = character.is_whitespace() && character != ' ';
     let unassigned_or_format = matches!(
-        letter,
+        character,
         '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{e000}'..='\u{f8ff}',
     );
-    !letter.is_control() && !other_space && !unassigned_or_format
+    !character.is_control() && !other_space && !unassigned_or_format
 }
 
 #[cfg(test)]
@@ -80,13 +82,13 @@ mod tests {
 
     #[test]
     fn manager_defaults_to_user_agent_product() {
-        for (named, agent, expected) in [
+        for (field_manager, agent, expected) in [
             ("mine", "kubectl/v1.33", "mine"),
             ("", "kubectl/v1.33 (linux/amd64)", "kubectl"),
             ("", "", ""),
             ("", "a\u{7}b c/1", "ab c"),
         ] {
-            assert_eq!(default_manager(named, agent), expected);
+            assert_eq!(default_manager(field_manager, agent), expected);
         }
         assert_eq!(default_manager("", &"é".repeat(100)).len(), 128);
     }

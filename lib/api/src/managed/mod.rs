@@ -29,7 +29,7 @@ mod update;
 mod versions;
 mod walk;
 
-pub use apply::{Application, apply, refuse_result};
+pub use apply::{Application, apply, undecodable_result_error};
 pub use entries::keep_readable;
 pub use error::{ManagedFieldsError, MutateError, ValidationErrors};
 pub use fields::FieldSet;
@@ -54,6 +54,7 @@ use crate::schema::Type;
 
 /// The schema information that field management needs for one type.
 #[derive(Clone)]
+#[deprecated(note = "Owned=>ObjectSchema")]
 pub struct Owned<'s> {
     /// The root of the schema.
     pub node: Node<'s>,
@@ -64,6 +65,7 @@ pub struct Owned<'s> {
 impl Owned<'static> {
     /// Returns the schema of a built-in type.
     #[must_use]
+    #[deprecated(note = "of=>for_type")]
     pub fn of(type_: &'static Type) -> Self {
         Self { node: Node::of(type_), implicit: ImplicitFields::of(type_) }
     }
@@ -71,8 +73,8 @@ impl Owned<'static> {
 
 impl Owned<'_> {
     fn compare(&self, old: &Value, new: &Value) -> Comparison {
-        let mut found = compare::compare(self.node, old, new);
-        found.added = self.implicit.taken_from(found.added, new);
-        found
+        let mut comparison = compare::compare(self.node, old, new);
+        comparison.added = self.implicit.remove_from(comparison.added, new);
+        comparison
     }
 }

@@ -3,8 +3,7 @@
 
 use serde_json::Value;
 
-use super::MutateError;
-use super::{Owned, compare::merge, shape::Node, walk::check};
+use super::{MutateError, Owned, compare::merge, shape::Node, walk::check};
 
 /// Merges a policy's configuration into an object.
 ///
@@ -12,25 +11,26 @@ use super::{Owned, compare::merge, shape::Node, walk::check};
 /// The configuration violates the schema, or sets an atomic value, which would overwrite its
 /// existing content. Messages match Kubernetes'.
 pub fn mutate(
-    owned: &Owned<'_>,
+    object_schema: &Owned<'_>,
     object: &Value,
     configuration: &Value,
 ) -> Result<Value, MutateError> {
-    check(owned.node, configuration).map_err(MutateError::Invalid)?;
-    let mut wholes = Vec::new();
-    find_atomic(owned.node, configuration, "", &mut wholes);
-    if !wholes.is_empty() {
-        return Err(MutateError::Atomic { paths: wholes });
+    check(object_schema.node, configuration).map_err(MutateError::Invalid)?;
+    let mut atomic_paths = Vec::new();
+    find_atomic(object_schema.node, configuration, "", &mut atomic_paths);
+    if !atomic_paths.is_empty() {
+        return Err(MutateError::Atomic { paths: atomic_paths });
     }
-    Ok(merge(owned.node, Some(object), Some(configuration)).unwrap_or_else(|| object.clone()))
+    Ok(merge(object_schema.node, Some(object), Some(configuration))
+        .unwrap_or_else(|| object.clone()))
 }
 
 /// Collects the paths of atomic lists, maps and structs.
-fn find_atomic(node: Node<'_>, value: &Value, path: &str, wholes: &mut Vec<String>) {
+fn find_atomic(node: Node<'_>, value: &Value, path: &str, atomic_paths: &mut Vec<String>) {
     match value {
         Value::Object(members) => {
             if node.atomic {
-                wholes.push(path.to_owned());
+                atomic_paths.push(path.to_owned());
             }
             // As in Kubernetes, only declared fields are traversed.
             for (name, member) in members.iter().filter(|(name, _)| node.is_field(name)) {
@@ -38,21 +38,21 @@ fn find_atomic(node: Node<'_>, value: &Value, path: &str, wholes: &mut Vec<Strin
                     node.member(name).unwrap_or(Node::ANY),
                     member,
                     &format!("{path}.{name}"),
-                    wholes,
+                    atomic_paths,
                 );
             }
         }
         Value::Array(items) => {
             let list = node.granular_list();
             if list.is_none() {
-                wholes.push(path.to_owned());
+                atomic_paths.push(path.to_owned());
             }
             for (index, item) in items.iter().enumerate() {
                 find_atomic(
                     list.map_or(Node::ANY, |list| list.item()),
                     item,
                     &format!("{path}[{index}]"),
-                    wholes,
+                    atomic_paths,
                 );
             }
         }
@@ -70,9 +70,9 @@ mod tests {
 
     #[test]
     fn mutation_of_atomic_values_is_rejected() {
-        let owned = Owned::of(schema::find("io.k8s.api.core.v1.Pod").unwrap());
+        let object_schema = Owned::of(schema::find("io.k8s.api.core.v1.Pod").unwrap());
         let pod = json!({"spec": {"containers": [{"name": "a"}], "tolerations": [{"key": "x"}]}});
-        let set = |spec: Value| mutate(&owned, &pod, &json!({ "spec": spec }));
+        let set = |spec: Value| mutate(&object_schema, &pod, &json!({ "spec": spec }));
         let merged = set(json!({"containers": [{"name": "a", "tty": true}]})).unwrap();
         assert_eq!(
             merged["spec"],
@@ -92,12 +92,12 @@ mod tests {
         ] {
             assert_eq!(set(spec).unwrap_err().to_string(), error);
         }
-        let owned = Owned::of(
+        let object_schema = Owned::of(
             schema::find("io.k8s.api.certificates.v1.CertificateSigningRequest").unwrap(),
         );
         let request = json!({"spec": {"extra": {"a": ["b"]}}});
         assert_eq!(
-            mutate(&owned, &json!({"spec": {}}), &request),
+            mutate(&object_schema, &json!({"spec": {}}), &request),
             Ok(request),
             "map entries are not checked for atomic values"
         );

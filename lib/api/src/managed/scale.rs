@@ -5,30 +5,31 @@ use serde_json::Value;
 
 use super::{
     entries::{self, Entry},
-    fields::{FieldSet, Step},
+    fields::{FieldSet, PathElement},
 };
 use crate::object::meta;
 
 const SCALE_VERSION: &str = "autoscaling/v1";
 
-fn steps(path: &str) -> Vec<Step<'_>> {
-    path.split('.').map(Step::Field).collect()
+fn path_elements(path: &str) -> Vec<PathElement<'_>> {
+    path.split('.').map(PathElement::Field).collect()
 }
 
-fn just(path: &str) -> FieldSet {
+fn single_field_set(path: &str) -> FieldSet {
     let mut set = FieldSet::default();
-    set.insert(&steps(path));
+    set.insert(&path_elements(path));
     set
 }
 
 /// Copies the managers of the object's replicas field to its `Scale`. `path` locates the field,
 /// such as `spec.replicas`.
 pub fn to_scale(object: &Value, path: &str, scale: &mut Value) {
-    let owners =
-        entries::of_stored(object).into_iter().filter(|entry| entry.fields.has(&steps(path)));
+    let owners = entries::from_stored_object(object)
+        .into_iter()
+        .filter(|entry| entry.fields.has(&path_elements(path)));
     let owners = owners.map(|entry| Entry {
         api_version: SCALE_VERSION.into(),
-        fields: just("spec.replicas"),
+        fields: single_field_set("spec.replicas"),
         ..entry
     });
     entries::set(scale, owners.collect());
@@ -36,27 +37,30 @@ pub fn to_scale(object: &Value, path: &str, scale: &mut Value) {
 
 /// Copies ownership of the replicas field from an updated `Scale` back to the parent object.
 pub fn from_scale(scale: &Value, object: &mut Value, path: &str, api_version: &str) {
-    let mut scale_owners = entries::of_stored(scale);
-    scale_owners.retain(|entry| entry.fields.has(&steps("spec.replicas")));
+    let mut scale_owners = entries::from_stored_object(scale);
+    scale_owners.retain(|entry| entry.fields.has(&path_elements("spec.replicas")));
     let mut owners: Vec<Entry> = Vec::new();
-    for mut entry in entries::of_stored(object) {
-        if entry.fields.has(&steps(path)) {
+    for mut entry in entries::from_stored_object(object) {
+        if entry.fields.has(&path_elements(path)) {
             let as_scale = Entry { api_version: SCALE_VERSION.into(), ..entry.clone() };
-            match scale_owners.iter().position(|owner| owner.is_of(&as_scale)) {
+            match scale_owners.iter().position(|owner| owner.is_same_manager(&as_scale)) {
                 Some(index) => {
                     scale_owners.remove(index);
                 }
-                None => entry.fields = std::mem::take(&mut entry.fields).difference(&just(path)),
+                None => {
+                    entry.fields =
+                        std::mem::take(&mut entry.fields).difference(&single_field_set(path))
+                }
             }
         }
         owners.push(entry);
     }
-    let fresh = scale_owners.into_iter().map(|entry| Entry {
+    let new_owners = scale_owners.into_iter().map(|entry| Entry {
         api_version: api_version.into(),
-        fields: just(path),
+        fields: single_field_set(path),
         ..entry
     });
-    owners.extend(fresh);
+    owners.extend(new_owners);
     meta::remove(object, "managedFields");
     entries::set(object, owners);
 }

@@ -9,8 +9,10 @@ use std::{borrow::Cow, collections::BTreeMap};
 
 use serde_json::Value;
 
-use super::error::ListKeyError;
-use super::fields::{Step, to_go_json};
+use super::{
+    error::ListKeyError,
+    fields::{PathElement, to_go_json},
+};
 use crate::schema::{self, Field, Shape, Type};
 
 /// The type of a scalar value.
@@ -79,6 +81,7 @@ impl<'s> Node<'s> {
 
     /// The node of an object of a built-in type.
     #[must_use]
+    #[deprecated(note = "of=>for_type")]
     pub fn of(type_: &'static Type) -> Node<'static> {
         Node { kind: Kind::Object(type_), atomic: type_.map_type == "atomic" }
     }
@@ -117,13 +120,16 @@ impl<'s> Node<'s> {
 ///
 /// # Errors
 /// The item has no valid key. The message matches Kubernetes'.
-pub(super) fn item_step(list: &dyn ListShape, item: &Value) -> Result<Step<'static>, ListKeyError> {
+pub(super) fn item_element(
+    list: &dyn ListShape,
+    item: &Value,
+) -> Result<PathElement<'static>, ListKeyError> {
     if list.list_type() == ListType::Set {
         return match item {
             Value::Object(_) => Err(ListKeyError::MapInSet),
             Value::Array(_) => Err(ListKeyError::ListInSet),
             Value::Null => Err(ListKeyError::NullInSet),
-            scalar => Ok(Step::Item(format!("v:{}", to_go_json(scalar)))),
+            scalar => Ok(PathElement::Item(format!("v:{}", to_go_json(scalar)))),
         };
     }
     let members = match item {
@@ -137,13 +143,13 @@ pub(super) fn item_step(list: &dyn ListShape, item: &Value) -> Result<Step<'stat
     let value = |key: &str| {
         members.get(key).map(Cow::Borrowed).or_else(|| list.key_default(key).map(Cow::Owned))
     };
-    let found: BTreeMap<&str, Cow<'_, Value>> =
+    let key_values: BTreeMap<&str, Cow<'_, Value>> =
         keys.iter().filter_map(|key| Some((*key, value(key)?))).collect();
-    if found.is_empty() {
+    if key_values.is_empty() {
         let names: Vec<String> = keys.iter().map(|key| format!("{key:?}")).collect();
         return Err(ListKeyError::MissingKeys(names.join(" ")));
     }
-    Ok(Step::Item(["k:", &to_go_json(&found)].concat()))
+    Ok(PathElement::Item(["k:", &to_go_json(&key_values)].concat()))
 }
 
 impl ObjectShape for Type {

@@ -8,18 +8,18 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{schema, status::Status};
 
-mod versions;
+mod version_tests;
 
 const DEPLOYMENT: &str = "io.k8s.api.apps.v1.Deployment";
 const CONFIG_MAP: &str = "io.k8s.api.core.v1.ConfigMap";
 
-fn owned(type_: &str) -> Owned<'static> {
+fn schema_for(type_: &str) -> Owned<'static> {
     Owned::of(schema::find(type_).unwrap())
 }
 
-fn update_of(type_: &str, live: &Value, new: &mut Value, writer: &Writer<'_>) {
-    let owned = owned(type_);
-    update(&owned, &OneVersion(&owned), live, new, &FieldSet::default(), writer);
+fn run_update(type_: &str, live: &Value, new: &mut Value, writer: &Writer<'_>) {
+    let object_schema = schema_for(type_);
+    update(&object_schema, &OneVersion(&object_schema), live, new, &FieldSet::default(), writer);
 }
 
 fn at(seconds: i64) -> Timestamp {
@@ -30,7 +30,7 @@ fn writer(manager: &str, now: i64) -> Writer<'_> {
     Writer { manager, api_version: "apps/v1", subresource: "", now: at(now) }
 }
 
-fn applied(
+fn apply_as(
     live: Option<&Value>,
     config: &Value,
     manager: &str,
@@ -38,15 +38,15 @@ fn applied(
     force: bool,
 ) -> Result<Value, Status> {
     let status = FieldSet::of(&[&["status"]]);
-    let application = Application {
+    let request = Application {
         config,
         writer: writer(manager, now),
         kind: "Deployment",
         force,
         ignored: &status,
     };
-    let owned = owned(DEPLOYMENT);
-    apply(&owned, &OneVersion(&owned), live, &application)
+    let object_schema = schema_for(DEPLOYMENT);
+    apply(&object_schema, &OneVersion(&object_schema), live, &request)
 }
 
 fn deployment(spec: Value) -> Value {
@@ -90,7 +90,7 @@ fn managed_fields_after_create_match_kube_apiserver() {
     object["metadata"]["labels"] = json!({"app": "web"});
     object["status"] = json!({"replicas": 1});
     created(
-        &owned(DEPLOYMENT),
+        &schema_for(DEPLOYMENT),
         &mut object,
         &FieldSet::of(&[&["status"]]),
         &writer("kubectl-create", 5),
@@ -122,17 +122,17 @@ fn managed_fields_after_create_match_kube_apiserver() {
 #[test]
 fn update_takes_ownership_of_changed_fields_only() {
     let mut first = deployment(json!({"replicas": 1, "paused": true}));
-    created(&owned(DEPLOYMENT), &mut first, &FieldSet::default(), &writer("one", 1));
+    created(&schema_for(DEPLOYMENT), &mut first, &FieldSet::default(), &writer("one", 1));
     let mut second = first.clone();
     second["spec"]["replicas"] = json!(2);
-    update_of(DEPLOYMENT, &first, &mut second, &writer("two", 2));
+    run_update(DEPLOYMENT, &first, &mut second, &writer("two", 2));
     let expected = [
         ("one Update", json!({"f:spec": {"f:paused": {}}})),
         ("two Update", json!({"f:spec": {"f:replicas": {}}})),
     ];
     assert_eq!(owners(&second), expected.map(|(name, fields)| (name.to_owned(), fields)));
     let mut same = second.clone();
-    update_of(DEPLOYMENT, &second, &mut same, &writer("three", 3));
+    run_update(DEPLOYMENT, &second, &mut same, &writer("three", 3));
     assert_eq!(same, second);
     // Omitted or invalid `managedFields` preserve ownership. An empty list clears it.
     for (sent, count) in [
@@ -146,22 +146,22 @@ fn update_takes_ownership_of_changed_fields_only() {
         if let Some(sent) = sent {
             new["metadata"]["managedFields"] = sent;
         }
-        update_of(DEPLOYMENT, &second, &mut new, &writer("three", 3));
+        run_update(DEPLOYMENT, &second, &mut new, &writer("three", 3));
         assert_eq!(owners(&new).len(), count);
     }
 }
 
 #[test]
 fn oldest_update_entries_are_merged_above_the_limit() {
-    let owned = owned(CONFIG_MAP);
+    let object_schema = schema_for(CONFIG_MAP);
     let mut object = json!({"metadata": {"name": "x"}, "data": {"k0": ""}});
-    created(&owned, &mut object, &FieldSet::default(), &writer("m0", 0));
+    created(&object_schema, &mut object, &FieldSet::default(), &writer("m0", 0));
     for number in 1..14 {
         let mut next = object.clone();
         next["data"][format!("k{number}")] = json!("");
         update(
-            &owned,
-            &OneVersion(&owned),
+            &object_schema,
+            &OneVersion(&object_schema),
             &object,
             &mut next,
             &FieldSet::default(),
@@ -182,7 +182,7 @@ fn oldest_update_entries_are_merged_above_the_limit() {
 fn create_keeps_submitted_managed_fields_for_fields_it_does_not_set() {
     let mut object = deployment(json!({"replicas": 3}));
     object["status"] = json!({"replicas": 3});
-    let brought = |manager: &str, fields: Value| {
+    let submitted_entry = |manager: &str, fields: Value| {
         json!({
             "manager": manager,
             "operation": "Update",
@@ -192,10 +192,15 @@ fn create_keeps_submitted_managed_fields_for_fields_it_does_not_set() {
         })
     };
     object["metadata"]["managedFields"] = json!([
-        brought("controller", json!({"f:status": {"f:replicas": {}}})),
-        brought("first", json!({"f:spec": {"f:replicas": {}}})),
+        submitted_entry("controller", json!({"f:status": {"f:replicas": {}}})),
+        submitted_entry("first", json!({"f:spec": {"f:replicas": {}}})),
     ]);
-    created(&owned(DEPLOYMENT), &mut object, &FieldSet::of(&[&["status"]]), &writer("restore", 5));
+    created(
+        &schema_for(DEPLOYMENT),
+        &mut object,
+        &FieldSet::of(&[&["status"]]),
+        &writer("restore", 5),
+    );
     let managers = object["metadata"]["managedFields"]
         .as_array()
         .unwrap()
@@ -209,7 +214,7 @@ fn empty_list_is_owned_but_null_list_is_not() {
     let fields = |rules: Value| {
         let mut role = json!({"metadata": {"name": "a"}, "rules": rules});
         created(
-            &owned("io.k8s.api.rbac.v1.ClusterRole"),
+            &schema_for("io.k8s.api.rbac.v1.ClusterRole"),
             &mut role,
             &FieldSet::default(),
             &writer("me", 1),
@@ -224,56 +229,56 @@ fn apply_creates_merges_and_prunes_omitted_fields() {
     let config = containers(
         json!([{"name": "a", "image": "1", "env": [{"name": "X", "value": "1"}]}, {"name": "b"}]),
     );
-    let live = applied(None, &config, "me", 1, false).unwrap();
+    let live = apply_as(None, &config, "me", 1, false).unwrap();
     assert_eq!(live["spec"], config["spec"]);
     let mut changed = live.clone();
     changed["spec"]["template"]["spec"]["containers"][0]["tty"] = json!(true);
     changed["spec"]["replicas"] = json!(4);
-    update_of(DEPLOYMENT, &live, &mut changed, &writer("other", 2));
-    let less = containers(json!([{"name": "a", "image": "1"}]));
-    let object = applied(Some(&changed), &less, "me", 3, false).unwrap();
+    run_update(DEPLOYMENT, &live, &mut changed, &writer("other", 2));
+    let fewer_containers = containers(json!([{"name": "a", "image": "1"}]));
+    let object = apply_as(Some(&changed), &fewer_containers, "me", 3, false).unwrap();
     assert_eq!(
         object["spec"]["template"]["spec"]["containers"],
         json!([{"name": "a", "image": "1", "tty": true}])
     );
     assert_eq!(object["spec"]["replicas"], 4);
     // A repeated apply is a no-op and keeps the timestamp.
-    assert_eq!(applied(Some(&object), &less, "me", 9, false).unwrap(), object);
+    assert_eq!(apply_as(Some(&object), &fewer_containers, "me", 9, false).unwrap(), object);
     // An omitted item is pruned with all its fields, unless another manager owns the item itself.
     let none = deployment(json!({"template": {"spec": {"containers": []}}}));
-    let object = applied(Some(&object), &none, "me", 4, false).unwrap();
+    let object = apply_as(Some(&object), &none, "me", 4, false).unwrap();
     assert_eq!(object["spec"], json!({"replicas": 4}));
 }
 
 #[test]
 fn conflict_reports_owner_and_force_takes_ownership() {
-    let live = applied(None, &deployment(json!({"replicas": 1})), "first", 1, false).unwrap();
+    let live = apply_as(None, &deployment(json!({"replicas": 1})), "first", 1, false).unwrap();
     let config = deployment(json!({"replicas": 2}));
-    let refused = applied(Some(&live), &config, "second", 2, false).unwrap_err();
-    assert_eq!((refused.code, refused.reason.as_str()), (409, "Conflict"));
+    let error = apply_as(Some(&live), &config, "second", 2, false).unwrap_err();
+    assert_eq!((error.code, error.reason.as_str()), (409, "Conflict"));
     assert_eq!(
-        refused.message,
+        error.message,
         "Apply failed with 1 conflict: conflict with \"first\": .spec.replicas"
     );
-    let cause = &refused.details.unwrap().causes[0];
+    let cause = &error.details.unwrap().causes[0];
     assert_eq!(
         (cause.reason.as_str(), cause.message.as_str(), cause.field.as_str()),
         ("FieldManagerConflict", "conflict with \"first\"", ".spec.replicas")
     );
-    let forced = applied(Some(&live), &config, "second", 2, true).unwrap();
+    let forced = apply_as(Some(&live), &config, "second", 2, true).unwrap();
     assert_eq!(
         owners(&forced),
         [("second Apply".to_owned(), json!({"f:spec": {"f:replicas": {}}}))]
     );
     // Applying the same value results in shared ownership instead of a conflict.
     let shared =
-        applied(Some(&live), &deployment(json!({"replicas": 1})), "second", 2, false).unwrap();
+        apply_as(Some(&live), &deployment(json!({"replicas": 1})), "second", 2, false).unwrap();
     assert_eq!(owners(&shared).len(), 2);
     // Several conflicts are listed by manager.
     let mut updated = live.clone();
     updated["spec"]["paused"] = json!(true);
-    update_of(DEPLOYMENT, &live, &mut updated, &writer("tool", 3));
-    let refused = applied(
+    run_update(DEPLOYMENT, &live, &mut updated, &writer("tool", 3));
+    let error = apply_as(
         Some(&updated),
         &deployment(json!({"replicas": 5, "paused": false})),
         "x",
@@ -282,7 +287,7 @@ fn conflict_reports_owner_and_force_takes_ownership() {
     )
     .unwrap_err();
     assert_eq!(
-        refused.message,
+        error.message,
         "Apply failed with 2 conflicts: conflicts with \"first\":\n\
          - .spec.replicas\n\
          conflicts with \"tool\" using apps/v1:\n\
@@ -297,23 +302,23 @@ fn kubectl_takes_over_from_its_client_side_apply() {
     live["metadata"]["annotations"] =
         json!({"kubectl.kubernetes.io/last-applied-configuration": text});
     created(
-        &owned(DEPLOYMENT),
+        &schema_for(DEPLOYMENT),
         &mut live,
         &FieldSet::default(),
         &writer("kubectl-client-side-apply", 1),
     );
     let config = deployment(json!({"replicas": 2}));
-    assert_eq!(applied(Some(&live), &config, "another", 2, false).unwrap_err().code, 409);
-    let taken = applied(Some(&live), &config, "kubectl", 2, false).unwrap();
-    assert_eq!(taken["spec"]["replicas"], 2);
+    assert_eq!(apply_as(Some(&live), &config, "another", 2, false).unwrap_err().code, 409);
+    let taken_over = apply_as(Some(&live), &config, "kubectl", 2, false).unwrap();
+    assert_eq!(taken_over["spec"]["replicas"], 2);
     let annotation =
-        taken["metadata"]["annotations"]["kubectl.kubernetes.io/last-applied-configuration"]
+        taken_over["metadata"]["annotations"]["kubectl.kubernetes.io/last-applied-configuration"]
             .as_str()
             .unwrap();
     assert_eq!(serde_json::from_str::<Value>(annotation).unwrap(), config);
     // Fields that are not in the annotation still conflict.
     assert_eq!(
-        applied(Some(&live), &deployment(json!({"paused": false})), "kubectl", 2, false)
+        apply_as(Some(&live), &deployment(json!({"paused": false})), "kubectl", 2, false)
             .unwrap_err()
             .code,
         409
@@ -324,9 +329,9 @@ fn kubectl_takes_over_from_its_client_side_apply() {
 fn list_items_are_identified_by_defaulted_keys() {
     let port = |list: Value| containers(json!([{"name": "a", "ports": list}]));
     let live =
-        applied(None, &port(json!([{"containerPort": 80, "protocol": "TCP"}])), "one", 1, false)
+        apply_as(None, &port(json!([{"containerPort": 80, "protocol": "TCP"}])), "one", 1, false)
             .unwrap();
-    let both = applied(
+    let both = apply_as(
         Some(&live),
         &port(json!([{"containerPort": 80}, {"containerPort": 80, "protocol": "UDP"}])),
         "two",
@@ -338,7 +343,7 @@ fn list_items_are_identified_by_defaulted_keys() {
         both["spec"]["template"]["spec"]["containers"][0]["ports"],
         json!([{"containerPort": 80, "protocol": "TCP"}, {"containerPort": 80, "protocol": "UDP"}])
     );
-    let twice = applied(None, &containers(json!([{"name": "a"}, {"name": "a"}])), "one", 1, false)
+    let twice = apply_as(None, &containers(json!([{"name": "a"}, {"name": "a"}])), "one", 1, false)
         .unwrap_err();
     assert_eq!(
         twice.message,
@@ -351,16 +356,16 @@ fn list_items_are_identified_by_defaulted_keys() {
 /// required.
 #[test]
 fn missing_name_key_defaults_to_empty_string() {
-    let nameless = applied(None, &containers(json!([{"image": "a"}])), "one", 1, false).unwrap();
-    let owned = &nameless["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"]["f:template"]["f:spec"]
+    let nameless = apply_as(None, &containers(json!([{"image": "a"}])), "one", 1, false).unwrap();
+    let fields = &nameless["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"]["f:template"]["f:spec"]
         ["f:containers"];
-    assert!(owned.get(r#"k:{"name":""}"#).is_some(), "{owned}");
+    assert!(fields.get(r#"k:{"name":""}"#).is_some(), "{fields}");
     // Helm charts render this when no pull secret is configured.
     let secrets = deployment(json!({"template": {"spec": {"imagePullSecrets": [{}]}}}));
-    let nameless = applied(None, &secrets, "one", 1, false).unwrap();
-    let owned = &nameless["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"]["f:template"]["f:spec"]
+    let nameless = apply_as(None, &secrets, "one", 1, false).unwrap();
+    let fields = &nameless["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"]["f:template"]["f:spec"]
         ["f:imagePullSecrets"];
-    assert!(owned.get(r#"k:{"name":""}"#).is_some(), "{owned}");
+    assert!(fields.get(r#"k:{"name":""}"#).is_some(), "{fields}");
 }
 
 #[test]
@@ -385,8 +390,8 @@ fn invalid_apply_configurations_are_rejected() {
              .spec.replicas: expected numeric (int or float), got string",
         ),
     ] {
-        let refused = applied(None, &config, "me", 1, false).unwrap_err();
-        assert_eq!((refused.code, refused.message.as_str()), (code, message));
+        let error = apply_as(None, &config, "me", 1, false).unwrap_err();
+        assert_eq!((error.code, error.message.as_str()), (code, message));
     }
 }
 
@@ -403,8 +408,8 @@ fn list_merge_uses_applied_order_and_keeps_live_only_items_in_place() {
         ("", "ab", "ab"),
         ("abc", "abc", "abc"),
     ] {
-        let base = applied(None, &containers(list(live)), "one", 1, false).unwrap();
-        let merged = applied(Some(&base), &containers(list(config)), "two", 2, false).unwrap();
+        let base = apply_as(None, &containers(list(live)), "one", 1, false).unwrap();
+        let merged = apply_as(Some(&base), &containers(list(config)), "two", 2, false).unwrap();
         let found = merged["spec"]["template"]["spec"]["containers"].as_array().unwrap();
         let names: String = found.iter().map(|item| item["name"].as_str().unwrap()).collect();
         assert_eq!(names, expected, "{live} {config}");
@@ -413,8 +418,8 @@ fn list_merge_uses_applied_order_and_keeps_live_only_items_in_place() {
 
 #[test]
 fn scale_subresource_shares_ownership_of_replicas() {
-    let live =
-        applied(None, &deployment(json!({"replicas": 1, "paused": true})), "me", 1, false).unwrap();
+    let live = apply_as(None, &deployment(json!({"replicas": 1, "paused": true})), "me", 1, false)
+        .unwrap();
     let mut scale = json!({
         "kind": "Scale",
         "apiVersion": "autoscaling/v1",
@@ -427,7 +432,7 @@ fn scale_subresource_shares_ownership_of_replicas() {
     scale["spec"]["replicas"] = json!(3);
     let by_scale =
         Writer { manager: "hpa", api_version: "autoscaling/v1", subresource: "scale", now: at(2) };
-    update_of("io.k8s.api.autoscaling.v1.Scale", &before, &mut scale, &by_scale);
+    run_update("io.k8s.api.autoscaling.v1.Scale", &before, &mut scale, &by_scale);
     let mut object = live.clone();
     from_scale(&scale, &mut object, "spec.replicas", "apps/v1");
     let expected = [
@@ -450,13 +455,13 @@ proptest! {
     /// same manager applied earlier.
     #[test]
     fn forced_apply_sets_all_values_and_prunes_only_own_fields(before in any_data(), mine in any_data(), then in any_data()) {
-        let owned = owned(CONFIG_MAP);
+        let object_schema = schema_for(CONFIG_MAP);
         let none = FieldSet::default();
         let run = |live: Option<&Value>, data: &Value, manager: &'static str| {
             let config = config_map(data);
             let writer = Writer { manager, api_version: "v1", subresource: "", now: at(1) };
-            let application = Application { config: &config, writer, kind: "ConfigMap", force: true, ignored: &none };
-            apply(&owned, &OneVersion(&owned), live, &application).unwrap()
+            let request = Application { config: &config, writer, kind: "ConfigMap", force: true, ignored: &none };
+            apply(&object_schema, &OneVersion(&object_schema), live, &request).unwrap()
         };
         let live = run(None, &before, "other");
         let live = run(Some(&live), &mine, "me");
@@ -482,7 +487,7 @@ fn apply_replaces_list_stored_as_null() {
         let metadata = json!({"name": "all"});
         json!({"apiVersion": version, "kind": "ClusterRole", "metadata": metadata, "rules": rules})
     };
-    let owned = owned("io.k8s.api.rbac.v1.ClusterRole");
+    let object_schema = schema_for("io.k8s.api.rbac.v1.ClusterRole");
     let ignored = FieldSet::default();
     for rules in [json!([]), json!([{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}])]
     {
@@ -491,7 +496,7 @@ fn apply_replaces_list_stored_as_null() {
             api_version: "rbac.authorization.k8s.io/v1",
             ..writer("clusterrole-aggregation-controller", 1)
         };
-        let application = Application {
+        let request = Application {
             config: &config,
             writer,
             kind: "ClusterRole",
@@ -499,7 +504,8 @@ fn apply_replaces_list_stored_as_null() {
             ignored: &ignored,
         };
         let applied =
-            apply(&owned, &OneVersion(&owned), Some(&role(Value::Null)), &application).unwrap();
+            apply(&object_schema, &OneVersion(&object_schema), Some(&role(Value::Null)), &request)
+                .unwrap();
         assert_eq!(applied["rules"], rules);
     }
 }
@@ -516,17 +522,17 @@ fn apply_of_long_lists_is_not_quadratic() {
             "metadata": {"name": "a", "finalizers": finalizers},
         })
     };
-    let owned = owned(CONFIG_MAP);
+    let object_schema = schema_for(CONFIG_MAP);
     let apply = |live: Option<&Value>, config: &Value, manager: &str| {
         let writer = Writer { api_version: "v1", ..writer(manager, 1) };
-        let application = Application {
+        let request = Application {
             config,
             writer,
             kind: "ConfigMap",
             force: false,
             ignored: &FieldSet::default(),
         };
-        apply(&owned, &OneVersion(&owned), live, &application).unwrap()
+        apply(&object_schema, &OneVersion(&object_schema), live, &request).unwrap()
     };
     let live = apply(None, &map(&finalizers(0..40_000)), "one");
     let both = apply(Some(&live), &map(&finalizers(20_000..60_000)), "other");

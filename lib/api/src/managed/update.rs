@@ -6,10 +6,9 @@ use std::sync::LazyLock;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::entries::InitialEntries;
 use super::{
     Owned, Versions,
-    entries::{self, Entry, Operation},
+    entries::{self, Entry, InitialEntries, Operation},
     fields::FieldSet,
     manager::validate_names,
     versions::{Comparisons, reconcile},
@@ -68,26 +67,30 @@ pub(super) fn unowned_fields() -> &'static FieldSet {
 
 /// Sets `managedFields` on create. The writer does not get ownership of fields under `ignored`.
 /// Returns the validation errors of client-supplied entries.
+#[deprecated(note = "created=>create")]
 pub fn created(
-    owned: &Owned<'_>,
+    object_schema: &Owned<'_>,
     new: &mut Value,
     ignored: &FieldSet,
     writer: &Writer<'_>,
 ) -> Vec<FieldError> {
     let InitialEntries { mut entries, from_client } = entries::take(&Value::Null, new, true);
-    let own =
-        owned.compare(&json!({}), new).without(ignored).into_changed().difference(unowned_fields());
+    let changed = object_schema
+        .compare(&json!({}), new)
+        .without(ignored)
+        .into_changed()
+        .difference(unowned_fields());
     // A copied or restored object may already have managers. They keep the fields that this write
     // does not set.
     entries
         .iter_mut()
-        .for_each(|entry| entry.fields = std::mem::take(&mut entry.fields).difference(&own));
+        .for_each(|entry| entry.fields = std::mem::take(&mut entry.fields).difference(&changed));
     entries.retain(|entry| !entry.fields.is_empty());
-    finish(new, entries::cap(give(entries, own, writer)), from_client)
+    set_and_validate(new, entries::cap(add_to_writer_entry(entries, changed, writer)), from_client)
 }
 
 /// Sets `managedFields`, then validates the remaining entries if the client supplied them.
-fn finish(new: &mut Value, entries: Vec<Entry>, from_client: bool) -> Vec<FieldError> {
+fn set_and_validate(new: &mut Value, entries: Vec<Entry>, from_client: bool) -> Vec<FieldError> {
     entries::set(new, entries);
     if from_client { validate_names(new) } else { Vec::new() }
 }
@@ -96,7 +99,7 @@ fn finish(new: &mut Value, entries: Vec<Entry>, from_client: bool) -> Vec<FieldE
 /// under `ignored` do not affect ownership. Returns the validation errors of client-supplied
 /// entries.
 pub fn update(
-    owned: &Owned<'_>,
+    object_schema: &Owned<'_>,
     versions: &dyn Versions,
     live: &Value,
     new: &mut Value,
@@ -104,8 +107,8 @@ pub fn update(
     writer: &Writer<'_>,
 ) -> Vec<FieldError> {
     let by_subresource = !writer.subresource.is_empty();
-    let comparison = owned.compare(live, new).without(ignored);
-    let is_same = comparison.is_within(unowned_fields());
+    let comparison = object_schema.compare(live, new).without(ignored);
+    let is_same = comparison.is_subset(unowned_fields());
     if is_same && (by_subresource || meta::get(new, "managedFields").is_none()) {
         meta::copy(new, live, "managedFields");
         return Vec::new();
@@ -113,52 +116,62 @@ pub fn update(
     let InitialEntries { mut entries, from_client } = entries::take(live, new, !by_subresource);
     // For an object without `managedFields`, tracking starts only with the first apply.
     if is_same || entries.is_empty() {
-        return finish(new, entries, from_client);
+        return set_and_validate(new, entries, from_client);
     }
     reconcile(versions, &mut entries);
-    let own = comparison.clone().into_changed().difference(unowned_fields());
+    let changed = comparison.clone().into_changed().difference(unowned_fields());
     let mut comparisons =
         Comparisons::new(versions, (live, new), ignored, (writer.api_version, comparison));
     take(&mut entries, &mut comparisons, None);
-    finish(new, entries::cap(give(entries, own, writer)), from_client)
+    set_and_validate(new, entries::cap(add_to_writer_entry(entries, changed, writer)), from_client)
 }
 
 /// Restores the old entry timestamps if nothing else changed, so that the write is a no-op.
+#[deprecated(note = "keep_times=>restore_timestamps")]
 pub fn keep_times(old: &Value, new: &mut Value) {
-    let untimed = |object: &Value| {
-        let mut entries = entries::of_stored(object);
+    let without_timestamps = |object: &Value| {
+        let mut entries = entries::from_stored_object(object);
         entries.iter_mut().for_each(|entry| entry.time = None);
         entries
     };
-    let has_other_owners = || meta::get(old, "managedFields") != meta::get(new, "managedFields");
-    if is_same_beside_owners(old, new) && has_other_owners() && untimed(old) == untimed(new) {
+    let managed_fields_differ =
+        || meta::get(old, "managedFields") != meta::get(new, "managedFields");
+    if equal_except_managed_fields(old, new)
+        && managed_fields_differ()
+        && without_timestamps(old) == without_timestamps(new)
+    {
         meta::copy(new, old, "managedFields");
     }
 }
 
 /// Whether the objects are equal apart from `managedFields`. For most writes, this finds a
 /// difference early.
-fn is_same_beside_owners(old: &Value, new: &Value) -> bool {
-    let is_same = |old: &Value, new: &Value, apart: &str| {
+fn equal_except_managed_fields(old: &Value, new: &Value) -> bool {
+    let is_same = |old: &Value, new: &Value, excluded: &str| {
         let members = |object: &Value| {
             object
                 .as_object()
-                .map_or(0, |object| object.len() - usize::from(object.contains_key(apart)))
+                .map_or(0, |object| object.len() - usize::from(object.contains_key(excluded)))
         };
-        let mut others = new.as_object().into_iter().flatten().filter(|(name, _)| *name != apart);
+        let mut others =
+            new.as_object().into_iter().flatten().filter(|(name, _)| *name != excluded);
         members(old) == members(new) && others.all(|(name, value)| old.get(name) == Some(value))
     };
     is_same(old, new, "metadata") && is_same(&old["metadata"], &new["metadata"], "managedFields")
 }
 
 /// Adds the changed fields to the writer's Update entry.
-fn give(mut entries: Vec<Entry>, own: FieldSet, writer: &Writer<'_>) -> Vec<Entry> {
-    if !own.is_empty() {
-        let entry = writer.entry(Operation::Update, own);
-        match entries.iter_mut().find(|other| other.is_of(&entry)) {
-            Some(known) => {
-                let fields = std::mem::take(&mut known.fields).union(&entry.fields);
-                *known = Entry { fields, ..entry };
+fn add_to_writer_entry(
+    mut entries: Vec<Entry>,
+    changed: FieldSet,
+    writer: &Writer<'_>,
+) -> Vec<Entry> {
+    if !changed.is_empty() {
+        let entry = writer.entry(Operation::Update, changed);
+        match entries.iter_mut().find(|other| other.is_same_manager(&entry)) {
+            Some(existing) => {
+                let fields = std::mem::take(&mut existing.fields).union(&entry.fields);
+                *existing = Entry { fields, ..entry };
             }
             None => entries.push(entry),
         }
@@ -167,12 +180,15 @@ fn give(mut entries: Vec<Entry>, own: FieldSet, writer: &Writer<'_>) -> Vec<Entr
 }
 
 /// Removes the changed fields from every entry but `except`, comparing in each entry's API version.
+#[deprecated(note = "take=>remove_changed_fields")]
 pub(super) fn take(
     entries: &mut Vec<Entry>,
     comparisons: &mut Comparisons<'_>,
     except: Option<&Entry>,
 ) {
-    for entry in entries.iter_mut().filter(|entry| except.is_none_or(|except| !entry.is_of(except)))
+    for entry in entries
+        .iter_mut()
+        .filter(|entry| except.is_none_or(|except| !entry.is_same_manager(except)))
     {
         let Some(comparison) = comparisons.of(&entry.api_version) else {
             // Drop entries for a removed API version.

@@ -26,6 +26,7 @@ pub trait Versions {
 }
 
 /// A kind whose versions all have the same schema.
+#[deprecated(note = "OneVersion=>SingleVersion")]
 pub struct OneVersion<'o>(pub &'o Owned<'o>);
 
 impl Versions for OneVersion<'_> {
@@ -45,7 +46,7 @@ pub(super) fn in_version<T>(
     mut call: impl FnMut(&Owned<'_>) -> T,
 ) -> Option<T> {
     let mut result = None;
-    versions.with_schema(api_version, &mut |owned| result = Some(call(owned)));
+    versions.with_schema(api_version, &mut |object_schema| result = Some(call(object_schema)));
     result
 }
 
@@ -55,8 +56,8 @@ pub(super) fn reconcile(versions: &dyn Versions, entries: &mut [Entry]) {
         return;
     }
     for entry in entries {
-        versions.with_schema(&entry.api_version, &mut |owned| {
-            walk::close_wholes(owned.node, &mut entry.fields)
+        versions.with_schema(&entry.api_version, &mut |object_schema| {
+            walk::collapse_atomic_fields(object_schema.node, &mut entry.fields)
         });
     }
 }
@@ -67,7 +68,7 @@ pub(super) struct Comparisons<'c> {
     old: &'c Value,
     new: &'c Value,
     ignored: &'c FieldSet,
-    known: BTreeMap<String, Option<Comparison>>,
+    by_version: BTreeMap<String, Option<Comparison>>,
 }
 
 impl<'c> Comparisons<'c> {
@@ -83,24 +84,25 @@ impl<'c> Comparisons<'c> {
             old,
             new,
             ignored,
-            known: BTreeMap::from([(api_version.to_owned(), Some(comparison))]),
+            by_version: BTreeMap::from([(api_version.to_owned(), Some(comparison))]),
         }
     }
 
     /// Returns the comparison in `api_version`, or `None` for a removed version.
+    #[deprecated(note = "of=>in_version")]
     pub fn of(&mut self, api_version: &str) -> Option<&Comparison> {
-        if !self.known.contains_key(api_version) {
+        if !self.by_version.contains_key(api_version) {
             let comparison = self.compare(api_version);
-            self.known.insert(api_version.to_owned(), comparison);
+            self.by_version.insert(api_version.to_owned(), comparison);
         }
-        self.known.get(api_version).and_then(Option::as_ref)
+        self.by_version.get(api_version).and_then(Option::as_ref)
     }
 
     fn compare(&self, api_version: &str) -> Option<Comparison> {
         let old = self.versions.convert(self.old, api_version)?;
         let new = self.versions.convert(self.new, api_version)?;
-        in_version(self.versions, api_version, |owned| {
-            owned.compare(&old, &new).without(self.ignored)
+        in_version(self.versions, api_version, |object_schema| {
+            object_schema.compare(&old, &new).without(self.ignored)
         })
     }
 }
@@ -116,38 +118,49 @@ pub(super) fn prune(
     api_version: &str,
 ) -> Option<Value> {
     let version = last.api_version.as_str();
-    let mut pruned = in_version(versions, version, |owned| {
+    let mut pruned = in_version(versions, version, |object_schema| {
         let merged = versions.convert(merged, version)?;
-        Some(walk::remove(owned.node, merged, &walk::with_named(owned.node, &last.fields)))
+        Some(walk::remove(
+            object_schema.node,
+            merged,
+            &walk::with_parent_fields(object_schema.node, &last.fields),
+        ))
     })??;
-    let mut claimed: BTreeMap<&str, FieldSet> = BTreeMap::new();
+    let mut owned_fields: BTreeMap<&str, FieldSet> = BTreeMap::new();
     for entry in entries {
-        let set = claimed.entry(&entry.api_version).or_default();
+        let set = owned_fields.entry(&entry.api_version).or_default();
         *set = std::mem::take(set).union(&entry.fields);
     }
-    for (version, claimed) in &claimed {
-        let added = in_version(versions, version, |owned| {
+    for (version, owned_fields) in &owned_fields {
+        let added = in_version(versions, version, |object_schema| {
             let merged = versions.convert(merged, version)?;
             let pruned = versions.convert(&pruned, version)?;
-            let all =
-                |value: &Value| walk::with_named(owned.node, &walk::collect(owned.node, value));
-            let kept = all(&pruned).union(&walk::with_named(owned.node, claimed));
-            let gone = all(&merged).difference(&kept);
-            Some(walk::remove(owned.node, merged, &gone))
+            let all_fields = |value: &Value| {
+                walk::with_parent_fields(
+                    object_schema.node,
+                    &walk::collect(object_schema.node, value),
+                )
+            };
+            let kept = all_fields(&pruned)
+                .union(&walk::with_parent_fields(object_schema.node, owned_fields));
+            let removed = all_fields(&merged).difference(&kept);
+            Some(walk::remove(object_schema.node, merged, &removed))
         });
         if let Some(Some(added)) = added {
             pruned = added;
         }
     }
     // Restore dangling fields that this manager never applied, along with their parents.
-    let pruned = in_version(versions, version, |owned| {
+    let pruned = in_version(versions, version, |object_schema| {
         let merged = versions.convert(merged, version)?;
         let pruned = versions.convert(&pruned, version)?;
-        let all = |value: &Value| walk::with_named(owned.node, &walk::collect(owned.node, value));
-        let gone = all(&merged)
-            .difference(&all(&pruned))
-            .intersection(&walk::with_named(owned.node, &last.fields));
-        Some(walk::remove(owned.node, merged, &gone))
+        let all_fields = |value: &Value| {
+            walk::with_parent_fields(object_schema.node, &walk::collect(object_schema.node, value))
+        };
+        let removed = all_fields(&merged)
+            .difference(&all_fields(&pruned))
+            .intersection(&walk::with_parent_fields(object_schema.node, &last.fields));
+        Some(walk::remove(object_schema.node, merged, &removed))
     })??;
     versions.convert(&pruned, api_version)
 }

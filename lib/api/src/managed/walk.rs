@@ -5,48 +5,52 @@ use std::collections::HashMap;
 
 use serde_json::{Map, Value};
 
-use super::ValidationErrors;
 use super::{
-    fields::{FieldSet, Step, print},
-    shape::{Kind, ListShape, Node, Scalar, item_step},
+    ValidationErrors,
+    fields::{FieldSet, PathElement, print},
+    shape::{Kind, ListShape, Node, Scalar, item_element},
 };
 use crate::go::{self, go_type};
 
 /// Fields that an applied configuration sets.
 #[must_use]
 pub fn collect(node: Node<'_>, value: &Value) -> FieldSet {
-    collect_parts(node, value).unwrap_or_default()
+    collect_children(node, value).unwrap_or_default()
 }
 
 /// Returns `None` for a leaf. Builds the set bottom-up, so that each name, which may be long, is
 /// copied only once.
-fn collect_parts(node: Node<'_>, value: &Value) -> Option<FieldSet> {
+fn collect_children(node: Node<'_>, value: &Value) -> Option<FieldSet> {
     let mut set = FieldSet::default();
     match value {
         Value::Object(members) if node.is_granular_object() => {
             for (name, member) in members {
-                let parts = collect_parts(node.member(name).unwrap_or(Node::ANY), member);
-                let is_member = parts.is_none()
+                let children = collect_children(node.member(name).unwrap_or(Node::ANY), member);
+                let is_member = children.is_none()
                     || member.as_object().is_some_and(Map::is_empty)
                     || !node.is_field(name);
-                set.add(&Step::Field(name), parts.unwrap_or_default().below(is_member));
+                set.add(&PathElement::Field(name), children.unwrap_or_default().below(is_member));
             }
         }
         Value::Array(items) => {
             let list = node.granular_list()?;
-            let steps: Vec<Option<Step<'_>>> =
-                items.iter().map(|item| item_step(list, item).ok()).collect();
-            let mut counts: HashMap<&Step<'_>, usize> = HashMap::with_capacity(steps.len());
-            steps.iter().flatten().for_each(|step| *counts.entry(step).or_default() += 1);
-            for (step, item) in steps.iter().zip(items) {
-                let Some(step) = step else { continue };
+            let path_elements: Vec<Option<PathElement<'_>>> =
+                items.iter().map(|item| item_element(list, item).ok()).collect();
+            let mut counts: HashMap<&PathElement<'_>, usize> =
+                HashMap::with_capacity(path_elements.len());
+            path_elements
+                .iter()
+                .flatten()
+                .for_each(|path_element| *counts.entry(path_element).or_default() += 1);
+            for (path_element, item) in path_elements.iter().zip(items) {
+                let Some(path_element) = path_element else { continue };
                 // The fields of items with a duplicate key are not owned.
-                let parts = if counts.get(step) == Some(&1) {
+                let children = if counts.get(path_element) == Some(&1) {
                     collect(list.item(), item)
                 } else {
                     FieldSet::default()
                 };
-                set.add(step, parts.below(true));
+                set.add(path_element, children.below(true));
             }
         }
         _ => return None,
@@ -63,7 +67,7 @@ pub fn remove(node: Node<'_>, value: Value, fields: &FieldSet) -> Value {
     match value {
         Value::Object(members) if node.is_granular_object() => {
             let kept = members.into_iter().filter_map(|(name, member)| {
-                let child = fields.descend(&Step::Field(&name));
+                let child = fields.descend(&PathElement::Field(&name));
                 if child.is_member {
                     return None;
                 }
@@ -84,13 +88,13 @@ pub fn remove(node: Node<'_>, value: Value, fields: &FieldSet) -> Value {
 }
 
 fn remove_item(list: &dyn ListShape, item: Value, fields: &FieldSet) -> Option<Value> {
-    let Ok(step) = item_step(list, &item) else { return Some(item) };
-    let child = fields.descend(&step);
+    let Ok(path_element) = item_element(list, &item) else { return Some(item) };
+    let child = fields.descend(&path_element);
     (!child.is_member).then(|| remove(list.item(), item, &child.descendants))
 }
 
 /// The child schema node for a path element.
-fn node_below<'s>(node: Node<'s>, element: &str) -> Option<Node<'s>> {
+fn child_node<'s>(node: Node<'s>, element: &str) -> Option<Node<'s>> {
     match element.strip_prefix("f:") {
         Some(name) => node.member(name),
         None => node.granular_list().map(ListShape::item),
@@ -99,26 +103,26 @@ fn node_below<'s>(node: Node<'s>, element: &str) -> Option<Node<'s>> {
 
 /// Returns the set plus every declared field that has descendants in it.
 #[must_use]
-pub fn with_named(node: Node<'_>, set: &FieldSet) -> FieldSet {
+pub fn with_parent_fields(node: Node<'_>, set: &FieldSet) -> FieldSet {
     let is_field = |node: Option<Node<'_>>, element: &str| {
         node.zip(element.strip_prefix("f:")).is_some_and(|(node, name)| node.is_field(name))
     };
-    set.with_named(Some(node), &|node, element| {
-        (is_field(node, element), node.and_then(|node| node_below(node, element)))
+    set.with_parent_fields(Some(node), &|node, element| {
+        (is_field(node, element), node.and_then(|node| child_node(node, element)))
     })
 }
 
 /// Updates a field set that was recorded under an older schema. If a value has become atomic, a
 /// manager that owned part of the value becomes an owner of the whole value.
-pub fn close_wholes(node: Node<'_>, set: &mut FieldSet) {
-    let is_whole = |node: Node<'_>| match node.kind {
+pub fn collapse_atomic_fields(node: Node<'_>, set: &mut FieldSet) {
+    let is_atomic = |node: Node<'_>| match node.kind {
         Kind::List(_) => node.granular_list().is_none(),
         Kind::Object(_) => node.atomic,
         Kind::Scalar(_) | Kind::Any => false,
     };
     set.collapse_atomic(Some(node), &|node, element| {
-        let below = node.and_then(|node| node_below(node, element));
-        (below.is_some_and(is_whole), below)
+        let child = node.and_then(|node| child_node(node, element));
+        (child.is_some_and(is_atomic), child)
     });
 }
 
@@ -133,7 +137,7 @@ pub fn check(node: Node<'_>, value: &Value) -> Result<(), ValidationErrors> {
 /// Maximum number of reported errors.
 const ERRORS_MAX: usize = 100;
 
-fn note(errors: &mut Vec<String>, path: &str, text: &str) {
+fn push_error(errors: &mut Vec<String>, path: &str, text: &str) {
     if errors.len() < ERRORS_MAX {
         errors.push(if path.is_empty() { text.to_owned() } else { format!("{path}: {text}") });
     }
@@ -150,21 +154,21 @@ fn check_into(node: Node<'_>, value: &Value, path: &mut String, errors: &mut Vec
                 path.push_str(name);
                 match shape.field(name).or_else(|| shape.member()) {
                     Some(node) => check_into(node, member, path, errors),
-                    None => note(errors, path, "field not declared in schema"),
+                    None => push_error(errors, path, "field not declared in schema"),
                 }
                 path.truncate(length);
             }
         }
         (Kind::Object(_), other) => {
-            note(errors, path, &format!("expected map, got &{{{}}}", go::print(other)))
+            push_error(errors, path, &format!("expected map, got &{{{}}}", go::print(other)))
         }
         (Kind::List(list), Value::Array(items)) => check_list(node, list, items, path, errors),
         (Kind::List(_), other) => {
-            note(errors, path, &format!("expected list, got &{{{}}}", go::print(other)))
+            push_error(errors, path, &format!("expected list, got &{{{}}}", go::print(other)))
         }
         (Kind::Scalar(scalar), other) => {
-            if let Some(text) = wrong_scalar(scalar, other) {
-                note(errors, path, &text);
+            if let Some(text) = scalar_error(scalar, other) {
+                push_error(errors, path, &text);
             }
         }
         (Kind::Any, _) => {}
@@ -183,15 +187,17 @@ fn check_list(
     for (index, item) in items.iter().enumerate() {
         let mut name = format!("[{index}]");
         if node.granular_list().is_some() {
-            match item_step(list, item) {
-                Ok(Step::Item(element)) => {
+            match item_element(list, item) {
+                Ok(PathElement::Item(element)) => {
                     name = print(&element);
                     if !seen.insert(element) {
-                        note(errors, path, &format!("duplicate entries for key {name}"));
+                        push_error(errors, path, &format!("duplicate entries for key {name}"));
                     }
                 }
-                Ok(Step::Field(_)) => {}
-                Err(error) => return note(errors, path, &format!("element {index}: {error}")),
+                Ok(PathElement::Field(_)) => {}
+                Err(error) => {
+                    return push_error(errors, path, &format!("element {index}: {error}"));
+                }
             }
         }
         path.push_str(&name);
@@ -200,7 +206,7 @@ fn check_list(
     }
 }
 
-fn wrong_scalar(scalar: Scalar, value: &Value) -> Option<String> {
+fn scalar_error(scalar: Scalar, value: &Value) -> Option<String> {
     match (scalar, value) {
         (Scalar::String, Value::String(_))
         | (Scalar::Number, Value::Number(_))

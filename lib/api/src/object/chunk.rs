@@ -13,7 +13,7 @@ use super::{
 };
 
 /// Chunks up to this size are identified by content, larger ones by address.
-const SHORT_BYTES: usize = 32;
+const SHORT_BYTES_MAX: usize = 32;
 
 #[derive(Clone, Debug)]
 pub struct Chunk(Source);
@@ -49,7 +49,7 @@ impl Chunk {
     /// An object's JSON from `start`, which is before the metadata.
     pub(crate) fn object(object: &Encoded, start: u32) -> Self {
         match &object.json {
-            Json::Whole(line) => line.slice(start as usize..object.len()).into(),
+            Json::Contiguous(line) => line.slice(start as usize..object.len()).into(),
             Json::Split(sections) => Self(Source::Split(
                 Arc::clone(sections),
                 object.resource_version(),
@@ -60,7 +60,7 @@ impl Chunk {
 
     pub(crate) fn metadata(object: &Encoded) -> Self {
         match &object.json {
-            Json::Whole(_) => object.metadata().into(),
+            Json::Contiguous(_) => object.metadata().into(),
             Json::Split(sections) => Self(Source::Split(
                 Arc::clone(sections),
                 object.resource_version(),
@@ -84,7 +84,7 @@ impl Chunk {
     #[must_use]
     pub fn identity(&self) -> ChunkIdentity<'_> {
         ChunkIdentity(match &self.0 {
-            Source::Bytes(bytes) if bytes.len() <= SHORT_BYTES => IdentityKey::Content(bytes),
+            Source::Bytes(bytes) if bytes.len() <= SHORT_BYTES_MAX => IdentityKey::Content(bytes),
             Source::Bytes(bytes) => IdentityKey::Allocation {
                 address: bytes.as_ptr().addr(),
                 len: bytes.len(),
@@ -104,16 +104,16 @@ impl Chunk {
         if let [Self(Source::Bytes(bytes))] = chunks {
             return bytes.clone();
         }
-        let mut all = Vec::with_capacity(chunks.iter().map(Self::size).sum());
+        let mut joined = Vec::with_capacity(chunks.iter().map(Self::size).sum());
         for chunk in chunks {
             match &chunk.0 {
-                Source::Bytes(bytes) => all.extend_from_slice(bytes),
+                Source::Bytes(bytes) => joined.extend_from_slice(bytes),
                 Source::Split(sections, version, portion) => {
-                    sections.write(&mut all, *version, *portion, &SectionName::ALL)
+                    sections.write(&mut joined, *version, *portion, &SectionName::ALL)
                 }
             }
         }
-        all.into()
+        joined.into()
     }
 }
 
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
     use crate::object::Templates;
 
-    fn whole_and_split() -> [Encoded; 2] {
+    fn contiguous_and_split() -> [Encoded; 2] {
         let metadata = json!({"name": "web", "managedFields": [{"time": "now"}]});
         let pod = json!({
             "kind": "Pod",
@@ -169,24 +169,24 @@ mod tests {
             "metadata": metadata,
             "spec": {"nodeName": "a"},
         });
-        let whole = Encoded::from_value(&pod, 12).unwrap();
-        let split = whole.split(&mut Templates::default(), None).unwrap();
-        [whole, split]
+        let contiguous = Encoded::from_value(&pod, 12).unwrap();
+        let split = contiguous.split(&mut Templates::default(), None).unwrap();
+        [contiguous, split]
     }
 
     #[test]
     fn chunks_of_a_split_object_equal_those_of_the_whole() {
-        let [whole, split] = whole_and_split().map(|pod| {
+        let [contiguous, split] = contiguous_and_split().map(|pod| {
             let chunks =
                 [Chunk::object(&pod, 0), Chunk::object(&pod, pod.metadata), Chunk::metadata(&pod)];
             chunks.map(|chunk| (chunk.size(), Chunk::join(&[chunk])))
         });
-        assert_eq!(split, whole);
+        assert_eq!(split, contiguous);
     }
 
     #[test]
     fn list_chunks_form_a_valid_json_list() {
-        let pods = whole_and_split();
+        let pods = contiguous_and_split();
         for count in 0..=2 {
             let body = list_chunks(
                 "v1",

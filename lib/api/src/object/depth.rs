@@ -10,26 +10,26 @@ use crate::status::Status;
 /// Maximum nesting within a top-level or metadata field. `serde_json` parses up to 127 levels; the
 /// rest are reserved for the object and the enclosing list, event or review. A parsable request can
 /// still be too deep, because `managedFields` nests deeper than the fields that it describes.
-const LEVELS_MAX: usize = 120;
+const DEPTH_MAX: usize = 120;
 /// `serde_json` replaces a map that starts with this key by the JSON in the key's value, which no
 /// validation has seen.
 const RESERVED_KEY: &str = "$serde_json::private::RawValue";
 
 /// A compact JSON formatter that tracks the maximum nesting depth.
 #[derive(Default)]
-pub(super) struct Depth {
-    open: usize,
-    deepest: usize,
+pub(super) struct DepthTracker {
+    current: usize,
+    max_depth: usize,
     is_in_key: bool,
     has_reserved_key: bool,
 }
 
-impl Depth {
+impl DepthTracker {
     /// Fails if the output exceeded the depth limit or has the reserved key.
     pub(super) fn check(&self) -> Result<(), Status> {
-        if self.deepest > LEVELS_MAX {
+        if self.max_depth > DEPTH_MAX {
             return Err(Status::bad_request(format!(
-                "the object or its managedFields exceeded max depth of {LEVELS_MAX}"
+                "the object or its managedFields exceeded max depth of {DEPTH_MAX}"
             )));
         }
         if self.has_reserved_key {
@@ -41,12 +41,12 @@ impl Depth {
     }
 
     fn enter(&mut self) {
-        self.open += 1;
-        self.deepest = self.deepest.max(self.open);
+        self.current += 1;
+        self.max_depth = self.max_depth.max(self.current);
     }
 }
 
-impl Formatter for &mut Depth {
+impl Formatter for &mut DepthTracker {
     fn begin_object_key<W: ?Sized + Write>(
         &mut self,
         writer: &mut W,
@@ -76,7 +76,7 @@ impl Formatter for &mut Depth {
     }
 
     fn end_array<W: ?Sized + Write>(&mut self, writer: &mut W) -> io::Result<()> {
-        self.open -= 1;
+        self.current -= 1;
         writer.write_all(b"]")
     }
 
@@ -86,7 +86,7 @@ impl Formatter for &mut Depth {
     }
 
     fn end_object<W: ?Sized + Write>(&mut self, writer: &mut W) -> io::Result<()> {
-        self.open -= 1;
+        self.current -= 1;
         writer.write_all(b"}")
     }
 }

@@ -11,7 +11,7 @@ use thiserror::Error;
 
 use super::{
     Chunk, Parts, Section, SectionName, Templates,
-    depth::Depth,
+    depth::DepthTracker,
     meta,
     sections::{Portion, Sections},
     split::split,
@@ -23,7 +23,7 @@ const API_VERSION: &[u8] = b",\"apiVersion\":\"";
 const METADATA: &[u8] = b",\"metadata\":{";
 const VERSION: &[u8] = b"\"resourceVersion\":\"";
 /// Initial buffer capacity, which is enough for most objects.
-const USUAL_BYTES: usize = 4096;
+const INITIAL_CAPACITY: usize = 4096;
 
 /// An error from decoding stored bytes.
 #[derive(Debug, Error)]
@@ -54,14 +54,14 @@ pub struct Encoded {
 #[derive(Clone, Debug)]
 pub(super) enum Json {
     /// With a trailing newline for terminal output.
-    Whole(Bytes),
+    Contiguous(Bytes),
     Split(Arc<Sections>),
 }
 
 /// Encodes an object for storage: kind, apiVersion and metadata first, and no resource version.
 #[must_use]
 pub fn stored_bytes(object: &Value) -> Bytes {
-    write_object(object, &[], &mut Depth::default())
+    write_object(object, &[], &mut DepthTracker::default())
 }
 
 /// Like `stored_bytes`, but enforces the depth limit. Use it before a write.
@@ -69,22 +69,24 @@ pub fn stored_bytes(object: &Value) -> Bytes {
 /// # Errors
 /// 400 if the object is too deeply nested to be decoded, which would make it impossible to update
 /// or delete.
+#[deprecated(note = "readable_bytes=>checked_stored_bytes")]
 pub fn readable_bytes(object: &Value) -> Result<Bytes, Status> {
     readable_bytes_with(object, &[])
 }
 
-/// Like [`readable_bytes`]. `encoded` has the JSON that replaces the values of some top-level or
-/// metadata fields, by name.
+/// Like [`checked_stored_bytes`]. `encoded` has the JSON that replaces the values of some top-level
+/// or metadata fields, by name.
+#[deprecated(note = "readable_bytes_with=>checked_stored_bytes_with")]
 pub fn readable_bytes_with(object: &Value, encoded: &[(&str, &[u8])]) -> Result<Bytes, Status> {
-    let mut depth = Depth::default();
+    let mut depth = DepthTracker::default();
     let bytes = write_object(object, encoded, &mut depth);
     depth.check().map(|()| bytes)
 }
 
-fn write_object(object: &Value, encoded: &[(&str, &[u8])], depth: &mut Depth) -> Bytes {
+fn write_object(object: &Value, encoded: &[(&str, &[u8])], depth: &mut DepthTracker) -> Bytes {
     let empty = Map::new();
     let object = object.as_object().unwrap_or(&empty);
-    let mut bytes = Vec::with_capacity(USUAL_BYTES);
+    let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
     bytes.extend_from_slice(b"{\"kind\":");
     write(&mut bytes, object.get("kind").unwrap_or(&Value::String(String::new())), depth);
     bytes.extend_from_slice(b",\"apiVersion\":");
@@ -115,7 +117,7 @@ fn write_member(
     name: &str,
     value: &Value,
     encoded: &[(&str, &[u8])],
-    depth: &mut Depth,
+    depth: &mut DepthTracker,
 ) {
     // Infallible: a `Value` has only string keys and finite numbers, and writes to a `Vec` always
     // succeed.
@@ -127,25 +129,26 @@ fn write_member(
     }
 }
 
-fn write(bytes: &mut Vec<u8>, value: &Value, depth: &mut Depth) {
+fn write(bytes: &mut Vec<u8>, value: &Value, depth: &mut DepthTracker) {
     let _ = value.serialize(&mut Serializer::with_formatter(bytes, depth));
 }
 
 /// Offset of `,"metadata":{`, or `None` if the layout is not canonical.
 fn metadata_offset(stored: &[u8]) -> Option<usize> {
-    let after_kind = skip_text(stored, 0, KIND)?;
-    let after_version = skip_text(stored, after_kind, API_VERSION)?;
+    let after_kind = skip_string(stored, 0, KIND)?;
+    let after_version = skip_string(stored, after_kind, API_VERSION)?;
     stored.get(after_version..)?.starts_with(METADATA).then_some(after_version)
 }
 
-/// Whether the leading string fields of the metadata at `at` include `resourceVersion`. The server
-/// never stores it, but an object repaired manually in the store may have been copied from an API
-/// response.
-fn has_resource_version(stored: &[u8], mut at: usize) -> bool {
-    while !stored.get(at..).is_some_and(|rest| rest.starts_with(VERSION)) {
-        let value = skip_text(stored, at, b"\"").and_then(|end| skip_text(stored, end, b":\""));
+/// Whether the leading string fields of the metadata at `offset` include `resourceVersion`. The
+/// server never stores it, but an object repaired manually in the store may have been copied from
+/// an API response.
+fn has_resource_version(stored: &[u8], mut offset: usize) -> bool {
+    while !stored.get(offset..).is_some_and(|rest| rest.starts_with(VERSION)) {
+        let value =
+            skip_string(stored, offset, b"\"").and_then(|end| skip_string(stored, end, b":\""));
         match value.filter(|end| stored.get(*end) == Some(&b',')) {
-            Some(end) => at = end + 1,
+            Some(end) => offset = end + 1,
             None => return false,
         }
     }
@@ -154,23 +157,25 @@ fn has_resource_version(stored: &[u8], mut at: usize) -> bool {
 
 /// Whether the bytes have the canonical prefix with the given API group and version.
 #[must_use]
-pub fn is_of_version(stored: &[u8], group: &str, version: &str) -> bool {
-    let named =
-        skip_text(stored, 0, KIND).and_then(|end| stored.get(end..)?.strip_prefix(API_VERSION));
-    let own = if group.is_empty() {
-        named
+pub fn has_api_version(stored: &[u8], group: &str, version: &str) -> bool {
+    let api_version =
+        skip_string(stored, 0, KIND).and_then(|end| stored.get(end..)?.strip_prefix(API_VERSION));
+    let after_group = if group.is_empty() {
+        api_version
     } else {
-        named.and_then(|named| named.strip_prefix(group.as_bytes())?.strip_prefix(b"/"))
+        api_version
+            .and_then(|api_version| api_version.strip_prefix(group.as_bytes())?.strip_prefix(b"/"))
     };
-    own.and_then(|own| own.strip_prefix(version.as_bytes()))
+    after_group
+        .and_then(|after_group| after_group.strip_prefix(version.as_bytes()))
         .is_some_and(|rest| rest.starts_with(b"\""))
 }
 
 /// Skips `prefix`, a string without escapes and its closing quote. Returns the offset after them.
-fn skip_text(bytes: &[u8], at: usize, prefix: &[u8]) -> Option<usize> {
-    let rest = bytes.get(at..)?.strip_prefix(prefix)?;
+fn skip_string(bytes: &[u8], offset: usize, prefix: &[u8]) -> Option<usize> {
+    let rest = bytes.get(offset..)?.strip_prefix(prefix)?;
     let end = rest.iter().position(|byte| matches!(byte, b'"' | b'\\'))?;
-    (rest[end] == b'"').then_some(at + prefix.len() + end + 1)
+    (rest[end] == b'"').then_some(offset + prefix.len() + end + 1)
 }
 
 impl Encoded {
@@ -198,8 +203,9 @@ impl Encoded {
         if !object.is_object() {
             return Err(ObjectError::Malformed("expected a JSON object".into()));
         }
-        let plain =
-            |name: &str| object.get(name).is_none_or(|value| value.as_str().is_some_and(is_plain));
+        let plain = |name: &str| {
+            object.get(name).is_none_or(|value| value.as_str().is_some_and(needs_no_escapes))
+        };
         if !plain("kind") || !plain("apiVersion") {
             return Err(ObjectError::Malformed("kind or apiVersion is not a valid name".into()));
         }
@@ -225,7 +231,7 @@ impl Encoded {
         bytes.extend_from_slice(&stored[cut..]);
         bytes.push(b'\n');
         Self {
-            json: Json::Whole(bytes.into()),
+            json: Json::Contiguous(bytes.into()),
             metadata: offset as u32 + 1,
             version: version as u32,
             digits: text.len() as u8,
@@ -261,12 +267,12 @@ impl Encoded {
     /// Like [`Self::line`], but the other sections of a split object are empty (`{}` or `[]`),
     /// which saves parsing them.
     #[must_use]
-    pub fn json_of(&self, wanted: &[SectionName]) -> Bytes {
+    pub fn json_of(&self, included: &[SectionName]) -> Bytes {
         match &self.json {
-            Json::Whole(line) => line.clone(),
+            Json::Contiguous(line) => line.clone(),
             Json::Split(sections) => {
                 let mut line = Vec::with_capacity(self.len() + 1);
-                sections.write(&mut line, self.resource_version, Portion::From(0), wanted);
+                sections.write(&mut line, self.resource_version, Portion::From(0), included);
                 line.push(b'\n');
                 line.into()
             }
@@ -276,7 +282,7 @@ impl Encoded {
     /// Appends [`Self::bytes`] without allocating them.
     pub fn write_to(&self, out: &mut Vec<u8>) {
         match &self.json {
-            Json::Whole(line) => out.extend_from_slice(&line[..self.len()]),
+            Json::Contiguous(line) => out.extend_from_slice(&line[..self.len()]),
             Json::Split(sections) => {
                 sections.write(out, self.resource_version, Portion::From(0), &SectionName::ALL)
             }
@@ -300,10 +306,10 @@ impl Encoded {
     /// The stored form, without the resource version.
     #[must_use]
     pub fn stored(&self) -> Bytes {
-        self.around_version(&self.line()).concat().into()
+        self.split_around_version(&self.line()).concat().into()
     }
 
-    fn around_version<'a>(&self, line: &'a [u8]) -> [&'a [u8]; 2] {
+    fn split_around_version<'a>(&self, line: &'a [u8]) -> [&'a [u8]; 2] {
         let end = self.version as usize + usize::from(self.digits) + 1;
         let after = &line[end..self.len()];
         [&line[..self.version as usize - VERSION.len()], after.strip_prefix(b",").unwrap_or(after)]
@@ -316,8 +322,8 @@ impl Encoded {
         let text = resource_version.to_string();
         let end = start + usize::from(self.digits);
         let json = match &self.json {
-            Json::Whole(line) => {
-                Json::Whole([&line[..start], text.as_bytes(), &line[end..]].concat().into())
+            Json::Contiguous(line) => {
+                Json::Contiguous([&line[..start], text.as_bytes(), &line[end..]].concat().into())
             }
             Json::Split(_) => self.json.clone(),
         };
@@ -343,14 +349,15 @@ impl Encoded {
     /// Decodes only the selected fields. Returns null on failure.
     #[must_use]
     pub fn parts(&self, parts: Parts<'_>) -> Value {
-        let wanted: ArrayVec<SectionName, 4> =
+        let included: ArrayVec<SectionName, 4> =
             SectionName::ALL.into_iter().filter(|name| parts.reads(*name)).collect();
-        parts.decode(&self.json_of(&wanted)).unwrap_or(Value::Null)
+        parts.decode(&self.json_of(&included)).unwrap_or(Value::Null)
     }
 
     /// Decodes everything except `managedFields`, whose many small maps are expensive to allocate.
     /// For read-only callers.
     #[must_use]
+
     pub fn value_without_owners(&self) -> Value {
         self.parts(Parts::AllBut("metadata.managedFields"))
     }
@@ -358,7 +365,9 @@ impl Encoded {
     /// The raw JSON of `metadata`.
     #[must_use]
     pub fn metadata(&self) -> Bytes {
-        let Json::Whole(line) = &self.json else { return Chunk::join(&[Chunk::metadata(self)]) };
+        let Json::Contiguous(line) = &self.json else {
+            return Chunk::join(&[Chunk::metadata(self)]);
+        };
         // Exclude the leading comma and the opening brace of `METADATA`.
         let start = self.metadata as usize + METADATA.len() - 2;
         let mut values =
@@ -373,7 +382,7 @@ impl Encoded {
     #[must_use]
     pub fn is_stored_as(&self, stored: &[u8]) -> bool {
         let line = self.line();
-        let [before, after] = self.around_version(&line);
+        let [before, after] = self.split_around_version(&line);
         stored.strip_prefix(before) == Some(after)
     }
 
@@ -382,7 +391,7 @@ impl Encoded {
     pub fn api_version(&self) -> &str {
         // `apiVersion` is the last string before the metadata.
         let start: &[u8] = match &self.json {
-            Json::Whole(line) => line,
+            Json::Contiguous(line) => line,
             Json::Split(sections) => &sections.root.template.text,
         };
         let head = start.get(..self.metadata as usize).unwrap_or_default();
@@ -400,7 +409,7 @@ impl Encoded {
     #[must_use]
     pub fn len(&self) -> usize {
         match &self.json {
-            Json::Whole(line) => line.len().saturating_sub(1),
+            Json::Contiguous(line) => line.len().saturating_sub(1),
             Json::Split(sections) => sections.len + usize::from(self.digits),
         }
     }
@@ -413,7 +422,7 @@ impl Encoded {
 }
 
 /// Whether text needs no escapes in JSON.
-fn is_plain(text: &str) -> bool {
+fn needs_no_escapes(text: &str) -> bool {
     text.bytes().all(|byte| byte >= b' ' && byte != b'"' && byte != b'\\')
 }
 
@@ -449,21 +458,21 @@ mod tests {
             assert_eq!(encoded.api_version(), text(&object, "/apiVersion"));
             expected["metadata"]["resourceVersion"] = "12".into();
             assert_eq!(encoded.value(), expected);
-            let again = Encoded::from_stored(&encoded.stored(), 1234).unwrap();
+            let reloaded = Encoded::from_stored(&encoded.stored(), 1234).unwrap();
             expected["metadata"]["resourceVersion"] = "1234".into();
-            assert_eq!(again.value(), expected);
+            assert_eq!(reloaded.value(), expected);
             let deleted = encoded.with_resource_version(1234);
-            assert_eq!(deleted.line(), again.line());
+            assert_eq!(deleted.line(), reloaded.line());
             assert!(
                 deleted.is_stored_as(&encoded.stored()) && !deleted.is_stored_as(&encoded.bytes())
             );
             assert_eq!(
-                serde_json::from_slice::<Value>(&again.metadata()).unwrap(),
+                serde_json::from_slice::<Value>(&reloaded.metadata()).unwrap(),
                 expected["metadata"]
             );
             let item: Value = serde_json::from_slice(&Chunk::join(&[
                 Chunk::text("{"),
-                Chunk::object(&again, again.metadata),
+                Chunk::object(&reloaded, reloaded.metadata),
             ]))
             .unwrap();
             expected

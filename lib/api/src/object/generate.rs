@@ -9,11 +9,11 @@ const SUFFIX_LENGTH: usize = 5;
 #[must_use]
 pub fn generate_name(base: &str, random: [u8; SUFFIX_LENGTH]) -> String {
     let mut name = String::with_capacity(LENGTH_MAX);
-    for letter in base.chars() {
-        if name.len() + letter.len_utf8() > LENGTH_MAX - SUFFIX_LENGTH {
+    for character in base.chars() {
+        if name.len() + character.len_utf8() > LENGTH_MAX - SUFFIX_LENGTH {
             break;
         }
-        name.push(letter);
+        name.push(character);
     }
     name.extend(random.map(|byte| char::from(ALPHABET[usize::from(byte) % ALPHABET.len()])));
     name

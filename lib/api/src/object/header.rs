@@ -14,16 +14,16 @@ use super::{ObjectError, Parts};
 pub struct Header {
     pub labels: Labels,
     /// Whether `deletionTimestamp` is set.
-    #[serde(rename = "deletionTimestamp", deserialize_with = "is_there")]
+    #[serde(rename = "deletionTimestamp", deserialize_with = "is_present")]
     pub is_deleting: bool,
 }
 
-fn is_there<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+fn is_present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
     Option::<IgnoredAny>::deserialize(deserializer).map(|value| value.is_some())
 }
 
 /// Terminates each key and value in [`Labels`]. Valid labels cannot contain it.
-const END: char = '\0';
+const TERMINATOR: char = '\0';
 
 /// Labels, sorted by key; one allocation for all of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,15 +38,15 @@ impl Labels {
 
     /// All labels in order of their keys.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        let mut words = self.0.split_terminator(END);
-        std::iter::from_fn(move || words.next().zip(words.next()))
+        let mut strings = self.0.split_terminator(TERMINATOR);
+        std::iter::from_fn(move || strings.next().zip(strings.next()))
     }
 }
 
 impl<'de> Deserialize<'de> for Labels {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Visit;
-        impl<'de> Visitor<'de> for Visit {
+        struct LabelsVisitor;
+        impl<'de> Visitor<'de> for LabelsVisitor {
             type Value = Labels;
 
             fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -64,34 +64,38 @@ impl<'de> Deserialize<'de> for Labels {
                     labels.push(entry);
                 }
                 labels.sort();
-                let mut all = String::with_capacity(
+                let mut packed = String::with_capacity(
                     labels.iter().map(|(key, value)| key.len() + value.len() + 2).sum(),
                 );
-                for word in labels.iter().flat_map(|(key, value)| [key, value]) {
+                for string in labels.iter().flat_map(|(key, value)| [key, value]) {
                     // Replace NULs, so that a label written directly to the store cannot be misread
                     // as other labels.
-                    all.extend(word.chars().map(|letter| {
-                        if letter == END { char::REPLACEMENT_CHARACTER } else { letter }
+                    packed.extend(string.chars().map(|character| {
+                        if character == TERMINATOR {
+                            char::REPLACEMENT_CHARACTER
+                        } else {
+                            character
+                        }
                     }));
-                    all.push(END);
+                    packed.push(TERMINATOR);
                 }
-                Ok(Labels(all.into()))
+                Ok(Labels(packed.into()))
             }
         }
-        deserializer.deserialize_any(Visit)
+        deserializer.deserialize_any(LabelsVisitor)
     }
 }
 
 impl Header {
     /// Decodes the header and the fields at `paths` (see [`Parts`]) from an object's JSON.
     pub fn decode(object: &[u8], paths: &[&str]) -> Result<(Self, Value), ObjectError> {
-        let mut parts = Parts::Only(&[&["metadata.labels", "metadata.deletionTimestamp"], paths])
+        let mut fields = Parts::Only(&[&["metadata.labels", "metadata.deletionTimestamp"], paths])
             .decode(object)?;
-        let header = parts
+        let header = fields
             .get_mut("metadata")
             .map(Value::take)
             .map_or_else(|| Ok(Self::default()), Self::deserialize);
-        Ok((header.map_err(|error| ObjectError::Malformed(error.to_string()))?, parts))
+        Ok((header.map_err(|error| ObjectError::Malformed(error.to_string()))?, fields))
     }
 }
 
@@ -140,14 +144,17 @@ mod tests {
             "source": {"component": "k"},
         });
         for strategy in crate::registry::all().iter().map(|resource| resource.stored().strategy) {
-            let (_, parts) =
+            let (_, fields) =
                 Header::decode(object.to_string().as_bytes(), strategy.selected_parts()).unwrap();
             for path in strategy.selectable_fields() {
-                let whole = strategy.field_value(&object, path);
+                let from_full_object = strategy.field_value(&object, path);
                 // `status.podIPs` is not a string. Kubernetes accepts the selector, but its value
                 // is always empty.
-                assert!(!whole.is_empty() || *path == "status.podIPs", "the object lacks {path}");
-                assert_eq!(strategy.field_value(&parts, path), whole, "{path}");
+                assert!(
+                    !from_full_object.is_empty() || *path == "status.podIPs",
+                    "the object lacks {path}"
+                );
+                assert_eq!(strategy.field_value(&fields, path), from_full_object, "{path}");
             }
         }
     }
@@ -161,7 +168,7 @@ mod tests {
 
     #[test]
     fn reads_metadata_and_skips_the_rest() {
-        let (header, parts) = Header::decode(
+        let (header, fields) = Header::decode(
             br#"{"kind":"Pod","spec":{"x":[1,{"y":null}]},"metadata":{"name":"a","namespace":"b","labels":{"z":"1","a":"2"},
                 "deletionTimestamp":"2026-01-01T00:00:00Z","unknown":{}}}"#,
             &["kind"],
@@ -171,7 +178,7 @@ mod tests {
         assert_eq!(header.labels.get("x"), None);
         assert_eq!(header.labels.iter().map(|(key, _)| key).collect::<Vec<_>>(), ["a", "z"]);
         assert!(header.is_deleting);
-        assert_eq!((&parts["kind"], &parts["spec"]), (&"Pod".into(), &Value::Null));
+        assert_eq!((&fields["kind"], &fields["spec"]), (&"Pod".into(), &Value::Null));
         let (plain, _) =
             Header::decode(br#"{"metadata":{"labels":null,"deletionTimestamp":null}}"#, &[])
                 .unwrap();

@@ -95,10 +95,10 @@ pub fn finalizers(object: &Value) -> impl Iterator<Item = &str> {
         .filter_map(Value::as_str)
 }
 
-const SECONDS: DateTimePrinter = DateTimePrinter::new().precision(Some(0));
+const TIME_PRINTER: DateTimePrinter = DateTimePrinter::new().precision(Some(0));
 
 /// Formats a metadata timestamp: RFC 3339 in UTC, with second precision.
 #[must_use]
 pub fn time(now: Timestamp) -> String {
-    SECONDS.timestamp_to_string(&now)
+    TIME_PRINTER.timestamp_to_string(&now)
 }

@@ -28,7 +28,7 @@ pub use crate::pointer::{Pointer, field, items, items_mut, keep, text};
 pub use chunk::{Chunk, ChunkIdentity, list_chunks};
 pub use conditions::{condition, set_condition};
 pub use encoded::{
-    Encoded, ObjectError, is_of_version, readable_bytes, readable_bytes_with, stored_bytes,
+    Encoded, ObjectError, has_api_version, readable_bytes, readable_bytes_with, stored_bytes,
 };
 pub use generate::generate_name;
 pub use handoff::{Handoff, SharedObject};

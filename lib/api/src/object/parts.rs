@@ -19,6 +19,7 @@ use super::{ObjectError, SectionName};
 /// Selects the fields to decode. A path is dot-separated, such as `spec.nodeName`, and applies to
 /// every item of a list, as in `spec.containers.name`.
 #[derive(Clone, Copy, Debug)]
+
 pub enum Parts<'a> {
     /// Only the fields at these paths, given as several lists.
     Only(&'a [&'a [&'a str]]),
@@ -28,9 +29,9 @@ pub enum Parts<'a> {
 
 /// How much of a field to decode.
 enum Selection<'a> {
-    Whole,
+    Entire,
     /// Only the selected subfields, whose paths start with this prefix.
-    Partly(&'a str),
+    Partial(&'a str),
     Nothing,
 }
 
@@ -44,7 +45,7 @@ impl<'a> Parts<'a> {
         let mut parser = serde_json::Deserializer::from_str(
             str::from_utf8(object).map_err(|error| malformed(&error))?,
         );
-        let decoded = Fields { parts: self, within: "" }.deserialize(&mut parser);
+        let decoded = Fields { parts: self, prefix: "" }.deserialize(&mut parser);
         decoded.and_then(|value| parser.end().map(|()| value)).map_err(|error| malformed(&error))
     }
 
@@ -55,35 +56,36 @@ impl<'a> Parts<'a> {
             SectionName::Spec => self.wanted("", "spec"),
             SectionName::Status => self.wanted("", "status"),
             SectionName::ManagedFields => match self.wanted("", "metadata") {
-                Selection::Partly(within) => self.wanted(within, "managedFields"),
+                Selection::Partial(prefix) => self.wanted(prefix, "managedFields"),
                 metadata => metadata,
             },
         };
         !matches!(selection, Selection::Nothing)
     }
 
-    /// `within` is the path prefix of the enclosing object: empty at the root, otherwise a path
+    /// `prefix` is the path of the enclosing object: empty at the root, otherwise a path
     /// with a trailing dot.
-    fn wanted(self, within: &str, name: &str) -> Selection<'a> {
-        let end = within.len() + name.len();
-        let named = |path: &'a str| {
-            let wanted = match path.as_bytes().get(end) {
-                None if path.len() == end => Selection::Whole,
-                Some(b'.') => Selection::Partly(&path[..=end]),
+    #[deprecated(note = "wanted=>selection")]
+    fn wanted(self, prefix: &str, name: &str) -> Selection<'a> {
+        let end = prefix.len() + name.len();
+        let match_path = |path: &'a str| {
+            let selected = match path.as_bytes().get(end) {
+                None if path.len() == end => Selection::Entire,
+                Some(b'.') => Selection::Partial(&path[..=end]),
                 _ => return None,
             };
-            path.strip_prefix(within)?.starts_with(name).then_some(wanted)
+            path.strip_prefix(prefix)?.starts_with(name).then_some(selected)
         };
         match self {
             Self::Only(lists) => lists
                 .iter()
                 .copied()
                 .flatten()
-                .find_map(|path| named(path))
+                .find_map(|path| match_path(path))
                 .unwrap_or(Selection::Nothing),
-            Self::AllBut(path) => match named(path) {
-                Some(Selection::Whole) => Selection::Nothing,
-                below => below.unwrap_or(Selection::Whole),
+            Self::AllBut(path) => match match_path(path) {
+                Some(Selection::Entire) => Selection::Nothing,
+                nested => nested.unwrap_or(Selection::Entire),
             },
         }
     }
@@ -93,11 +95,11 @@ impl<'a> Parts<'a> {
 #[derive(Deserialize)]
 pub(crate) struct Name<'a>(#[serde(borrow)] pub Cow<'a, str>);
 
-/// Deserializes the selected fields of the object at the prefix `within`.
+/// Deserializes the selected fields of the object at `prefix`.
 #[derive(Clone, Copy)]
 struct Fields<'a> {
     parts: Parts<'a>,
-    within: &'a str,
+    prefix: &'a str,
 }
 
 impl<'de> DeserializeSeed<'de> for Fields<'_> {
@@ -120,7 +122,7 @@ impl<'de> Visitor<'de> for Fields<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
-        if self.within.is_empty() {
+        if self.prefix.is_empty() {
             return Err(A::Error::invalid_type(Unexpected::Seq, &self));
         }
         std::iter::from_fn(|| items.next_element_seed(self).transpose()).collect()
@@ -129,9 +131,9 @@ impl<'de> Visitor<'de> for Fields<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
         let mut kept = Map::new();
         while let Some(Name(name)) = fields.next_key()? {
-            let value = match self.parts.wanted(self.within, &name) {
-                Selection::Whole => fields.next_value()?,
-                Selection::Partly(within) => fields.next_value_seed(Fields { within, ..self })?,
+            let value = match self.parts.wanted(self.prefix, &name) {
+                Selection::Entire => fields.next_value()?,
+                Selection::Partial(prefix) => fields.next_value_seed(Fields { prefix, ..self })?,
                 Selection::Nothing => {
                     fields.next_value::<IgnoredAny>()?;
                     continue;

@@ -22,6 +22,7 @@ const SYSTEM_FIELDS: [&str; 6] = [
 
 /// Clears the server-managed metadata of a new object, so that admission does not receive
 /// client-supplied values.
+#[deprecated(note = "forget_system_fields=>clear_system_fields")]
 pub fn forget_system_fields(object: &mut Value) {
     for field in SYSTEM_FIELDS {
         meta::remove(object, field);
@@ -41,6 +42,7 @@ pub fn before_create(object: &mut Value, uid: &str, random: [u8; 5], now: Timest
 }
 
 /// Removes duplicate owner references and returns their UIDs.
+#[deprecated(note = "dedup_owners=>dedup_owner_references")]
 pub fn dedup_owners(object: &mut Value) -> Vec<String> {
     let Some(owners) = object.at_mut("/metadata/ownerReferences").and_then(Value::as_array_mut)
     else {
@@ -50,15 +52,15 @@ pub fn dedup_owners(object: &mut Value) -> Vec<String> {
         return Vec::new();
     }
     let mut seen = HashSet::new();
-    let mut twice = Vec::new();
+    let mut duplicate_uids = Vec::new();
     owners.retain(|owner| {
         let is_new = seen.insert(owner.to_string());
         if !is_new {
-            twice.push(text(owner, "/uid").to_owned());
+            duplicate_uids.push(text(owner, "/uid").to_owned());
         }
         is_new
     });
-    twice
+    duplicate_uids
 }
 
 /// Restores the read-only metadata. A client-supplied UID is kept, so that validation or the
@@ -83,10 +85,11 @@ pub fn before_update(new: &mut Value, old: &Value) {
 }
 
 /// Increments the generation if any field outside the metadata changed, or if the metadata field
-/// named by `counted` changed. For a kind with a status subresource, the caller has already
-/// restored the old status.
-pub fn count_generation(new: &mut Value, old: &Value, counted: Option<&str>) {
-    let members = |object: &Value| {
+/// named by `tracked_metadata` changed. For a kind with a status subresource, the caller has
+/// already restored the old status.
+#[deprecated(note = "count_generation=>update_generation")]
+pub fn count_generation(new: &mut Value, old: &Value, tracked_metadata: Option<&str>) {
+    let field_count = |object: &Value| {
         object
             .as_object()
             .map_or(0, |object| object.len() - usize::from(object.contains_key("metadata")))
@@ -96,8 +99,9 @@ pub fn count_generation(new: &mut Value, old: &Value, counted: Option<&str>) {
         .into_iter()
         .flatten()
         .filter(|(name, value)| *name != "metadata" && old.get(name) != Some(value));
-    let is_same = counted.is_none_or(|field| meta::get(new, field) == meta::get(old, field))
-        && members(new) == members(old)
+    let is_same = tracked_metadata
+        .is_none_or(|field| meta::get(new, field) == meta::get(old, field))
+        && field_count(new) == field_count(old)
         && changed.next().is_none();
     if is_same {
         meta::copy(new, old, "generation");
@@ -170,32 +174,32 @@ mod tests {
         let mut moved = json!({"metadata": {"deletionTimestamp": "y"}});
         before_update(&mut moved, &deleted);
         assert_eq!(moved, deleted);
-        let mut begun = json!({"metadata": {"deletionTimestamp": "y"}});
-        before_update(&mut begun, &json!({"metadata": {}}));
+        let mut deleting = json!({"metadata": {"deletionTimestamp": "y"}});
+        before_update(&mut deleting, &json!({"metadata": {}}));
         assert_eq!(
-            begun["metadata"]["deletionTimestamp"], "y",
+            deleting["metadata"]["deletionTimestamp"], "y",
             "a new deletionTimestamp is kept so that validation rejects it"
         );
-        let counted = |new: &Value, old: &Value, field: Option<&str>| {
+        let tracked_metadata = |new: &Value, old: &Value, field: Option<&str>| {
             let mut new = new.clone();
             count_generation(&mut new, old, field);
             meta::get(&new, "generation").cloned()
         };
-        assert_eq!(counted(&new, &old, None), Some(json!(4)));
+        assert_eq!(tracked_metadata(&new, &old, None), Some(json!(4)));
         let labelled = json!({"metadata": {"labels": {"a": "b"}}, "spec": 1});
-        assert_eq!(counted(&labelled, &old, None), Some(json!(3)));
+        assert_eq!(tracked_metadata(&labelled, &old, None), Some(json!(3)));
         let with_status = json!({"metadata": {}, "spec": 1, "status": 2});
         assert_eq!(
-            counted(&with_status, &old, None),
+            tracked_metadata(&with_status, &old, None),
             Some(json!(4)),
             "a status change increments the generation if there is no status subresource"
         );
-        assert_eq!(counted(&json!({"metadata": {}}), &old, None), Some(json!(4)));
-        assert_eq!(counted(&labelled, &old, Some("annotations")), Some(json!(3)));
-        assert_eq!(counted(&labelled, &old, Some("labels")), Some(json!(4)));
+        assert_eq!(tracked_metadata(&json!({"metadata": {}}), &old, None), Some(json!(4)));
+        assert_eq!(tracked_metadata(&labelled, &old, Some("annotations")), Some(json!(3)));
+        assert_eq!(tracked_metadata(&labelled, &old, Some("labels")), Some(json!(4)));
         let uncounted = json!({"metadata": {}, "spec": 1});
         assert_eq!(
-            counted(&labelled, &uncounted, None),
+            tracked_metadata(&labelled, &uncounted, None),
             None,
             "a metadata-only change leaves an absent generation unset"
         );

@@ -159,16 +159,16 @@ impl Sections {
         }
     }
 
-    /// Appends JSON. Sections that are not `wanted` are empty.
+    /// Appends JSON. Sections that are not `included` are empty.
     pub fn write(
         &self,
         out: &mut Vec<u8>,
         resource_version: i64,
         portion: Portion,
-        wanted: &[SectionName],
+        included: &[SectionName],
     ) {
         let nested = SectionName::ALL
-            .map(|name| self.named[name as usize].as_ref().filter(|_| wanted.contains(&name)));
+            .map(|name| self.named[name as usize].as_ref().filter(|_| included.contains(&name)));
         let (section, start) = match (portion, nested[SectionName::Metadata as usize]) {
             (Portion::From(start), _) => (&self.root, start as usize),
             (Portion::Metadata, Some(metadata)) => (metadata, 0),

@@ -87,49 +87,49 @@ const STATE: Rule = Fields(&[
 /// The templates in use, by hash. A template is freed with its last section.
 #[derive(Default)]
 pub struct Templates {
-    known: ahash::HashMap<u64, Weak<Template>>,
+    by_hash: ahash::HashMap<u64, Weak<Template>>,
     /// The size at which the entries of freed templates are next removed.
     sweep_at: usize,
 }
 
 impl Templates {
     /// `None` if `json`, from which the draft was cut, is invalid.
-    fn intern(&mut self, draft: &Draft, json: &[u8]) -> Option<Arc<Template>> {
-        let hash = self.known.hasher().hash_one((&draft.text, draft.slots.len()));
-        let known = self.known.get(&hash).and_then(Weak::upgrade);
-        if let Some(known) =
-            known.filter(|known| *known.text == *draft.text && *known.slots == *draft.slots)
+    fn intern(&mut self, builder: &SectionBuilder, json: &[u8]) -> Option<Arc<Template>> {
+        let hash = self.by_hash.hasher().hash_one((&builder.text, builder.slots.len()));
+        let interned = self.by_hash.get(&hash).and_then(Weak::upgrade);
+        if let Some(interned) = interned
+            .filter(|interned| *interned.text == *builder.text && *interned.slots == *builder.slots)
         {
-            return Some(known);
+            return Some(interned);
         }
         serde_json::from_str::<IgnoredAny>(str::from_utf8(json).ok()?).ok()?;
-        if self.known.len() >= self.sweep_at {
-            self.known.retain(|_, template| template.strong_count() > 0);
-            self.sweep_at = 2 * self.known.len() + 64;
-            self.known.shrink_to(self.sweep_at);
+        if self.by_hash.len() >= self.sweep_at {
+            self.by_hash.retain(|_, template| template.strong_count() > 0);
+            self.sweep_at = 2 * self.by_hash.len() + 64;
+            self.by_hash.shrink_to(self.sweep_at);
         }
-        let text = draft.text.as_slice().into();
-        let slots = draft.slots.as_slice().into();
+        let text = builder.text.as_slice().into();
+        let slots = builder.slots.as_slice().into();
         let template = Arc::new(Template { text, slots, views: Mutex::default() });
-        self.known.insert(hash, Arc::downgrade(&template));
+        self.by_hash.insert(hash, Arc::downgrade(&template));
         Some(template)
     }
 }
 
 /// A section that is being scanned.
-struct Draft {
+struct SectionBuilder {
     text: Vec<u8>,
     slots: Vec<(usize, Slot)>,
     strings: Vec<u8>,
     /// The offset up to which the input has been copied or cut.
-    done: usize,
+    consumed: usize,
 }
 
-impl Draft {
+impl SectionBuilder {
     fn cut(&mut self, json: &[u8], range: Range<usize>, slot: Slot) {
-        self.text.extend_from_slice(&json[self.done..range.start]);
+        self.text.extend_from_slice(&json[self.consumed..range.start]);
         self.slots.push((self.text.len(), slot));
-        self.done = range.end;
+        self.consumed = range.end;
     }
 
     /// Cuts out the plain text at `start` that is between `before` and `after`, if there is any.
@@ -139,10 +139,10 @@ impl Draft {
             .iter()
             .take_while(|byte| matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\'))
             .count();
-        if let Ok(short) = u8::try_from(length)
+        if let Ok(length_byte) = u8::try_from(length)
             && rest[length..].starts_with(after.as_bytes())
         {
-            self.strings.push(short);
+            self.strings.push(length_byte);
             self.strings.extend_from_slice(&rest[..length]);
             self.cut(json, start + before.len()..start + before.len() + length, Slot::Text);
         }
@@ -151,7 +151,7 @@ impl Draft {
 
 struct Scanner<'a> {
     json: &'a [u8],
-    at: usize,
+    position: usize,
     version: Range<usize>,
     templates: &'a mut Templates,
     previous: Option<&'a Sections>,
@@ -168,45 +168,49 @@ pub(super) fn split(
 ) -> Option<Sections> {
     let len = json.len() - version.len();
     let mut scanner =
-        Scanner { json, at: 0, version, templates, previous, named: Default::default() };
+        Scanner { json, position: 0, version, templates, previous, named: Default::default() };
     let root = scanner.section(OBJECT, previous.map(|previous| &previous.root))?;
-    (scanner.at == json.len()).then_some(Sections { root, named: scanner.named, len })
+    (scanner.position == json.len()).then_some(Sections { root, named: scanner.named, len })
 }
 
 impl Scanner<'_> {
     fn section(&mut self, rule: Rule, previous: Option<&Section>) -> Option<Section> {
-        let start = self.at;
+        let start = self.position;
         let text = Vec::with_capacity(2048);
         let slots = Vec::with_capacity(16);
         let strings = Vec::with_capacity(256);
-        let mut draft = Draft { text, slots, strings, done: start };
-        self.value(rule, &mut draft)?;
-        draft.text.extend_from_slice(&self.json[draft.done..self.at]);
-        let template = self.templates.intern(&draft, &self.json[start..self.at])?;
+        let mut builder = SectionBuilder { text, slots, strings, consumed: start };
+        self.value(rule, &mut builder)?;
+        builder.text.extend_from_slice(&self.json[builder.consumed..self.position]);
+        let template = self.templates.intern(&builder, &self.json[start..self.position])?;
         let strings = match previous {
-            Some(previous) if *previous.strings == *draft.strings => Arc::clone(&previous.strings),
-            _ => draft.strings.into(),
+            Some(previous) if *previous.strings == *builder.strings => {
+                Arc::clone(&previous.strings)
+            }
+            _ => builder.strings.into(),
         };
         Some(Section { template, strings })
     }
 
-    fn value(&mut self, rule: Rule, draft: &mut Draft) -> Option<()> {
+    fn value(&mut self, rule: Rule, builder: &mut SectionBuilder) -> Option<()> {
         let json = self.json;
-        let start = self.at;
+        let start = self.position;
         match (rule, *json.get(start)?) {
             (Nested(name, rule), b'{' | b'[') => {
                 let previous =
                     self.previous.and_then(|previous| previous.named[name as usize].as_ref());
                 let section = self.section(*rule, previous)?;
-                draft.cut(json, start..self.at, Slot::Section(name));
+                builder.cut(json, start..self.position, Slot::Section(name));
                 return self.named[name as usize].replace(section).is_none().then_some(());
             }
-            (Fields(_) | Addresses, b'{') => return self.object(rule, draft),
-            (Fields(_), b'[') => return self.each(*b"[]", |scanner| scanner.object(rule, draft)),
-            (Text, _) => draft.cut_text(json, start, "\"", "\""),
-            (TokenVolume(after), _) => draft.cut_text(json, start, "\"kube-api-access-", after),
+            (Fields(_) | Addresses, b'{') => return self.object(rule, builder),
+            (Fields(_), b'[') => {
+                return self.for_each_member(*b"[]", |scanner| scanner.object(rule, builder));
+            }
+            (Text, _) => builder.cut_text(json, start, "\"", "\""),
+            (TokenVolume(after), _) => builder.cut_text(json, start, "\"kube-api-access-", after),
             (ResourceVersion, _) if start + 1 == self.version.start => {
-                draft.cut(json, self.version.clone(), Slot::ResourceVersion);
+                builder.cut(json, self.version.clone(), Slot::ResourceVersion);
             }
             (Nested(..) | ResourceVersion, _) => return None,
             (Fields(_) | Addresses, _) => {}
@@ -214,51 +218,54 @@ impl Scanner<'_> {
         self.skip_value()
     }
 
-    fn object(&mut self, rule: Rule, draft: &mut Draft) -> Option<()> {
-        self.each(*b"{}", |scanner| {
+    fn object(&mut self, rule: Rule, builder: &mut SectionBuilder) -> Option<()> {
+        self.for_each_member(*b"{}", |scanner| {
             let json = scanner.json;
-            let start = scanner.at;
+            let start = scanner.position;
             scanner.skip_string()?;
-            let key = &json[start + 1..scanner.at - 1];
-            scanner.take(b':')?;
+            let key = &json[start + 1..scanner.position - 1];
+            scanner.consume(b':')?;
             let Fields(fields) = rule else {
-                draft.cut_text(json, start, r#""k:{\"ip\":\""#, "\\\"");
+                builder.cut_text(json, start, r#""k:{\"ip\":\""#, "\\\"");
                 return scanner.skip_value();
             };
             match fields.iter().find(|(name, _)| name.as_bytes() == key) {
-                Some((_, rule)) => scanner.value(*rule, draft),
+                Some((_, rule)) => scanner.value(*rule, builder),
                 None => scanner.skip_value(),
             }
         })
     }
 
     /// Calls `item` for each member of an object or a list.
-    fn each(
+    fn for_each_member(
         &mut self,
         [open, close]: [u8; 2],
         mut item: impl FnMut(&mut Self) -> Option<()>,
     ) -> Option<()> {
-        self.take(open)?;
-        while self.take(close).is_none() {
+        self.consume(open)?;
+        while self.consume(close).is_none() {
             item(self)?;
-            self.take(b',');
+            self.consume(b',');
         }
         Some(())
     }
 
-    fn take(&mut self, byte: u8) -> Option<()> {
-        (self.json.get(self.at) == Some(&byte)).then(|| self.at += 1)
+    fn consume(&mut self, byte: u8) -> Option<()> {
+        (self.json.get(self.position) == Some(&byte)).then(|| self.position += 1)
     }
 
     fn skip_string(&mut self) -> Option<()> {
-        self.take(b'"')?;
+        self.consume(b'"')?;
         loop {
-            self.at +=
-                self.json.get(self.at..)?.iter().position(|byte| matches!(byte, b'"' | b'\\'))?;
-            if self.take(b'"').is_some() {
+            self.position += self
+                .json
+                .get(self.position..)?
+                .iter()
+                .position(|byte| matches!(byte, b'"' | b'\\'))?;
+            if self.consume(b'"').is_some() {
                 return Some(());
             }
-            self.at += 2;
+            self.position += 2;
         }
     }
 
@@ -266,7 +273,7 @@ impl Scanner<'_> {
     fn skip_value(&mut self) -> Option<()> {
         let mut depth = 0_usize;
         loop {
-            match *self.json.get(self.at)? {
+            match *self.json.get(self.position)? {
                 b'"' => {
                     self.skip_string()?;
                     continue;
@@ -276,7 +283,7 @@ impl Scanner<'_> {
                 b'}' | b']' => depth -= 1,
                 _ => {}
             }
-            self.at += 1;
+            self.position += 1;
         }
     }
 }
@@ -290,18 +297,21 @@ mod tests {
     use super::*;
     use crate::object::{Encoded, Parts, stored_bytes};
 
-    fn pod(own: &str) -> Value {
-        let volume = format!("kube-api-access-{own}");
-        let addresses = json!({".": {}, (format!("k:{}", json!({"ip": own}))): {}});
+    fn pod(suffix: &str) -> Value {
+        let volume = format!("kube-api-access-{suffix}");
+        let addresses = json!({".": {}, (format!("k:{}", json!({"ip": suffix}))): {}});
         json!({
             "kind": "Pod",
             "apiVersion": "v1",
             "metadata": {
-                "name": own,
-                "managedFields": [{"time": own, "fieldsV1": {"f:status": {"f:podIPs": addresses}}}],
+                "name": suffix,
+                "managedFields": [{
+                    "time": suffix,
+                    "fieldsV1": {"f:status": {"f:podIPs": addresses}},
+                }],
             },
             "spec": {
-                "nodeName": own,
+                "nodeName": suffix,
                 "nodeSelector": {"nodeName": "kept"},
                 "containers": [{"name": "main", "volumeMounts": [{"name": volume}]}],
                 "volumes": [
@@ -311,7 +321,7 @@ mod tests {
             },
             "status": {
                 "phase": "Running",
-                "podIPs": [{"ip": own}],
+                "podIPs": [{"ip": suffix}],
                 "conditions": [{"lastTransitionTime": null}],
             },
         })
@@ -324,7 +334,7 @@ mod tests {
     #[test]
     fn replicas_share_templates_and_views() {
         let mut templates = Templates::default();
-        let [one, other] = ["a", "bc"].map(|own| shared(&pod(own), &mut templates));
+        let [one, other] = ["a", "bc"].map(|suffix| shared(&pod(suffix), &mut templates));
         let view = |pod: &Encoded, name| {
             pod.section(name).unwrap().view(|json| serde_json::from_slice::<Value>(json).unwrap())
         };
@@ -358,36 +368,36 @@ mod tests {
         for number in 0..1000 {
             shared(&json!({"spec": {"priority": number}}), &mut templates);
         }
-        assert!(templates.known.len() < 100);
+        assert!(templates.by_hash.len() < 100);
     }
 
     proptest! {
         #[test]
-        fn split_object_reads_like_the_whole(own in "[a-z]{0,300}|.{0,8}", version in 0..100_000_i64) {
-            let whole = Encoded::from_value(&pod(&own), version).unwrap();
-            let split = shared(&pod(&own), &mut Templates::default()).with_resource_version(version);
+        fn split_object_reads_like_the_whole(suffix in "[a-z]{0,300}|.{0,8}", version in 0..100_000_i64) {
+            let contiguous = Encoded::from_value(&pod(&suffix), version).unwrap();
+            let split = shared(&pod(&suffix), &mut Templates::default()).with_resource_version(version);
             let read = |object: &Encoded| {
                 let parts = [["spec.nodeName"], ["metadata.name"], ["metadata"], ["metadata.managedFields.time"], ["status"]];
                 let values = (parts.map(|paths| object.parts(Parts::Only(&[&paths]))), object.value_without_owners());
                 (object.line(), object.len(), object.stored(), object.metadata(), object.api_version().to_owned(), values)
             };
-            prop_assert_eq!(read(&split), read(&whole));
+            prop_assert_eq!(read(&split), read(&contiguous));
         }
 
         #[test]
         fn damaged_object_is_split_only_if_it_is_valid(
-            at in any::<prop::sample::Index>(),
+            position in any::<prop::sample::Index>(),
             byte in prop::sample::select(b"\"\\{}[],: x\n\xff".to_vec()),
         ) {
             let mut templates = Templates::default();
             let mut stored = stored_bytes(&pod("abcde")).to_vec();
             let intact = shared(&pod("abcde"), &mut templates);
-            *at.get_mut(&mut stored) = byte;
-            if let Ok(whole) = Encoded::from_stored(&stored, 7)
-                && let Some(split) = whole.split(&mut templates, Some(&intact))
+            *position.get_mut(&mut stored) = byte;
+            if let Ok(contiguous) = Encoded::from_stored(&stored, 7)
+                && let Some(split) = contiguous.split(&mut templates, Some(&intact))
             {
-                prop_assert!(whole.value().is_object());
-                prop_assert_eq!(split.line(), whole.line());
+                prop_assert!(contiguous.value().is_object());
+                prop_assert_eq!(split.line(), contiguous.line());
             }
         }
     }

@@ -5,9 +5,7 @@
 use serde_json::Value;
 
 use super::meta;
-use crate::field::FieldError;
-use crate::names;
-use crate::strategy::Strategy;
+use crate::{field::FieldError, names, strategy::Strategy};
 
 /// Maximum total size of an object's annotation keys and values.
 const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
@@ -16,7 +14,7 @@ const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
 const CONTROLLER_ERRORS_MAX: usize = 10;
 /// API groups that do not require domain-qualified finalizers. For example, the CRD cleanup
 /// finalizer has no domain prefix.
-const WITHOUT_DOMAINS: [&str; 4] = [
+const UNQUALIFIED_FINALIZER_GROUPS: [&str; 4] = [
     "admissionregistration.k8s.io",
     "apiextensions.k8s.io",
     "apiregistration.k8s.io",
@@ -171,34 +169,34 @@ pub fn validate_maps(object: &Value, errors: &mut Vec<FieldError>) {
     if !annotations_fit(object) {
         errors.push(FieldError::too_long("metadata.annotations", ANNOTATIONS_BYTES_MAX));
     }
-    validate_owners(object, errors);
+    validate_owner_references(object, errors);
 }
 
-fn validate_owners(object: &Value, errors: &mut Vec<FieldError>) {
+fn validate_owner_references(object: &Value, errors: &mut Vec<FieldError>) {
     let Some(owners) = meta::get(object, "ownerReferences").and_then(Value::as_array) else {
         return;
     };
     let mut controller: Option<String> = None;
     let mut reported_count: usize = 0;
     for owner in owners {
-        let part = |name: &str| owner.get(name).and_then(Value::as_str).unwrap_or_default();
-        let version = part("apiVersion");
+        let string_field = |name: &str| owner.get(name).and_then(Value::as_str).unwrap_or_default();
+        let version = string_field("apiVersion");
         if version.is_empty() || version.ends_with('/') || version.matches('/').count() > 1 {
             let path = "metadata.ownerReferences.apiVersion";
             errors.push(FieldError::invalid(path, &version.into(), "version must not be empty"));
         }
         for field in ["kind", "name", "uid"] {
-            if part(field).is_empty() {
+            if string_field(field).is_empty() {
                 let path = format!("metadata.ownerReferences.{field}");
                 errors.push(FieldError::invalid(path, &"".into(), "must not be empty"));
             }
         }
-        if version == "v1" && part("kind") == "Event" {
+        if version == "v1" && string_field("kind") == "Event" {
             let detail = "/v1, Kind=Event is disallowed from being an owner";
             errors.push(FieldError::invalid("metadata.ownerReferences", owner, detail));
         }
         if owner.get("controller").and_then(Value::as_bool) == Some(true) {
-            let shown = format!("{}/{}", part("kind"), part("name"));
+            let kind_and_name = format!("{}/{}", string_field("kind"), string_field("name"));
             if let Some(first) = &controller {
                 reported_count += 1;
                 if reported_count > CONTROLLER_ERRORS_MAX {
@@ -206,23 +204,25 @@ fn validate_owners(object: &Value, errors: &mut Vec<FieldError>) {
                 }
                 let detail = format!(
                     "Only one reference can have Controller set to true. Found \"true\" in \
-                     references for {first} and {shown}"
+                     references for {first} and {kind_and_name}"
                 );
-                let value =
-                    format!("[{}]", owners.iter().map(print_owner).collect::<Vec<_>>().join(","));
+                let value = format!(
+                    "[{}]",
+                    owners.iter().map(format_owner_reference).collect::<Vec<_>>().join(",")
+                );
                 errors.push(FieldError {
                     value,
                     ..FieldError::invalid("metadata.ownerReferences", &Value::Null, detail)
                 });
             } else {
-                controller = Some(shown);
+                controller = Some(kind_and_name);
             }
         }
     }
 }
 
 /// Formats an owner reference with Kubernetes' field order.
-fn print_owner(owner: &Value) -> String {
+fn format_owner_reference(owner: &Value) -> String {
     let fields =
         ["apiVersion", "kind", "name", "uid", "controller", "blockOwnerDeletion"].into_iter();
     let parts =
@@ -234,14 +234,14 @@ fn validate_finalizers(object: &Value, strategy: &dyn Strategy, errors: &mut Vec
     let version = object["apiVersion"].as_str().unwrap_or_default();
     let group = version.split_once('/').map_or("", |(group, _)| group);
     // Custom resources may have unqualified finalizers for backward compatibility.
-    let is_free = strategy.is_custom() || WITHOUT_DOMAINS.contains(&group);
+    let allows_unqualified = strategy.is_custom() || UNQUALIFIED_FINALIZER_GROUPS.contains(&group);
     let mut names: Vec<&str> = Vec::new();
     for name in meta::finalizers(object) {
         names.push(name);
         invalid(errors, "metadata.finalizers", name, names::qualified_name(name));
     }
     for (index, name) in names.iter().copied().enumerate() {
-        if !is_free && !name.contains('/') && !STANDARD_FINALIZERS.contains(&name) {
+        if !allows_unqualified && !name.contains('/') && !STANDARD_FINALIZERS.contains(&name) {
             errors.push(FieldError::invalid(
                 format!("metadata.finalizers[{index}]"),
                 &name.into(),
@@ -281,11 +281,11 @@ mod tests {
 
     #[test]
     fn multiple_controller_errors_are_capped() {
-        let owner = |number: usize| {
+        let owner = |index: usize| {
             json!({
                 "apiVersion": "v1",
                 "kind": "K",
-                "name": format!("n{number}"),
+                "name": format!("n{index}"),
                 "uid": "u",
                 "controller": true,
             })

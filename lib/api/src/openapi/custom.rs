@@ -20,22 +20,22 @@ pub fn type_name(group: &str, version: &str, kind: &str) -> String {
 #[must_use]
 pub fn schema(served: &Served, reference: &Value, v2: bool) -> Value {
     let version = served.version();
-    let definition = &served.definition;
+    let crd = &served.definition;
     let preserves = |schema: &Value| schema["x-kubernetes-preserve-unknown-fields"] == true;
     let mut schema = match version.written_schema() {
         // Declare no properties at all. If only some were declared, kubectl would reject every
         // other field.
         Value::Null => json!({ "type": "object" }),
-        raw if v2 && (preserves(&raw) || definition.preserve_unknown_fields) => {
+        raw if v2 && (preserves(&raw) || crd.preserve_unknown_fields) => {
             json!({ "type": "object" })
         }
         mut schema => {
             if v2 {
-                reduce(&mut schema);
+                reduce_to_v2(&mut schema);
             } else {
                 expand_int_or_string(&mut schema);
             }
-            embed(&mut schema, reference, v2);
+            add_embedded_resource_fields(&mut schema, reference, v2);
             let name = |text: &str| json!({ "type": "string", "description": text });
             add_property(&mut schema, "apiVersion", name(describe::API_VERSION));
             add_property(&mut schema, "kind", name(describe::KIND));
@@ -46,9 +46,9 @@ pub fn schema(served: &Served, reference: &Value, v2: bool) -> Value {
         }
     };
     let kind = json!({
-        "group": definition.group,
+        "group": crd.group,
         "version": version.name,
-        "kind": definition.names.kind,
+        "kind": crd.names.kind,
     });
     schema["x-kubernetes-group-version-kind"] = json!([kind]);
     add_selectable_fields(served, &mut schema);
@@ -84,7 +84,7 @@ fn for_each_child(schema: &mut Map<String, Value>, mut call: impl FnMut(&mut Val
 }
 
 /// Removes the constructs that OpenAPI v2 cannot express.
-fn reduce(schema: &mut Value) {
+fn reduce_to_v2(schema: &mut Value) {
     let Some(map) = schema.as_object_mut() else { return };
     for field in ["allOf", "anyOf", "oneOf", "not", "default"] {
         map.remove(field);
@@ -121,7 +121,7 @@ fn reduce(schema: &mut Value) {
             map.remove("required");
         }
     }
-    for_each_child(map, reduce);
+    for_each_child(map, reduce_to_v2);
 }
 
 /// Adds a standard `anyOf` for `x-kubernetes-int-or-string`, for tools that do not support the
@@ -132,22 +132,24 @@ fn expand_int_or_string(schema: &mut Value) {
     if map.get("x-kubernetes-int-or-string") != Some(&json!(true)) {
         return;
     }
-    let either = json!([{ "type": "integer" }, { "type": "string" }]);
-    if schema.get("anyOf") == Some(&either) || schema.pointer("/allOf/0/anyOf") == Some(&either) {
+    let int_or_string = json!([{ "type": "integer" }, { "type": "string" }]);
+    if schema.get("anyOf") == Some(&int_or_string)
+        || schema.pointer("/allOf/0/anyOf") == Some(&int_or_string)
+    {
         return;
     }
     if schema.get("anyOf").is_none() {
-        schema["anyOf"] = either;
+        schema["anyOf"] = int_or_string;
         return;
     }
     let others = schema["allOf"].as_array().cloned().unwrap_or_default();
-    schema["allOf"] = std::iter::once(json!({ "anyOf": either })).chain(others).collect();
+    schema["allOf"] = std::iter::once(json!({ "anyOf": int_or_string })).chain(others).collect();
 }
 
 /// Adds `apiVersion`, `kind` and `metadata` to the schemas of embedded resources.
-fn embed(schema: &mut Value, reference: &Value, v2: bool) {
+fn add_embedded_resource_fields(schema: &mut Value, reference: &Value, v2: bool) {
     let Some(map) = schema.as_object_mut() else { return };
-    for_each_child(map, |inner| embed(inner, reference, v2));
+    for_each_child(map, |inner| add_embedded_resource_fields(inner, reference, v2));
     let is = |field: &str| map.get(field) == Some(&json!(true));
     if !is("x-kubernetes-embedded-resource") || v2 && is("x-kubernetes-preserve-unknown-fields") {
         return;
@@ -158,7 +160,7 @@ fn embed(schema: &mut Value, reference: &Value, v2: bool) {
     add_property(schema, "metadata", reference.clone());
     let mut required = schema["required"].as_array().cloned().unwrap_or_default();
     for name in ["kind", "apiVersion"] {
-        if !required.iter().any(|known| known == name) {
+        if !required.iter().any(|existing| existing == name) {
             required.push(name.into());
         }
     }
@@ -173,10 +175,10 @@ mod tests {
     use std::sync::Arc;
 
     fn served(schema: Value) -> Served {
-        let definition =
+        let crd =
             Definition::parse(&json!({"spec": {"group": "example.com", "names": {"kind": "Foo"},
             "versions": [{"name": "v1", "schema": {"openAPIV3Schema": schema}}]}}));
-        Served::new(&Arc::new(definition), 0).unwrap()
+        Served::new(&Arc::new(crd), 0).unwrap()
     }
 
     #[test]
@@ -234,14 +236,14 @@ mod tests {
 
     #[test]
     fn openapi_v3_adds_int_or_string_any_of_once() {
-        let either = json!([{"type": "integer"}, {"type": "string"}]);
+        let int_or_string = json!([{"type": "integer"}, {"type": "string"}]);
         let raw = json!({"type": "object", "properties": {
             "bare": {"x-kubernetes-int-or-string": true},
-            "said": {"x-kubernetes-int-or-string": true, "allOf": [{"anyOf": either}]},
+            "said": {"x-kubernetes-int-or-string": true, "allOf": [{"anyOf": int_or_string}]},
             "other": {"x-kubernetes-int-or-string": true, "anyOf": [{"minimum": 1}]}}});
         let v3 = schema(&served(raw.clone()), &json!({"$ref": "m"}), false);
-        assert_eq!(v3["properties"]["bare"]["anyOf"], either);
+        assert_eq!(v3["properties"]["bare"]["anyOf"], int_or_string);
         assert_eq!(v3["properties"]["said"], raw["properties"]["said"]);
-        assert_eq!(v3["properties"]["other"]["allOf"], json!([{"anyOf": either}]));
+        assert_eq!(v3["properties"]["other"]["allOf"], json!([{"anyOf": int_or_string}]));
     }
 }

@@ -37,13 +37,16 @@ const FILES: [&str; 14] = [
     include_str!("descriptions/workloads.txt"),
 ];
 
-static TEXTS: LazyLock<HashMap<&'static str, &'static str>> = LazyLock::new(|| {
+static DESCRIPTIONS: LazyLock<HashMap<&'static str, &'static str>> = LazyLock::new(|| {
     FILES.into_iter().flat_map(str::lines).filter_map(|line| line.split_once(' ')).collect()
 });
 
 pub(super) fn type_(type_: &Type) -> Option<&'static str> {
     let name = type_.short_name();
-    TEXTS.get(format!("{}/{name}", group(type_)).as_str()).or_else(|| TEXTS.get(name)).copied()
+    DESCRIPTIONS
+        .get(format!("{}/{name}", group(type_)).as_str())
+        .or_else(|| DESCRIPTIONS.get(name))
+        .copied()
 }
 
 /// The group segment of a type's full name: `core` for `io.k8s.api.core.v1.Pod`.
@@ -52,8 +55,9 @@ fn group(type_: &Type) -> &'static str {
 }
 
 pub(super) fn field(type_: &Type, field: &Field) -> Option<&'static str> {
-    let known = TEXTS.get(format!("{}.{}", type_.short_name(), field.name).as_str()).copied();
-    known.or(match field.name {
+    let description =
+        DESCRIPTIONS.get(format!("{}.{}", type_.short_name(), field.name).as_str()).copied();
+    description.or(match field.name {
         "apiVersion" => Some(API_VERSION),
         "kind" => Some(KIND),
         "metadata" => Some(METADATA),
@@ -71,12 +75,13 @@ mod tests {
         let exists = |name: &&&str| {
             let (of, name) = name.split_once('/').unwrap_or(("", name));
             let (type_, field) = name.split_once('.').unwrap_or((name, ""));
-            schema::all().any(|known| {
-                let is_it = known.short_name() == type_ && (of.is_empty() || group(known) == of);
-                is_it && (field.is_empty() || known.field(field).is_some())
+            schema::all().any(|candidate| {
+                let is_match =
+                    candidate.short_name() == type_ && (of.is_empty() || group(candidate) == of);
+                is_match && (field.is_empty() || candidate.field(field).is_some())
             })
         };
-        let others: Vec<_> = TEXTS.keys().filter(|name| !exists(name)).collect();
+        let others: Vec<_> = DESCRIPTIONS.keys().filter(|name| !exists(name)).collect();
         assert!(others.is_empty(), "{others:?}");
     }
 
@@ -94,9 +99,10 @@ mod tests {
                     shape = item;
                 }
                 let Shape::Object(name) = shape else { continue };
-                let of_type: Vec<_> = sentences(schema::find(name).and_then(type_)).collect();
-                let repeated =
-                    sentences(field(owner, member)).find(|sentence| of_type.contains(sentence));
+                let type_sentences: Vec<_> =
+                    sentences(schema::find(name).and_then(type_)).collect();
+                let repeated = sentences(field(owner, member))
+                    .find(|sentence| type_sentences.contains(sentence));
                 assert_eq!(repeated, None, "{}.{}", owner.name, member.name);
             }
         }
@@ -104,10 +110,11 @@ mod tests {
 
     #[test]
     fn all_non_list_types_and_fields_have_descriptions() {
-        for known in schema::all().filter(|known| !known.short_name().ends_with("List")) {
-            assert!(type_(known).is_some(), "{}", known.name);
-            for of in &known.fields {
-                assert!(field(known, of).is_some(), "{}.{}", known.name, of.name);
+        for candidate in schema::all().filter(|candidate| !candidate.short_name().ends_with("List"))
+        {
+            assert!(type_(candidate).is_some(), "{}", candidate.name);
+            for of in &candidate.fields {
+                assert!(field(candidate, of).is_some(), "{}.{}", candidate.name, of.name);
             }
         }
     }

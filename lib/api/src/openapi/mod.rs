@@ -18,7 +18,7 @@ mod tests;
 use serde_json::{Map, Value, json};
 
 use crate::registry::{self, Resource};
-use schemas::Style;
+use schemas::OpenApiVersion;
 
 /// The Kubernetes version in `info.version`.
 const VERSION: &str = "v1.36.2";
@@ -29,8 +29,8 @@ const VERSION: &str = "v1.36.2";
 pub fn index<'a>(documents: impl IntoIterator<Item = (&'a str, &'a str, &'a str)>) -> Value {
     let entry = |(group, version, hash): (&str, &str, &str)| {
         let path = document_path(group, version);
-        let address = format!("/openapi/v3/{path}?hash={hash}");
-        (path, json!({ "serverRelativeURL": address }))
+        let url = format!("/openapi/v3/{path}?hash={hash}");
+        (path, json!({ "serverRelativeURL": url }))
     };
     json!({ "paths": documents.into_iter().map(entry).collect::<Map<_, _>>() })
 }
@@ -47,9 +47,9 @@ pub fn document(custom: &[&'static Resource], group: &str, version: &str) -> Opt
     Some(json!({
         "openapi": "3.0.0",
         "info": { "title": "Kubernetes", "version": VERSION },
-        "paths": paths::of(&served, Style::V3),
+        "paths": paths::build(&served, OpenApiVersion::V3),
         "components": {
-            "schemas": schemas::of(&served, Style::V3),
+            "schemas": schemas::build(&served, OpenApiVersion::V3),
             "securitySchemes": {
                 "BearerToken": {
                     "type": "apiKey",
@@ -69,8 +69,8 @@ pub fn document_v2(custom: &[&'static Resource]) -> Value {
     json!({
         "swagger": "2.0",
         "info": { "title": "Kubernetes", "version": VERSION },
-        "paths": paths::of(&served, Style::V2),
-        "definitions": schemas::of(&served, Style::V2),
+        "paths": paths::build(&served, OpenApiVersion::V2),
+        "definitions": schemas::build(&served, OpenApiVersion::V2),
         "securityDefinitions": {
             "BearerToken": {
                 "type": "apiKey",

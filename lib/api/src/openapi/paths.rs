@@ -2,11 +2,13 @@
 
 use serde_json::{Map, Value, json};
 
-use super::schemas::{Style, group_version_kind, list_type_name, meta_type_name, type_name};
+use super::schemas::{
+    OpenApiVersion, group_version_kind, list_type_name, meta_type_name, type_name,
+};
 use crate::registry::{Resource, Subresource};
 
 /// Supported patch media types. kubectl uses strategic merge patch wherever it is advertised.
-const PATCHES: [&str; 4] = [
+const PATCH_MEDIA_TYPES: [&str; 4] = [
     "application/json-patch+json",
     "application/merge-patch+json",
     STRATEGIC,
@@ -103,42 +105,50 @@ const PORTS: &[Parameter] =
 const PATH: &[Parameter] = &[("path", "string", "URL path to request on the proxy target.")];
 
 /// The verbs available at a collection path.
-const AT_COLLECTION: &[&str] = &["list", "create", "deletecollection"];
-const AT_OBJECT: &[&str] = &["get", "update", "patch", "delete"];
-const AT_PART: &[&str] = &["get", "create", "update", "patch"];
+const COLLECTION_VERBS: &[&str] = &["list", "create", "deletecollection"];
+const OBJECT_VERBS: &[&str] = &["get", "update", "patch", "delete"];
+const SUBRESOURCE_VERBS: &[&str] = &["get", "create", "update", "patch"];
 /// A proxy forwards every HTTP method. Methods without a Kubernetes verb are listed by their HTTP
 /// name.
-const AT_PROXY: &[&str] = &["get", "create", "update", "patch", "delete", "head", "options"];
+const PROXY_VERBS: &[&str] = &["get", "create", "update", "patch", "delete", "head", "options"];
 
 /// Builds the `paths` object for these resources.
-pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
+pub(super) fn build(
+    resources: &[&Resource],
+    openapi_version: OpenApiVersion,
+) -> Map<String, Value> {
     let mut paths = Map::new();
     for resource in resources {
         let namespace = if resource.key.namespaced { "{namespace}" } else { "" };
-        let collection =
-            Endpoint { resource, part: None, style, all_namespaces: false, with_path: false };
-        add(&mut paths, resource.key.path(namespace, ""), &collection, AT_COLLECTION);
+        let collection = Endpoint {
+            resource,
+            subresource: None,
+            openapi_version,
+            all_namespaces: false,
+            with_path: false,
+        };
+        add_path(&mut paths, resource.key.path(namespace, ""), &collection, COLLECTION_VERBS);
         if resource.key.namespaced && resource.is_stored() {
-            let everywhere = Endpoint { all_namespaces: true, ..collection };
-            add(&mut paths, resource.key.path("", ""), &everywhere, &["list"]);
+            let all_namespaces = Endpoint { all_namespaces: true, ..collection };
+            add_path(&mut paths, resource.key.path("", ""), &all_namespaces, &["list"]);
         }
         let object = resource.key.path(namespace, "{name}");
-        for part in resource.subresources {
-            let place = Endpoint { part: Some(part), ..collection };
-            let path = format!("{object}/{}", part.name);
-            if part.name == "proxy" {
-                add(
+        for subresource in resource.subresources {
+            let endpoint = Endpoint { subresource: Some(subresource), ..collection };
+            let path = format!("{object}/{}", subresource.name);
+            if subresource.name == "proxy" {
+                add_path(
                     &mut paths,
                     format!("{path}/{{path}}"),
-                    &Endpoint { with_path: true, ..place },
-                    AT_PROXY,
+                    &Endpoint { with_path: true, ..endpoint },
+                    PROXY_VERBS,
                 );
-                add(&mut paths, path, &place, AT_PROXY);
+                add_path(&mut paths, path, &endpoint, PROXY_VERBS);
             } else {
-                add(&mut paths, path, &place, AT_PART);
+                add_path(&mut paths, path, &endpoint, SUBRESOURCE_VERBS);
             }
         }
-        add(&mut paths, object, &collection, AT_OBJECT);
+        add_path(&mut paths, object, &collection, OBJECT_VERBS);
     }
     paths
 }
@@ -146,20 +156,21 @@ pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
 #[derive(Clone, Copy)]
 struct Endpoint<'a> {
     resource: &'a Resource,
-    part: Option<&'a Subresource>,
-    style: Style,
+    subresource: Option<&'a Subresource>,
+    openapi_version: OpenApiVersion,
     all_namespaces: bool,
     /// Whether this is the `proxy/{path}` variant.
     with_path: bool,
 }
 
-fn add(paths: &mut Map<String, Value>, path: String, place: &Endpoint<'_>, verbs: &[&str]) {
-    let served = place.part.map_or(place.resource.verbs, |part| part.verbs);
+fn add_path(paths: &mut Map<String, Value>, path: String, endpoint: &Endpoint<'_>, verbs: &[&str]) {
+    let served =
+        endpoint.subresource.map_or(endpoint.resource.verbs, |subresource| subresource.verbs);
     let mut item = Map::new();
     for verb in
         verbs.iter().filter(|verb| served.contains(verb) || matches!(**verb, "head" | "options"))
     {
-        item.insert(method(verb).to_owned(), operation(place, verb));
+        item.insert(method(verb).to_owned(), operation(endpoint, verb));
     }
     if item.is_empty() {
         return;
@@ -174,15 +185,21 @@ fn add(paths: &mut Map<String, Value>, path: String, place: &Endpoint<'_>, verbs
                 "namespace" => "Namespace of the object.",
                 _ => "Remainder of the URL path, passed to the proxy target.",
             };
-            let mut parameter = typed(place.style, name, "string", description, "path");
+            let mut parameter =
+                typed_parameter(endpoint.openapi_version, name, "string", description, "path");
             parameter["required"] = true.into();
             parameter
         })
         .collect();
-    let pretty =
-        typed(place.style, "pretty", "string", "If true, the response is pretty-printed.", "query");
+    let pretty = typed_parameter(
+        endpoint.openapi_version,
+        "pretty",
+        "string",
+        "If true, the response is pretty-printed.",
+        "query",
+    );
     let parameters: Vec<Value> =
-        parameters.into_iter().chain((!place.is_connection()).then_some(pretty)).collect();
+        parameters.into_iter().chain((!endpoint.is_connection()).then_some(pretty)).collect();
     if !parameters.is_empty() {
         item.insert("parameters".to_owned(), parameters.into());
     }
@@ -200,11 +217,17 @@ fn method(verb: &str) -> &str {
     }
 }
 
-fn typed(style: Style, name: &str, type_: &str, description: &str, place: &str) -> Value {
+fn typed_parameter(
+    openapi_version: OpenApiVersion,
+    name: &str,
+    type_: &str,
+    description: &str,
+    location: &str,
+) -> Value {
     let type_ = json!({ "type": type_, "uniqueItems": true });
-    let mut parameter = json!({ "name": name, "in": place, "description": description });
-    match (style, type_) {
-        (Style::V2, Value::Object(type_)) => {
+    let mut parameter = json!({ "name": name, "in": location, "description": description });
+    match (openapi_version, type_) {
+        (OpenApiVersion::V2, Value::Object(type_)) => {
             parameter.as_object_mut().into_iter().for_each(|map| map.extend(type_.clone()))
         }
         (_, type_) => parameter["schema"] = type_,
@@ -215,12 +238,12 @@ fn typed(style: Style, name: &str, type_: &str, description: &str, place: &str) 
 impl Endpoint<'_> {
     /// Name of the request and response type.
     fn type_name(&self) -> Option<String> {
-        match self.part {
-            Some(part)
-                if part.kind != self.resource.key.kind
+        match self.subresource {
+            Some(subresource)
+                if subresource.kind != self.resource.key.kind
                     || self.resource.strategy.custom().is_none() =>
             {
-                part.type_(&self.resource.key).map(|type_| type_.name.to_owned())
+                subresource.type_(&self.resource.key).map(|type_| type_.name.to_owned())
             }
             _ => type_name(self.resource),
         }
@@ -228,16 +251,17 @@ impl Endpoint<'_> {
 
     /// Whether this is a connect subresource, such as exec, attach or proxy.
     fn is_connection(&self) -> bool {
-        self.part.is_some_and(|part| part.kind.ends_with("Options"))
+        self.subresource.is_some_and(|subresource| subresource.kind.ends_with("Options"))
     }
 
     fn is_log(&self) -> bool {
-        self.part.is_some_and(|part| part.name == "log")
+        self.subresource.is_some_and(|subresource| subresource.name == "log")
     }
 
     fn parameters(&self, verb: &str) -> Vec<Value> {
         let groups: &[&[Parameter]] = match verb {
-            _ if self.is_connection() => match self.part.map(|part| part.name) {
+            _ if self.is_connection() => match self.subresource.map(|subresource| subresource.name)
+            {
                 Some("exec") => &[COMMAND, STREAMS],
                 Some("attach") => &[STREAMS],
                 Some("portforward") => &[PORTS],
@@ -251,29 +275,34 @@ impl Endpoint<'_> {
             "list" => &[SELECT, WATCH],
             _ => &[],
         };
-        let all = groups.iter().flat_map(|group| group.iter());
-        all.map(|(name, type_, text)| typed(self.style, name, type_, text, "query")).collect()
+        let parameters = groups.iter().flat_map(|group| group.iter());
+        parameters
+            .map(|(name, type_, text)| {
+                typed_parameter(self.openapi_version, name, type_, text, "query")
+            })
+            .collect()
     }
 
     /// An ID such as `patchAppsV1NamespacedDeploymentStatus`, from which generated clients derive
     /// their method names.
     fn operation_id(&self, verb: &str) -> String {
         let key = self.resource.key;
-        let group = capital(&camel_case_group(key.group));
-        let version = capital(key.version);
+        let group = capitalize(&camel_case_group(key.group));
+        let version = capitalize(key.version);
         let namespaced = if key.namespaced && !self.all_namespaces { "Namespaced" } else { "" };
-        let everywhere = if self.all_namespaces { "ForAllNamespaces" } else { "" };
-        let part = self.part.map(|part| capital(part.name)).unwrap_or_default();
-        let (action, before) = match verb {
-            _ if self.is_connection() => ("connect", capital(method(verb))),
+        let namespaces_suffix = if self.all_namespaces { "ForAllNamespaces" } else { "" };
+        let subresource =
+            self.subresource.map(|subresource| capitalize(subresource.name)).unwrap_or_default();
+        let (action, infix) = match verb {
+            _ if self.is_connection() => ("connect", capitalize(method(verb))),
             "get" => ("read", String::new()),
             "update" => ("replace", String::new()),
             "deletecollection" => ("delete", "Collection".to_owned()),
             other => (other, String::new()),
         };
-        let behind = if self.with_path { "WithPath" } else { "" };
+        let path_suffix = if self.with_path { "WithPath" } else { "" };
         format!(
-            "{action}{group}{version}{before}{namespaced}{}{part}{behind}{everywhere}",
+            "{action}{group}{version}{infix}{namespaced}{}{subresource}{path_suffix}{namespaces_suffix}",
             key.kind
         )
     }
@@ -281,46 +310,48 @@ impl Endpoint<'_> {
 
 /// Converts a group name to camel case, such as `rbacAuthorization`.
 fn camel_case_group(group: &str) -> String {
-    let mut words = group.strip_suffix(".k8s.io").unwrap_or(group).split('.');
-    let first = words.next().filter(|word| !word.is_empty()).unwrap_or("core");
-    words.fold(first.to_owned(), |name, word| name + &capital(word))
+    let mut labels = group.strip_suffix(".k8s.io").unwrap_or(group).split('.');
+    let first = labels.next().filter(|label| !label.is_empty()).unwrap_or("core");
+    labels.fold(first.to_owned(), |name, label| name + &capitalize(label))
 }
 
-fn capital(word: &str) -> String {
-    let mut letters = word.chars();
-    letters
+fn capitalize(label: &str) -> String {
+    let mut characters = label.chars();
+    characters
         .next()
-        .map(|first| first.to_ascii_uppercase().to_string() + letters.as_str())
+        .map(|first| first.to_ascii_uppercase().to_string() + characters.as_str())
         .unwrap_or_default()
 }
 
-fn operation(place: &Endpoint<'_>, verb: &str) -> Value {
-    let key = place.resource.key;
+fn operation(endpoint: &Endpoint<'_>, verb: &str) -> Value {
+    let key = endpoint.resource.key;
     let action = match verb {
-        _ if place.is_connection() => "connect",
+        _ if endpoint.is_connection() => "connect",
         "create" => "post",
         "update" => "put",
         other => other,
     };
-    let (group_version, kind) = match place.part {
-        Some(part) => (part.group_version.unwrap_or((key.group, key.version)), part.kind),
+    let (group_version, kind) = match endpoint.subresource {
+        Some(subresource) => {
+            (subresource.group_version.unwrap_or((key.group, key.version)), subresource.kind)
+        }
         None => ((key.group, key.version), key.kind),
     };
     let tag = format!("{}_{}", camel_case_group(key.group), key.version);
     let mut operation = json!({
-        "operationId": place.operation_id(verb),
+        "operationId": endpoint.operation_id(verb),
         "tags": [tag],
         "x-kubernetes-action": action,
         "x-kubernetes-group-version-kind": group_version_kind(group_version, kind),
     });
-    let mut parameters = place.parameters(verb);
-    let body = body_of(place, verb);
-    let is_custom = place.resource.strategy.custom().is_some();
-    let patches = PATCHES.into_iter().filter(|media| !(is_custom && *media == STRATEGIC));
+    let mut parameters = endpoint.parameters(verb);
+    let body = request_body_schema(endpoint, verb);
+    let is_custom = endpoint.resource.strategy.custom().is_some();
+    let patches = PATCH_MEDIA_TYPES.into_iter().filter(|media| !(is_custom && *media == STRATEGIC));
     let media: Vec<&str> = if verb == "patch" { patches.collect() } else { vec!["*/*"] };
-    match (place.style, body) {
+    match (endpoint.openapi_version, body) {
         (_, None) => {}
-        (Style::V2, Some(schema)) => {
+        (OpenApiVersion::V2, Some(schema)) => {
             parameters.push(json!({
                 "name": "body",
                 "in": "body",
@@ -329,7 +360,7 @@ fn operation(place: &Endpoint<'_>, verb: &str) -> Value {
             }));
             operation["consumes"] = json!(media);
         }
-        (Style::V3, Some(schema)) => {
+        (OpenApiVersion::V3, Some(schema)) => {
             let content: Map<_, _> = media
                 .into_iter()
                 .map(|media| (media.to_owned(), json!({ "schema": schema })))
@@ -343,34 +374,36 @@ fn operation(place: &Endpoint<'_>, verb: &str) -> Value {
     if !parameters.is_empty() {
         operation["parameters"] = parameters.into();
     }
-    operation["responses"] = responses(place, verb);
-    if place.style == Style::V2 {
-        operation["produces"] = json!(response_media(place, verb));
+    operation["responses"] = responses(endpoint, verb);
+    if endpoint.openapi_version == OpenApiVersion::V2 {
+        operation["produces"] = json!(response_media(endpoint, verb));
     }
     operation
 }
 
 /// Schema of a request's body.
-fn body_of(place: &Endpoint<'_>, verb: &str) -> Option<Value> {
+fn request_body_schema(endpoint: &Endpoint<'_>, verb: &str) -> Option<Value> {
     match verb {
-        _ if place.is_connection() => None,
-        "create" | "update" => place.type_name().map(|name| place.style.reference(&name)),
-        "patch" => Some(place.style.reference(&meta_type_name("Patch"))),
+        _ if endpoint.is_connection() => None,
+        "create" | "update" => {
+            endpoint.type_name().map(|name| endpoint.openapi_version.reference(&name))
+        }
+        "patch" => Some(endpoint.openapi_version.reference(&meta_type_name("Patch"))),
         "delete" | "deletecollection" => {
-            Some(place.style.reference(&meta_type_name("DeleteOptions")))
+            Some(endpoint.openapi_version.reference(&meta_type_name("DeleteOptions")))
         }
         _ => None,
     }
 }
 
-fn response_media(place: &Endpoint<'_>, verb: &str) -> &'static [&'static str] {
+fn response_media(endpoint: &Endpoint<'_>, verb: &str) -> &'static [&'static str] {
     match verb {
-        _ if place.is_connection() => &["*/*"],
-        _ if place.is_log() => &["text/plain"],
-        _ if place.resource.strategy.custom().is_some() => {
+        _ if endpoint.is_connection() => &["*/*"],
+        _ if endpoint.is_log() => &["text/plain"],
+        _ if endpoint.resource.strategy.custom().is_some() => {
             &["application/json", "application/yaml"]
         }
-        "list" if place.resource.is_stored() => &[
+        "list" if endpoint.resource.is_stored() => &[
             "application/json",
             "application/json;stream=watch",
             "application/vnd.kubernetes.protobuf",
@@ -381,17 +414,20 @@ fn response_media(place: &Endpoint<'_>, verb: &str) -> &'static [&'static str] {
     }
 }
 
-fn responses(place: &Endpoint<'_>, verb: &str) -> Value {
+fn responses(endpoint: &Endpoint<'_>, verb: &str) -> Value {
     let schema = match verb {
-        _ if place.is_connection() || place.is_log() => json!({ "type": "string" }),
-        "list" => place.style.reference(&list_type_name(place.resource)),
-        "delete" | "deletecollection" => place.style.reference(&meta_type_name("Status")),
-        _ => place
-            .type_name()
-            .map_or_else(|| json!({ "type": "object" }), |name| place.style.reference(&name)),
+        _ if endpoint.is_connection() || endpoint.is_log() => json!({ "type": "string" }),
+        "list" => endpoint.openapi_version.reference(&list_type_name(endpoint.resource)),
+        "delete" | "deletecollection" => {
+            endpoint.openapi_version.reference(&meta_type_name("Status"))
+        }
+        _ => endpoint.type_name().map_or_else(
+            || json!({ "type": "object" }),
+            |name| endpoint.openapi_version.reference(&name),
+        ),
     };
     let codes: &[(&str, &str)] = match verb {
-        _ if place.is_connection() => &[("200", "OK")],
+        _ if endpoint.is_connection() => &[("200", "OK")],
         "create" => &[("200", "OK"), ("201", "Created"), ("202", "Accepted")],
         "update" | "patch" => &[("200", "OK"), ("201", "Created")],
         "delete" => &[("200", "OK"), ("202", "Accepted")],
@@ -400,10 +436,10 @@ fn responses(place: &Endpoint<'_>, verb: &str) -> Value {
     let mut responses: Map<String, Value> = codes
         .iter()
         .map(|(code, text)| {
-            let response = match place.style {
-                Style::V2 => json!({ "description": text, "schema": schema }),
-                Style::V3 => {
-                    let media = response_media(place, verb).iter();
+            let response = match endpoint.openapi_version {
+                OpenApiVersion::V2 => json!({ "description": text, "schema": schema }),
+                OpenApiVersion::V3 => {
+                    let media = response_media(endpoint, verb).iter();
                     let content: Map<_, _> = media
                         .map(|media| ((*media).to_owned(), json!({ "schema": schema })))
                         .collect();

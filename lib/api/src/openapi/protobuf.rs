@@ -11,26 +11,27 @@ use serde_json::{Map, Value};
 /// Media type that clients send in `Accept`.
 pub const MEDIA_TYPE: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
 /// `Content-Type` of the response.
+#[deprecated(note = "ANSWER_MEDIA_TYPE=>RESPONSE_MEDIA_TYPE")]
 pub const ANSWER_MEDIA_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
 /// The protobuf encoding of a JSON member.
 #[derive(Clone, Copy)]
-enum Form {
-    Text,
-    Texts,
+enum Encoding {
+    String,
+    RepeatedString,
     Boolean,
     Integer,
     Double,
     /// An arbitrary value, encoded as JSON text.
     Any,
-    Anys,
-    Message(&'static Table),
-    Messages(&'static Table),
+    RepeatedAny,
+    Message(&'static Descriptor),
+    RepeatedMessage(&'static Descriptor),
     /// A map, encoded as repeated name/message pairs in this field of a wrapper message.
-    Pairs(u32, &'static Table),
+    Map(u32, &'static Descriptor),
     /// A message inside wrappers that have no JSON equivalent. The field numbers are listed
     /// outermost first.
-    Within(&'static [u32], &'static Table),
+    Wrapped(&'static [u32], &'static Descriptor),
     /// One or more strings in a wrapper message.
     StringList,
     SchemaOrBoolean,
@@ -39,138 +40,145 @@ enum Form {
 }
 
 /// Maps a message's JSON member names to field numbers and encodings.
-struct Table {
-    fields: &'static [(&'static str, u32, Form)],
+struct Descriptor {
+    fields: &'static [(&'static str, u32, Encoding)],
     /// Field number of the vendor extensions; 0 if the message has none.
     extensions: u32,
 }
 
-static DOCUMENT: Table = Table {
+static DOCUMENT: Descriptor = Descriptor {
     fields: &[
-        ("swagger", 1, Form::Text),
-        ("info", 2, Form::Message(&INFO)),
-        ("paths", 8, Form::Pairs(2, &PATH)),
-        ("definitions", 9, Form::Pairs(1, &SCHEMA)),
-        ("security", 12, Form::Requirements),
-        ("securityDefinitions", 13, Form::Pairs(1, &SECURITY)),
+        ("swagger", 1, Encoding::String),
+        ("info", 2, Encoding::Message(&INFO)),
+        ("paths", 8, Encoding::Map(2, &PATH)),
+        ("definitions", 9, Encoding::Map(1, &SCHEMA)),
+        ("security", 12, Encoding::Requirements),
+        ("securityDefinitions", 13, Encoding::Map(1, &SECURITY)),
     ],
     extensions: 16,
 };
-static INFO: Table =
-    Table { fields: &[("title", 1, Form::Text), ("version", 2, Form::Text)], extensions: 7 };
+static INFO: Descriptor = Descriptor {
+    fields: &[("title", 1, Encoding::String), ("version", 2, Encoding::String)],
+    extensions: 7,
+};
 /// An `apiKey` security definition, which is field 2 of the oneof.
-static SECURITY: Table = Table { fields: &[("", 2, Form::Message(&API_KEY))], extensions: 0 };
-static API_KEY: Table = Table {
+static SECURITY: Descriptor =
+    Descriptor { fields: &[("", 2, Encoding::Message(&API_KEY))], extensions: 0 };
+static API_KEY: Descriptor = Descriptor {
     fields: &[
-        ("type", 1, Form::Text),
-        ("name", 2, Form::Text),
-        ("in", 3, Form::Text),
-        ("description", 4, Form::Text),
+        ("type", 1, Encoding::String),
+        ("name", 2, Encoding::String),
+        ("in", 3, Encoding::String),
+        ("description", 4, Encoding::String),
     ],
     extensions: 5,
 };
-static PATH: Table = Table {
+static PATH: Descriptor = Descriptor {
     fields: &[
-        ("get", 2, Form::Message(&OPERATION)),
-        ("put", 3, Form::Message(&OPERATION)),
-        ("post", 4, Form::Message(&OPERATION)),
-        ("delete", 5, Form::Message(&OPERATION)),
-        ("options", 6, Form::Message(&OPERATION)),
-        ("head", 7, Form::Message(&OPERATION)),
-        ("patch", 8, Form::Message(&OPERATION)),
-        ("parameters", 9, Form::Messages(&PARAMETER)),
+        ("get", 2, Encoding::Message(&OPERATION)),
+        ("put", 3, Encoding::Message(&OPERATION)),
+        ("post", 4, Encoding::Message(&OPERATION)),
+        ("delete", 5, Encoding::Message(&OPERATION)),
+        ("options", 6, Encoding::Message(&OPERATION)),
+        ("head", 7, Encoding::Message(&OPERATION)),
+        ("patch", 8, Encoding::Message(&OPERATION)),
+        ("parameters", 9, Encoding::RepeatedMessage(&PARAMETER)),
     ],
     extensions: 10,
 };
-static OPERATION: Table = Table {
+static OPERATION: Descriptor = Descriptor {
     fields: &[
-        ("tags", 1, Form::Texts),
-        ("description", 3, Form::Text),
-        ("operationId", 5, Form::Text),
-        ("produces", 6, Form::Texts),
-        ("consumes", 7, Form::Texts),
-        ("parameters", 8, Form::Messages(&PARAMETER)),
-        ("responses", 9, Form::Pairs(1, &RESPONSE)),
+        ("tags", 1, Encoding::RepeatedString),
+        ("description", 3, Encoding::String),
+        ("operationId", 5, Encoding::String),
+        ("produces", 6, Encoding::RepeatedString),
+        ("consumes", 7, Encoding::RepeatedString),
+        ("parameters", 8, Encoding::RepeatedMessage(&PARAMETER)),
+        ("responses", 9, Encoding::Map(1, &RESPONSE)),
     ],
     extensions: 13,
 };
 /// The parameter's `in` member selects the variant.
-static PARAMETER: Table = Table {
+static PARAMETER: Descriptor = Descriptor {
     fields: &[
-        ("body", 1, Form::Within(&[1], &BODY_PARAMETER)),
-        ("query", 1, Form::Within(&[2, 3], &QUERY_PARAMETER)),
-        ("path", 1, Form::Within(&[2, 4], &PATH_PARAMETER)),
+        ("body", 1, Encoding::Wrapped(&[1], &BODY_PARAMETER)),
+        ("query", 1, Encoding::Wrapped(&[2, 3], &QUERY_PARAMETER)),
+        ("path", 1, Encoding::Wrapped(&[2, 4], &PATH_PARAMETER)),
     ],
     extensions: 0,
 };
-static BODY_PARAMETER: Table = Table {
+static BODY_PARAMETER: Descriptor = Descriptor {
     fields: &[
-        ("description", 1, Form::Text),
-        ("name", 2, Form::Text),
-        ("in", 3, Form::Text),
-        ("required", 4, Form::Boolean),
-        ("schema", 5, Form::Message(&SCHEMA)),
+        ("description", 1, Encoding::String),
+        ("name", 2, Encoding::String),
+        ("in", 3, Encoding::String),
+        ("required", 4, Encoding::Boolean),
+        ("schema", 5, Encoding::Message(&SCHEMA)),
     ],
     extensions: 6,
 };
-static QUERY_PARAMETER: Table = Table {
+static QUERY_PARAMETER: Descriptor = Descriptor {
     fields: &[
-        ("required", 1, Form::Boolean),
-        ("in", 2, Form::Text),
-        ("description", 3, Form::Text),
-        ("name", 4, Form::Text),
-        ("type", 6, Form::Text),
-        ("format", 7, Form::Text),
-        ("uniqueItems", 20, Form::Boolean),
+        ("required", 1, Encoding::Boolean),
+        ("in", 2, Encoding::String),
+        ("description", 3, Encoding::String),
+        ("name", 4, Encoding::String),
+        ("type", 6, Encoding::String),
+        ("format", 7, Encoding::String),
+        ("uniqueItems", 20, Encoding::Boolean),
     ],
     extensions: 23,
 };
-static PATH_PARAMETER: Table = Table {
+static PATH_PARAMETER: Descriptor = Descriptor {
     fields: &[
-        ("required", 1, Form::Boolean),
-        ("in", 2, Form::Text),
-        ("description", 3, Form::Text),
-        ("name", 4, Form::Text),
-        ("type", 5, Form::Text),
-        ("format", 6, Form::Text),
-        ("uniqueItems", 19, Form::Boolean),
+        ("required", 1, Encoding::Boolean),
+        ("in", 2, Encoding::String),
+        ("description", 3, Encoding::String),
+        ("name", 4, Encoding::String),
+        ("type", 5, Encoding::String),
+        ("format", 6, Encoding::String),
+        ("uniqueItems", 19, Encoding::Boolean),
     ],
     extensions: 22,
 };
 /// An inline response, which is field 1 of the oneof.
-static RESPONSE: Table = Table { fields: &[("", 1, Form::Message(&RESPONSE_BODY))], extensions: 0 };
-static RESPONSE_BODY: Table = Table {
-    fields: &[("description", 1, Form::Text), ("schema", 2, Form::Within(&[1], &SCHEMA))],
+static RESPONSE: Descriptor =
+    Descriptor { fields: &[("", 1, Encoding::Message(&RESPONSE_BODY))], extensions: 0 };
+static RESPONSE_BODY: Descriptor = Descriptor {
+    fields: &[
+        ("description", 1, Encoding::String),
+        ("schema", 2, Encoding::Wrapped(&[1], &SCHEMA)),
+    ],
     extensions: 5,
 };
-static SCHEMA: Table = Table {
+static SCHEMA: Descriptor = Descriptor {
     fields: &[
-        ("$ref", 1, Form::Text),
-        ("format", 2, Form::Text),
-        ("title", 3, Form::Text),
-        ("description", 4, Form::Text),
-        ("default", 5, Form::Any),
-        ("multipleOf", 6, Form::Double),
-        ("maximum", 7, Form::Double),
-        ("exclusiveMaximum", 8, Form::Boolean),
-        ("minimum", 9, Form::Double),
-        ("exclusiveMinimum", 10, Form::Boolean),
-        ("maxLength", 11, Form::Integer),
-        ("minLength", 12, Form::Integer),
-        ("pattern", 13, Form::Text),
-        ("maxItems", 14, Form::Integer),
-        ("minItems", 15, Form::Integer),
-        ("uniqueItems", 16, Form::Boolean),
-        ("maxProperties", 17, Form::Integer),
-        ("minProperties", 18, Form::Integer),
-        ("required", 19, Form::Texts),
-        ("enum", 20, Form::Anys),
-        ("additionalProperties", 21, Form::SchemaOrBoolean),
-        ("type", 22, Form::StringList),
-        ("items", 23, Form::Within(&[1], &SCHEMA)),
-        ("allOf", 24, Form::Messages(&SCHEMA)),
-        ("properties", 25, Form::Pairs(1, &SCHEMA)),
-        ("example", 30, Form::Any),
+        ("$ref", 1, Encoding::String),
+        ("format", 2, Encoding::String),
+        ("title", 3, Encoding::String),
+        ("description", 4, Encoding::String),
+        ("default", 5, Encoding::Any),
+        ("multipleOf", 6, Encoding::Double),
+        ("maximum", 7, Encoding::Double),
+        ("exclusiveMaximum", 8, Encoding::Boolean),
+        ("minimum", 9, Encoding::Double),
+        ("exclusiveMinimum", 10, Encoding::Boolean),
+        ("maxLength", 11, Encoding::Integer),
+        ("minLength", 12, Encoding::Integer),
+        ("pattern", 13, Encoding::String),
+        ("maxItems", 14, Encoding::Integer),
+        ("minItems", 15, Encoding::Integer),
+        ("uniqueItems", 16, Encoding::Boolean),
+        ("maxProperties", 17, Encoding::Integer),
+        ("minProperties", 18, Encoding::Integer),
+        ("required", 19, Encoding::RepeatedString),
+        ("enum", 20, Encoding::RepeatedAny),
+        ("additionalProperties", 21, Encoding::SchemaOrBoolean),
+        ("type", 22, Encoding::StringList),
+        ("items", 23, Encoding::Wrapped(&[1], &SCHEMA)),
+        ("allOf", 24, Encoding::RepeatedMessage(&SCHEMA)),
+        ("properties", 25, Encoding::Map(1, &SCHEMA)),
+        ("example", 30, Encoding::Any),
     ],
     extensions: 31,
 };
@@ -179,130 +187,132 @@ static SCHEMA: Table = Table {
 #[must_use]
 pub fn encode(document: &Value) -> Vec<u8> {
     let mut out = Vec::new();
-    message(&DOCUMENT, document, &mut out);
+    put_fields(&DOCUMENT, document, &mut out);
     out
 }
 
-fn message(table: &'static Table, value: &Value, out: &mut Vec<u8>) {
+fn put_fields(descriptor: &'static Descriptor, value: &Value, out: &mut Vec<u8>) {
     let empty = Map::new();
     let members = value.as_object().unwrap_or(&empty);
-    for (name, number, form) in table.fields {
+    for (name, number, encoding) in descriptor.fields {
         // An unnamed oneof variant encodes the value itself. A parameter's variant is selected by
         // its `in` member.
-        let member = match (name, form) {
+        let member = match (name, encoding) {
             (&"", _) => Some(value),
-            (name, _) if std::ptr::eq(table, &raw const PARAMETER) => {
+            (name, _) if std::ptr::eq(descriptor, &raw const PARAMETER) => {
                 Some(value).filter(|value| value["in"] == **name)
             }
             (name, _) => members.get(*name),
         };
         if let Some(member) = member {
-            field(*number, *form, member, out);
+            put_field(*number, *encoding, member, out);
         }
     }
-    if table.extensions > 0 {
+    if descriptor.extensions > 0 {
         for (name, value) in members.iter().filter(|(name, _)| name.starts_with("x-")) {
             let mut pair = Vec::new();
-            bytes(1, name.as_bytes(), &mut pair);
-            any(2, value, &mut pair);
-            bytes(table.extensions, &pair, out);
+            put_bytes(1, name.as_bytes(), &mut pair);
+            put_any(2, value, &mut pair);
+            put_bytes(descriptor.extensions, &pair, out);
         }
     }
 }
 
-fn field(number: u32, form: Form, value: &Value, out: &mut Vec<u8>) {
+fn put_field(number: u32, encoding: Encoding, value: &Value, out: &mut Vec<u8>) {
     let items = || value.as_array().into_iter().flatten();
-    match form {
-        Form::Text => bytes(number, value.as_str().unwrap_or_default().as_bytes(), out),
-        Form::Texts => {
-            items().filter_map(Value::as_str).for_each(|text| bytes(number, text.as_bytes(), out))
-        }
-        Form::Boolean => integer(number, u64::from(value.as_bool().unwrap_or(false)), out),
-        Form::Integer => integer(number, value.as_i64().unwrap_or(0).cast_unsigned(), out),
-        Form::Double => {
-            varint(u64::from(number) << 3 | 1, out);
+    match encoding {
+        Encoding::String => put_bytes(number, value.as_str().unwrap_or_default().as_bytes(), out),
+        Encoding::RepeatedString => items()
+            .filter_map(Value::as_str)
+            .for_each(|text| put_bytes(number, text.as_bytes(), out)),
+        Encoding::Boolean => put_integer(number, u64::from(value.as_bool().unwrap_or(false)), out),
+        Encoding::Integer => put_integer(number, value.as_i64().unwrap_or(0).cast_unsigned(), out),
+        Encoding::Double => {
+            put_varint(u64::from(number) << 3 | 1, out);
             out.extend_from_slice(&value.as_f64().unwrap_or(0.0).to_le_bytes());
         }
-        Form::Any => any(number, value, out),
-        Form::Anys => items().for_each(|item| any(number, item, out)),
-        Form::Message(table) => nested(number, table, value, out),
-        Form::Messages(table) => items().for_each(|item| nested(number, table, item, out)),
-        Form::Pairs(inner, table) => {
+        Encoding::Any => put_any(number, value, out),
+        Encoding::RepeatedAny => items().for_each(|item| put_any(number, item, out)),
+        Encoding::Message(descriptor) => put_message(number, descriptor, value, out),
+        Encoding::RepeatedMessage(descriptor) => {
+            items().for_each(|item| put_message(number, descriptor, item, out))
+        }
+        Encoding::Map(inner, descriptor) => {
             let mut pairs = Vec::new();
             for (name, value) in value.as_object().into_iter().flatten() {
                 let mut pair = Vec::new();
-                bytes(1, name.as_bytes(), &mut pair);
-                nested(2, table, value, &mut pair);
-                bytes(inner, &pair, &mut pairs);
+                put_bytes(1, name.as_bytes(), &mut pair);
+                put_message(2, descriptor, value, &mut pair);
+                put_bytes(inner, &pair, &mut pairs);
             }
-            bytes(number, &pairs, out);
+            put_bytes(number, &pairs, out);
         }
-        Form::Within(path, table) => {
+        Encoding::Wrapped(path, descriptor) => {
             let mut inner = Vec::new();
-            message(table, value, &mut inner);
+            put_fields(descriptor, value, &mut inner);
             for step in path.iter().rev() {
                 let mut outer = Vec::new();
-                bytes(*step, &inner, &mut outer);
+                put_bytes(*step, &inner, &mut outer);
                 inner = outer;
             }
-            bytes(number, &inner, out);
+            put_bytes(number, &inner, out);
         }
-        Form::StringList => {
-            let mut words = Vec::new();
-            let several = items().filter_map(Value::as_str);
+        Encoding::StringList => {
+            let mut list = Vec::new();
+            let strings = items().filter_map(Value::as_str);
             value
                 .as_str()
                 .into_iter()
-                .chain(several)
-                .for_each(|word| bytes(1, word.as_bytes(), &mut words));
-            bytes(number, &words, out);
+                .chain(strings)
+                .for_each(|string| put_bytes(1, string.as_bytes(), &mut list));
+            put_bytes(number, &list, out);
         }
-        Form::SchemaOrBoolean => {
+        Encoding::SchemaOrBoolean => {
             let mut inner = Vec::new();
             match value.as_bool() {
-                Some(value) => integer(2, u64::from(value), &mut inner),
-                None => nested(1, &SCHEMA, value, &mut inner),
+                Some(value) => put_integer(2, u64::from(value), &mut inner),
+                None => put_message(1, &SCHEMA, value, &mut inner),
             }
-            bytes(number, &inner, out);
+            put_bytes(number, &inner, out);
         }
-        Form::Requirements => items().for_each(|requirement| {
+        Encoding::Requirements => items().for_each(|requirement| {
             let mut pairs = Vec::new();
             for (name, scopes) in requirement.as_object().into_iter().flatten() {
                 let mut pair = Vec::new();
-                bytes(1, name.as_bytes(), &mut pair);
-                field(2, Form::StringList, scopes, &mut pair);
-                bytes(1, &pair, &mut pairs);
+                put_bytes(1, name.as_bytes(), &mut pair);
+                put_field(2, Encoding::StringList, scopes, &mut pair);
+                put_bytes(1, &pair, &mut pairs);
             }
-            bytes(number, &pairs, out);
+            put_bytes(number, &pairs, out);
         }),
     }
 }
 
-fn nested(number: u32, table: &'static Table, value: &Value, out: &mut Vec<u8>) {
+fn put_message(number: u32, descriptor: &'static Descriptor, value: &Value, out: &mut Vec<u8>) {
     let mut inner = Vec::new();
-    message(table, value, &mut inner);
-    bytes(number, &inner, out);
+    put_fields(descriptor, value, &mut inner);
+    put_bytes(number, &inner, out);
 }
 
 /// Writes an arbitrary value as JSON text in an `Any` message.
-fn any(number: u32, value: &Value, out: &mut Vec<u8>) {
+fn put_any(number: u32, value: &Value, out: &mut Vec<u8>) {
     let mut inner = Vec::new();
-    bytes(2, format!("{value}\n").as_bytes(), &mut inner);
-    bytes(number, &inner, out);
+    put_bytes(2, format!("{value}\n").as_bytes(), &mut inner);
+    put_bytes(number, &inner, out);
 }
 
-fn bytes(number: u32, contents: &[u8], out: &mut Vec<u8>) {
-    varint(u64::from(number) << 3 | 2, out);
-    varint(contents.len() as u64, out);
+fn put_bytes(number: u32, contents: &[u8], out: &mut Vec<u8>) {
+    put_varint(u64::from(number) << 3 | 2, out);
+    put_varint(contents.len() as u64, out);
     out.extend_from_slice(contents);
 }
 
-fn integer(number: u32, value: u64, out: &mut Vec<u8>) {
-    varint(u64::from(number) << 3, out);
-    varint(value, out);
+fn put_integer(number: u32, value: u64, out: &mut Vec<u8>) {
+    put_varint(u64::from(number) << 3, out);
+    put_varint(value, out);
 }
 
-fn varint(mut value: u64, out: &mut Vec<u8>) {
+fn put_varint(mut value: u64, out: &mut Vec<u8>) {
     while value >= 0x80 {
         out.push((value & 0x7f) as u8 | 0x80);
         value >>= 7;

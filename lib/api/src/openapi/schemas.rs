@@ -14,14 +14,14 @@ const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 
 /// The OpenAPI version to generate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Style {
+pub(super) enum OpenApiVersion {
     /// Swagger 2.0.
     V2,
     /// OpenAPI 3.0.
     V3,
 }
 
-impl Style {
+impl OpenApiVersion {
     /// A `$ref` to the named type.
     pub(super) fn reference(self, name: &str) -> Value {
         match self {
@@ -67,28 +67,39 @@ pub(super) fn meta_type_name(kind: &str) -> String {
 
 /// Builds the schemas of these resources' request and response types, and of all types that they
 /// reference.
-pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
+pub(super) fn build(
+    resources: &[&Resource],
+    openapi_version: OpenApiVersion,
+) -> Map<String, Value> {
     let mut kinds: Vec<(&'static Type, Value)> = Vec::new();
     let mut schemas = Map::new();
     for resource in resources {
         let key = resource.key;
-        let own = (key.group, key.version);
-        kinds.extend(resource.type_().map(|type_| (type_, group_version_kind(own, key.kind))));
+        let group_version = (key.group, key.version);
+        kinds.extend(
+            resource.type_().map(|type_| (type_, group_version_kind(group_version, key.kind))),
+        );
         if let Some(served) = resource.strategy.custom()
             && let Some(name) = type_name(resource)
         {
-            let metadata = style.extensible_reference(&meta_type_name("ObjectMeta"));
-            schemas.insert(name, custom::schema(&served, &metadata, style == Style::V2));
+            let metadata = openapi_version.extensible_reference(&meta_type_name("ObjectMeta"));
+            schemas.insert(
+                name,
+                custom::schema(&served, &metadata, openapi_version == OpenApiVersion::V2),
+            );
         }
-        for part in resource.subresources {
-            let kind = group_version_kind(part.group_version.unwrap_or(own), part.kind);
-            kinds.extend(part.type_(&key).map(|type_| (type_, kind)));
+        for subresource in resource.subresources {
+            let kind = group_version_kind(
+                subresource.group_version.unwrap_or(group_version),
+                subresource.kind,
+            );
+            kinds.extend(subresource.type_(&key).map(|type_| (type_, kind)));
         }
         if resource.verbs.contains(&"list") {
-            schemas.insert(list_type_name(resource), list_schema(resource, style));
+            schemas.insert(list_type_name(resource), list_schema(resource, openapi_version));
         }
         if resource.verbs.contains(&"delete") {
-            kinds.extend(deletion_kinds(own));
+            kinds.extend(deletion_kinds(group_version));
         }
         if resource.verbs.contains(&"patch") {
             let text = "A patch to an object, in the format given by its media type.";
@@ -96,27 +107,30 @@ pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
                 .insert(meta_type_name("Patch"), json!({ "type": "object", "description": text }));
         }
     }
-    let mut wanted: Vec<&'static str> = kinds.iter().map(|(type_, _)| type_.name).collect();
+    let mut pending: Vec<&'static str> = kinds.iter().map(|(type_, _)| type_.name).collect();
     if !schemas.is_empty() {
         let shared = ["ListMeta", "ObjectMeta"].map(|kind| schema::find(&meta_type_name(kind)));
-        wanted.extend(shared.into_iter().flatten().map(|type_| type_.name));
+        pending.extend(shared.into_iter().flatten().map(|type_| type_.name));
     }
     let mut seen = BTreeSet::new();
-    while let Some(name) = wanted.pop() {
+    while let Some(name) = pending.pop() {
         if !seen.insert(name) {
             continue;
         }
         let Some(type_) = schema::find(name) else { continue };
         for field in &type_.fields {
-            collect(&field.shape, field.any, style, &mut wanted, &mut schemas);
+            collect(&field.shape, field.any, openapi_version, &mut pending, &mut schemas);
         }
-        let mut schema = type_schema(type_, style);
-        let mut group_version_kinds: Vec<&Value> =
-            kinds.iter().filter(|(known, _)| known.name == name).map(|(_, kind)| kind).collect();
+        let mut schema = type_schema(type_, openapi_version);
+        let mut group_version_kinds: Vec<&Value> = kinds
+            .iter()
+            .filter(|(candidate, _)| candidate.name == name)
+            .map(|(_, kind)| kind)
+            .collect();
         group_version_kinds.dedup();
-        let elsewhere = BY_TYPE.get(name);
+        let registered_gvk = GVK_BY_TYPE.get(name);
         if group_version_kinds.is_empty() {
-            group_version_kinds.extend(elsewhere);
+            group_version_kinds.extend(registered_gvk);
         }
         if !group_version_kinds.is_empty() {
             schema["x-kubernetes-group-version-kind"] = json!(group_version_kinds);
@@ -128,7 +142,7 @@ pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
 
 /// The GVK of each top-level type, by type name, for types referenced from another group's
 /// document.
-static BY_TYPE: LazyLock<HashMap<&'static str, Value>> = LazyLock::new(|| {
+static GVK_BY_TYPE: LazyLock<HashMap<&'static str, Value>> = LazyLock::new(|| {
     let kind = |resource: &'static Resource| {
         let key = resource.key;
         Some((resource.type_()?.name, group_version_kind((key.group, key.version), key.kind)))
@@ -137,11 +151,11 @@ static BY_TYPE: LazyLock<HashMap<&'static str, Value>> = LazyLock::new(|| {
 });
 
 /// The request and response types of a delete, `DeleteOptions` and `Status`, with their GVKs.
-fn deletion_kinds(own: (&str, &str)) -> Vec<(&'static Type, Value)> {
+fn deletion_kinds(group_version: (&str, &str)) -> Vec<(&'static Type, Value)> {
     let status = schema::find(&meta_type_name("Status"))
         .map(|type_| (type_, group_version_kind(("", "v1"), "Status")));
     let options = schema::find(&meta_type_name("DeleteOptions"));
-    let options = options.map(|type_| (type_, group_version_kind(own, "DeleteOptions")));
+    let options = options.map(|type_| (type_, group_version_kind(group_version, "DeleteOptions")));
     status.into_iter().chain(options).collect()
 }
 
@@ -149,34 +163,40 @@ pub(super) fn group_version_kind((group, version): (&str, &str), kind: &str) -> 
     json!({ "group": group, "version": version, "kind": kind })
 }
 
-/// Queues the struct types that a shape references in `wanted`, and adds opaque types directly to
+/// Queues the struct types that a shape references in `pending`, and adds opaque types directly to
 /// `schemas`.
 fn collect(
     shape: &Shape,
-    any: &str,
-    style: Style,
-    wanted: &mut Vec<&'static str>,
+    opaque_type: &str,
+    openapi_version: OpenApiVersion,
+    pending: &mut Vec<&'static str>,
     schemas: &mut Map<String, Value>,
 ) {
     match shape {
-        Shape::Object(name) => wanted.push(name),
-        Shape::List(item) | Shape::Map(item) => collect(item, any, style, wanted, schemas),
+        Shape::Object(name) => pending.push(name),
+        Shape::List(item) | Shape::Map(item) => {
+            collect(item, opaque_type, openapi_version, pending, schemas)
+        }
         Shape::Scalar(_) | Shape::Any => {
-            if let Some((name, schema)) = opaque(shape, any, style) {
+            if let Some((name, schema)) = opaque_schema(shape, opaque_type, openapi_version) {
                 schemas.entry(name).or_insert(schema);
             }
         }
     }
 }
 
-/// The name and schema of a named type without fields, such as Time or Quantity. `any` is the type
-/// name for `Shape::Any`.
-fn opaque(shape: &Shape, any: &str, style: Style) -> Option<(String, Value)> {
-    let either = |format: Option<&str>, types: [&str; 2]| {
-        let mut schema = match style {
-            Style::V3 => json!({ "oneOf": types.map(|type_| json!({ "type": type_ })) }),
+/// The name and schema of a named type without fields, such as Time or Quantity. `opaque_type` is
+/// the type name for `Shape::Any`.
+fn opaque_schema(
+    shape: &Shape,
+    opaque_type: &str,
+    openapi_version: OpenApiVersion,
+) -> Option<(String, Value)> {
+    let one_of = |format: Option<&str>, types: [&str; 2]| {
+        let mut schema = match openapi_version {
+            OpenApiVersion::V3 => json!({ "oneOf": types.map(|type_| json!({ "type": type_ })) }),
             // OpenAPI v2 has no `oneOf`, so these types are declared as strings.
-            Style::V2 => json!({ "type": "string" }),
+            OpenApiVersion::V2 => json!({ "type": "string" }),
         };
         if let Some(format) = format {
             schema["format"] = format.into();
@@ -186,8 +206,10 @@ fn opaque(shape: &Shape, any: &str, style: Style) -> Option<(String, Value)> {
     Some(match shape {
         // Values in CRD schemas can have any type. Other schemaless values, such as RawExtension,
         // are objects.
-        Shape::Any if any.contains(".apiextensions.") => (any.to_owned(), json!({})),
-        Shape::Any => (any.to_owned(), json!({ "type": "object" })),
+        Shape::Any if opaque_type.contains(".apiextensions.") => {
+            (opaque_type.to_owned(), json!({}))
+        }
+        Shape::Any => (opaque_type.to_owned(), json!({ "type": "object" })),
         Shape::Scalar(Scalar::Time) => {
             (meta_type_name("Time"), json!({ "type": "string", "format": "date-time" }))
         }
@@ -196,17 +218,17 @@ fn opaque(shape: &Shape, any: &str, style: Style) -> Option<(String, Value)> {
         }
         Shape::Scalar(Scalar::Quantity) => (
             "io.k8s.apimachinery.pkg.api.resource.Quantity".to_owned(),
-            either(None, ["string", "number"]),
+            one_of(None, ["string", "number"]),
         ),
         Shape::Scalar(Scalar::IntOrString) => (
             "io.k8s.apimachinery.pkg.util.intstr.IntOrString".to_owned(),
-            either(Some("int-or-string"), ["integer", "string"]),
+            one_of(Some("int-or-string"), ["integer", "string"]),
         ),
         _ => return None,
     })
 }
 
-fn type_schema(type_: &Type, style: Style) -> Value {
+fn type_schema(type_: &Type, openapi_version: OpenApiVersion) -> Value {
     let mut schema = json!({ "type": "object" });
     if let Some(text) = describe::type_(type_) {
         schema["description"] = text.into();
@@ -215,7 +237,7 @@ fn type_schema(type_: &Type, style: Style) -> Value {
         let properties: Map<_, _> = type_
             .fields
             .iter()
-            .map(|field| (field.name.to_owned(), property(type_, field, style)))
+            .map(|field| (field.name.to_owned(), property(type_, field, openapi_version)))
             .collect();
         schema["properties"] = Value::Object(properties);
     }
@@ -230,8 +252,8 @@ fn type_schema(type_: &Type, style: Style) -> Value {
     schema
 }
 
-fn property(type_: &Type, field: &Field, style: Style) -> Value {
-    let mut property = shape_schema(&field.shape, field.any, style, true);
+fn property(type_: &Type, field: &Field, openapi_version: OpenApiVersion) -> Value {
+    let mut property = shape_schema(&field.shape, field.any, openapi_version, true);
     if let Some(text) = describe::field(type_, field) {
         property["description"] = text.into();
     }
@@ -248,40 +270,52 @@ fn property(type_: &Type, field: &Field, style: Style) -> Value {
         property["x-kubernetes-list-map-keys"] = json!(field.list_keys);
     }
     // Kubernetes omits defaults from its OpenAPI v2 document.
-    if style == Style::V3
+    if openapi_version == OpenApiVersion::V3
         && let Some(default) = field.default_value()
     {
         property["default"] = default;
     }
-    let words = field.words();
-    if !words.is_empty() {
+    let enum_values = field.words();
+    if !enum_values.is_empty() {
         let text = match field.shape {
             Shape::List(_) => &mut property["items"],
             Shape::Map(_) => &mut property["additionalProperties"],
             _ => &mut property,
         };
-        text["enum"] = json!(words);
+        text["enum"] = json!(enum_values);
     }
     property
 }
 
 /// `extended` indicates that the caller will add sibling keywords.
-fn shape_schema(shape: &Shape, any: &str, style: Style, extended: bool) -> Value {
+fn shape_schema(
+    shape: &Shape,
+    opaque_type: &str,
+    openapi_version: OpenApiVersion,
+    extended: bool,
+) -> Value {
     let reference = |name: &str| {
-        if extended { style.extensible_reference(name) } else { style.reference(name) }
+        if extended {
+            openapi_version.extensible_reference(name)
+        } else {
+            openapi_version.reference(name)
+        }
     };
-    if let Some((name, _)) = opaque(shape, any, style) {
+    if let Some((name, _)) = opaque_schema(shape, opaque_type, openapi_version) {
         return reference(&name);
     }
     match shape {
         Shape::Object(name) => reference(name),
         Shape::List(item) => {
-            json!({ "type": "array", "items": shape_schema(item, any, style, false) })
+            json!({
+                "type": "array",
+                "items": shape_schema(item, opaque_type, openapi_version, false),
+            })
         }
         Shape::Map(item) => {
             json!({
                 "type": "object",
-                "additionalProperties": shape_schema(item, any, style, false),
+                "additionalProperties": shape_schema(item, opaque_type, openapi_version, false),
             })
         }
         Shape::Any => json!({ "type": "object" }),
@@ -296,11 +330,11 @@ fn shape_schema(shape: &Shape, any: &str, style: Style, extended: bool) -> Value
     }
 }
 
-fn list_schema(resource: &Resource, style: Style) -> Value {
+fn list_schema(resource: &Resource, openapi_version: OpenApiVersion) -> Value {
     let key = resource.key;
-    let item = style.reference(&type_name(resource).unwrap_or_default());
-    let mut metadata = style.extensible_reference(&meta_type_name("ListMeta"));
-    if style == Style::V3 {
+    let item = openapi_version.reference(&type_name(resource).unwrap_or_default());
+    let mut metadata = openapi_version.extensible_reference(&meta_type_name("ListMeta"));
+    if openapi_version == OpenApiVersion::V3 {
         metadata["default"] = json!({});
     }
     let mut list = json!({

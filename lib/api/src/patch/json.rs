@@ -3,8 +3,8 @@
 use json_patch::{Patch, PatchOperation};
 use serde_json::Value;
 
-use super::reason::reason;
-use crate::decode::{go_syntax_error, go_value};
+use super::json_errors::failure_message;
+use crate::decode::{go_json_type, go_syntax_error};
 use crate::status::Status;
 
 /// Maximum number of operations in a patch, as in Kubernetes.
@@ -23,10 +23,13 @@ const DEPTH_MAX: usize = 127;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JsonPatchError {
     /// The patch cannot be decoded.
+    #[deprecated(note = "Unreadable=>Malformed")]
     Unreadable(String),
     /// The patch exceeds a limit, which the string describes.
+    #[deprecated(note = "TooMuch=>LimitExceeded")]
     TooMuch(String),
     /// An operation cannot be applied to the object.
+    #[deprecated(note = "Unfit=>OperationFailed")]
     Unfit(String),
 }
 
@@ -34,11 +37,11 @@ pub enum JsonPatchError {
 impl From<JsonPatchError> for Status {
     fn from(error: JsonPatchError) -> Self {
         match error {
-            JsonPatchError::Unreadable(why) => {
-                Self::bad_request(format!("error decoding patch: {why}"))
+            JsonPatchError::Unreadable(reason) => {
+                Self::bad_request(format!("error decoding patch: {reason}"))
             }
-            JsonPatchError::TooMuch(what) => {
-                let message = format!("Request entity too large: The allowed maximum {what}");
+            JsonPatchError::TooMuch(limit) => {
+                let message = format!("Request entity too large: The allowed maximum {limit}");
                 Self::failure(413, "RequestEntityTooLarge", message)
             }
             JsonPatchError::Unfit(_) => unprocessable(),
@@ -51,15 +54,16 @@ impl From<JsonPatchError> for Status {
 /// # Errors
 /// The patch is malformed, exceeds a limit or has a failing operation, including a failed `test`.
 pub fn json_patch(object: &Value, body: &[u8]) -> Result<Value, JsonPatchError> {
-    run(object, body).map_err(|failure| failure.error)
+    apply_operations(object, body).map_err(|failure| failure.error)
 }
 
 /// Applies a JSON patch, or returns `None` if a `test` operation fails.
+#[deprecated(note = "json_patch_if_tests_hold=>json_patch_if_tests_pass")]
 pub fn json_patch_if_tests_hold(
     object: &Value,
     body: &[u8],
 ) -> Result<Option<Value>, JsonPatchError> {
-    match run(object, body) {
+    match apply_operations(object, body) {
         Ok(patched) => Ok(Some(patched)),
         Err(failure) if failure.is_failed_test => Ok(None),
         Err(failure) => Err(failure.error),
@@ -69,22 +73,22 @@ pub fn json_patch_if_tests_hold(
 /// Parses the operations of a patch. A missing `value` is treated as null, because clients omit
 /// empty values.
 fn operations(body: &[u8]) -> Result<Vec<Value>, JsonPatchError> {
-    let unlike = |value: &Value, wanted: &str| {
-        let value = go_value(value);
+    let wrong_type = |value: &Value, type_prefix: &str| {
+        let value = go_json_type(value);
         JsonPatchError::Unreadable(format!(
-            "json: cannot unmarshal {value} into Go value of type {wanted}handlers.jsonPatchOp"
+            "json: cannot unmarshal {value} into Go value of type {type_prefix}handlers.jsonPatchOp"
         ))
     };
     let mut operations = match serde_json::from_slice(body) {
         Ok(Value::Array(operations)) => operations,
         Ok(Value::Null) => Vec::new(),
-        Ok(other) => return Err(unlike(&other, "[]")),
+        Ok(other) => return Err(wrong_type(&other, "[]")),
         Err(error) => return Err(JsonPatchError::Unreadable(go_syntax_error(&error, body))),
     };
     if let Some(other) =
         operations.iter().find(|operation| !operation.is_object() && !operation.is_null())
     {
-        return Err(unlike(other, ""));
+        return Err(wrong_type(other, ""));
     }
     for operation in operations.iter_mut().filter_map(Value::as_object_mut) {
         operation.entry("value").or_insert(Value::Null);
@@ -98,9 +102,9 @@ struct Failure {
     is_failed_test: bool,
 }
 
-fn run(object: &Value, body: &[u8]) -> Result<Value, Failure> {
-    let refuse = |error| Failure { error, is_failed_test: false };
-    let operations = operations(body).map_err(refuse)?;
+fn apply_operations(object: &Value, body: &[u8]) -> Result<Value, Failure> {
+    let fail = |error| Failure { error, is_failed_test: false };
+    let operations = operations(body).map_err(fail)?;
     let unknown = operations.iter().find_map(|operation| {
         let kind = operation["op"].as_str().unwrap_or("unknown");
         (!["add", "remove", "replace", "move", "copy", "test"].contains(&kind))
@@ -111,27 +115,25 @@ fn run(object: &Value, body: &[u8]) -> Result<Value, Failure> {
         // An unknown `op` or a missing member is reported as a failed operation instead of a
         // decoding error.
         Err(error) => {
-            return Err(refuse(JsonPatchError::Unfit(
-                unknown.unwrap_or_else(|| error.to_string()),
-            )));
+            return Err(fail(JsonPatchError::Unfit(unknown.unwrap_or_else(|| error.to_string()))));
         }
     };
     if patch.len() > OPERATIONS_MAX {
-        let what = format!("operations in a JSON patch is {OPERATIONS_MAX}, got {}", patch.len());
-        return Err(refuse(JsonPatchError::TooMuch(what)));
+        let limit = format!("operations in a JSON patch is {OPERATIONS_MAX}, got {}", patch.len());
+        return Err(fail(JsonPatchError::TooMuch(limit)));
     }
     let mut patched = object.clone();
-    let mut work = Work::default();
+    let mut cost = Cost::default();
     for operation in patch.iter() {
-        if change(&mut patched, operation, &mut work).is_none() {
+        if apply_operation(&mut patched, operation, &mut cost).is_none() {
             return Err(Failure {
-                error: JsonPatchError::Unfit(reason(&patched, operation)),
+                error: JsonPatchError::Unfit(failure_message(&patched, operation)),
                 is_failed_test: fails_test(&patched, operation),
             });
         }
-        if work.moved_items > MOVED_ITEMS_MAX {
-            let what = format!("items that a JSON patch moves is {MOVED_ITEMS_MAX}");
-            return Err(refuse(JsonPatchError::TooMuch(what)));
+        if cost.moved_items > MOVED_ITEMS_MAX {
+            let limit = format!("items that a JSON patch moves is {MOVED_ITEMS_MAX}");
+            return Err(fail(JsonPatchError::TooMuch(limit)));
         }
     }
     Ok(patched)
@@ -148,7 +150,7 @@ fn fails_test(document: &Value, operation: &PatchOperation) -> bool {
 /// Counts the bytes copied and items moved by a patch. These need their own limits, because a small
 /// patch can cause a lot of either.
 #[derive(Default)]
-struct Work {
+struct Cost {
     copied_bytes: usize,
     moved_items: usize,
 }
@@ -156,35 +158,41 @@ struct Work {
 /// Applies one operation, or returns `None` if it fails. Includes Kubernetes' extensions to the
 /// RFC: a missing map key reads as null and can be replaced, and a negative index counts from the
 /// end of the list.
-fn change(document: &mut Value, operation: &PatchOperation, work: &mut Work) -> Option<()> {
+fn apply_operation(
+    document: &mut Value,
+    operation: &PatchOperation,
+    cost: &mut Cost,
+) -> Option<()> {
     match operation {
-        PatchOperation::Add(add) => put(document, add.path.as_str(), add.value.clone(), work),
-        PatchOperation::Remove(remove) => take(document, remove.path.as_str(), work).map(drop),
+        PatchOperation::Add(add) => add_value(document, add.path.as_str(), add.value.clone(), cost),
+        PatchOperation::Remove(remove) => {
+            remove_value(document, remove.path.as_str(), cost).map(drop)
+        }
         PatchOperation::Replace(replace) if replace.path.as_str().is_empty() => {
             *document = Some(replace.value.clone())
                 .filter(|value| value.is_object() || value.is_array())?;
             Some(())
         }
         PatchOperation::Replace(replace) => {
-            is_within_depth(replace.path.as_str(), &replace.value, work).then_some(())?;
-            match find(document, replace.path.as_str())? {
-                (Value::Array(items), step) => {
-                    let at = index(&step, items.len())?;
-                    *items.get_mut(at)? = replace.value.clone();
+            is_within_depth(replace.path.as_str(), &replace.value, cost).then_some(())?;
+            match find_parent(document, replace.path.as_str())? {
+                (Value::Array(items), segment) => {
+                    let position = index(&segment, items.len())?;
+                    *items.get_mut(position)? = replace.value.clone();
                 }
-                (map, step) => drop(map.as_object_mut()?.insert(step, replace.value.clone())),
+                (map, segment) => drop(map.as_object_mut()?.insert(segment, replace.value.clone())),
             }
             Some(())
         }
         PatchOperation::Move(from) => {
-            let value = take(document, from.from.as_str(), work)?;
-            put(document, from.path.as_str(), value, work)
+            let value = remove_value(document, from.from.as_str(), cost)?;
+            add_value(document, from.path.as_str(), value, cost)
         }
         PatchOperation::Copy(copy) => {
             let value = read(document, copy.from.as_str())?.clone();
-            work.copied_bytes += value.to_string().len();
-            (work.copied_bytes <= COPIED_BYTES_MAX)
-                .then(|| put(document, copy.path.as_str(), value, work))?
+            cost.copied_bytes += value.to_string().len();
+            (cost.copied_bytes <= COPIED_BYTES_MAX)
+                .then(|| add_value(document, copy.path.as_str(), value, cost))?
         }
         PatchOperation::Test(test) => {
             let found = if test.path.as_str().is_empty() {
@@ -198,26 +206,27 @@ fn change(document: &mut Value, operation: &PatchOperation, work: &mut Work) -> 
 }
 
 /// Returns the parent map or list of a path, and the last path segment.
-fn find<'a>(document: &'a mut Value, path: &str) -> Option<(&'a mut Value, String)> {
-    let mut steps = path.split('/').skip(1).map(|step| step.replace("~1", "/").replace("~0", "~"));
-    let mut here = document;
-    let mut last = steps.next()?;
-    for next in steps {
-        here = match here {
+fn find_parent<'a>(document: &'a mut Value, path: &str) -> Option<(&'a mut Value, String)> {
+    let mut segments =
+        path.split('/').skip(1).map(|segment| segment.replace("~1", "/").replace("~0", "~"));
+    let mut current = document;
+    let mut last = segments.next()?;
+    for next in segments {
+        current = match current {
             Value::Array(items) => {
-                let at = index(&last, items.len())?;
-                items.get_mut(at)?
+                let position = index(&last, items.len())?;
+                items.get_mut(position)?
             }
             other => other.as_object_mut()?.get_mut(&last)?,
         };
         last = next;
     }
-    (here.is_object() || here.is_array()).then_some((here, last))
+    (current.is_object() || current.is_array()).then_some((current, last))
 }
 
 /// Parses a list index. A negative index counts back from `length`.
-fn index(step: &str, length: usize) -> Option<usize> {
-    let number: isize = step.parse().ok()?;
+fn index(segment: &str, length: usize) -> Option<usize> {
+    let number: isize = segment.parse().ok()?;
     if number < 0 {
         length.checked_sub(number.unsigned_abs())
     } else {
@@ -226,56 +235,59 @@ fn index(step: &str, length: usize) -> Option<usize> {
 }
 
 fn read<'a>(document: &'a mut Value, path: &str) -> Option<&'a Value> {
-    match find(document, path)? {
-        (Value::Array(items), step) => items.get(index(&step, items.len())?),
-        (map, step) => Some(map.get(&step).unwrap_or(&Value::Null)),
+    match find_parent(document, path)? {
+        (Value::Array(items), segment) => items.get(index(&segment, items.len())?),
+        (map, segment) => Some(map.get(&segment).unwrap_or(&Value::Null)),
     }
 }
 
 /// Whether placing `value` at `path` stays within the depth limit. The check traverses the whole
 /// value, so each nested value is added to `work.moved_items`.
-fn is_within_depth(path: &str, value: &Value, work: &mut Work) -> bool {
-    fn fits(value: &Value, levels: usize, work: &mut Work) -> bool {
-        work.moved_items += 1;
+fn is_within_depth(path: &str, value: &Value, cost: &mut Cost) -> bool {
+    fn fits(value: &Value, levels: usize, cost: &mut Cost) -> bool {
+        cost.moved_items += 1;
         match value {
             Value::Array(items) => {
-                levels > 0 && items.iter().all(|item| fits(item, levels - 1, work))
+                levels > 0 && items.iter().all(|item| fits(item, levels - 1, cost))
             }
             Value::Object(map) => {
-                levels > 0 && map.values().all(|item| fits(item, levels - 1, work))
+                levels > 0 && map.values().all(|item| fits(item, levels - 1, cost))
             }
             _ => true,
         }
     }
-    DEPTH_MAX.checked_sub(path.matches('/').count()).is_some_and(|levels| fits(value, levels, work))
+    DEPTH_MAX.checked_sub(path.matches('/').count()).is_some_and(|levels| fits(value, levels, cost))
 }
 
-fn put(document: &mut Value, path: &str, value: Value, work: &mut Work) -> Option<()> {
-    is_within_depth(path, &value, work).then_some(())?;
-    match find(document, path)? {
-        (Value::Array(items), step) if step == "-" => items.push(value),
-        (Value::Array(items), step) => {
-            let at = index(&step, items.len() + 1).filter(|at| *at <= items.len())?;
-            work.moved_items += items.len() - at;
-            items.insert(at, value);
+fn add_value(document: &mut Value, path: &str, value: Value, cost: &mut Cost) -> Option<()> {
+    is_within_depth(path, &value, cost).then_some(())?;
+    match find_parent(document, path)? {
+        (Value::Array(items), segment) if segment == "-" => items.push(value),
+        (Value::Array(items), segment) => {
+            let position =
+                index(&segment, items.len() + 1).filter(|position| *position <= items.len())?;
+            cost.moved_items += items.len() - position;
+            items.insert(position, value);
         }
-        (map, step) => drop(map.as_object_mut()?.insert(step, value)),
+        (map, segment) => drop(map.as_object_mut()?.insert(segment, value)),
     }
     Some(())
 }
 
-fn take(document: &mut Value, path: &str, work: &mut Work) -> Option<Value> {
-    match find(document, path)? {
-        (Value::Array(items), step) => {
-            let at = index(&step, items.len()).filter(|at| *at < items.len())?;
-            work.moved_items += items.len() - at;
-            Some(items.remove(at))
+fn remove_value(document: &mut Value, path: &str, cost: &mut Cost) -> Option<Value> {
+    match find_parent(document, path)? {
+        (Value::Array(items), segment) => {
+            let position =
+                index(&segment, items.len()).filter(|position| *position < items.len())?;
+            cost.moved_items += items.len() - position;
+            Some(items.remove(position))
         }
-        (map, step) => map.as_object_mut()?.remove(&step),
+        (map, segment) => map.as_object_mut()?.remove(&segment),
     }
 }
 
 /// Kubernetes' generic 422 error for a patch that cannot be applied. It includes no details.
+#[deprecated(note = "unprocessable=>unprocessable_error")]
 pub(super) fn unprocessable() -> Status {
     let mut status = Status::failure(
         422,

@@ -16,19 +16,19 @@ pub(super) fn merge(document: &mut Value, patch: Value) {
             }
         }
         (document, mut patch) => {
-            without_nulls(&mut patch);
+            remove_nulls(&mut patch);
             *document = patch;
         }
     }
 }
 
-fn without_nulls(value: &mut Value) {
+fn remove_nulls(value: &mut Value) {
     match value {
         Value::Object(members) => {
             members.retain(|_, member| !member.is_null());
-            members.values_mut().for_each(without_nulls);
+            members.values_mut().for_each(remove_nulls);
         }
-        Value::Array(items) => items.iter_mut().for_each(without_nulls),
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
         _ => {}
     }
 }

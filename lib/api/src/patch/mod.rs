@@ -9,30 +9,32 @@
 //!
 //! <https://kubernetes.io/docs/tasks/manage-kubernetes-objects/update-api-object-kubectl-patch/>
 
-mod identity;
 mod json;
+mod json_errors;
 mod merge;
-mod reason;
 mod strategic;
+mod type_meta;
 mod warnings;
 
 use serde_json::Value;
 
-use crate::decode::{DecodeError, go_value};
-use crate::decode::{
-    Dialect, FieldValidation, go_syntax_error, parse_with, strict_error, walk_changes,
+use crate::{
+    decode::{
+        DecodeError, Dialect, FieldValidation, go_json_type, go_syntax_error, parse_with,
+        strict_error, walk_changes,
+    },
+    field::FieldError,
+    go, managed,
+    schema::Type,
+    status::Status,
 };
-use crate::field::FieldError;
-use crate::schema::Type;
-use crate::status::Status;
-use crate::{go, managed};
 
 pub use crate::go::go_type;
-pub(crate) use identity::check_custom;
-pub use identity::nameless;
 pub use json::{JsonPatchError, json_patch, json_patch_if_tests_hold};
 pub use strategic::strategic_merge;
-pub(crate) use warnings::notes;
+pub(crate) use type_meta::check_custom;
+pub use type_meta::nameless;
+pub(crate) use warnings::strict_errors;
 
 /// The patch format, determined by the request's media type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,9 +80,9 @@ pub fn apply(
     type_: &'static Type,
     validation: FieldValidation,
 ) -> Result<Patched, Status> {
-    let (mut patched, mut strict, dialect) = match patch_type {
+    let (mut patched, mut errors, dialect) = match patch_type {
         PatchType::Json => {
-            (json_patch(object, body)?, notes(patch_type, body, validation), Dialect::Json)
+            (json_patch(object, body)?, strict_errors(patch_type, body, validation), Dialect::Json)
         }
         PatchType::Merge => {
             let (patched, duplicates) = merge_patch(object, body)?;
@@ -93,30 +95,30 @@ pub fn apply(
         }
     };
     if patch_type != PatchType::Strategic {
-        identity::check(&mut patched, object)?;
+        type_meta::check(&mut patched, object)?;
     }
-    let (mut patched, findings) = walk_changes(patched, object, type_, dialect);
+    let (mut patched, problems) = walk_changes(patched, object, type_, dialect);
     // The error for a strategic merge patch quotes the patch, and the others quote the patched
     // object. Both are recomputed here.
-    let refused = |error: String| match patch_type {
+    let invalid_patch = |error: String| match patch_type {
         PatchType::Strategic => {
-            refuse(&go::print(&parse_object(body).unwrap_or_default().0), error)
+            invalid_patch_error(&go::print(&parse_object(body).unwrap_or_default().0), error)
         }
         PatchType::Json | PatchType::Merge => match apply_untyped(patch_type, object, body) {
-            Ok(patched) => refuse(&patched.to_string(), error),
+            Ok(patched) => invalid_patch_error(&patched.to_string(), error),
             Err(status) => status,
         },
     };
-    if let Some(error) = findings.error {
-        return Err(refused(error));
+    if let Some(error) = problems.error {
+        return Err(invalid_patch(error));
     }
     if patch_type == PatchType::Strategic {
-        identity::restore(&mut patched, object);
+        type_meta::restore(&mut patched, object);
     }
-    strict.extend(findings.strict);
+    errors.extend(problems.strict);
     match validation {
-        FieldValidation::Strict if !strict.is_empty() => Err(refused(strict_error(&strict))),
-        FieldValidation::Warn => Ok(Patched { object: patched, warnings: strict }),
+        FieldValidation::Strict if !errors.is_empty() => Err(invalid_patch(strict_error(&errors))),
+        FieldValidation::Warn => Ok(Patched { object: patched, warnings: errors }),
         FieldValidation::Strict | FieldValidation::Ignore => {
             Ok(Patched { object: patched, warnings: Vec::new() })
         }
@@ -130,10 +132,10 @@ pub fn clean(
     type_: &'static Type,
     config: &Value,
 ) -> Result<Value, Status> {
-    let (object, findings) =
+    let (object, problems) =
         walk_changes(object, live.unwrap_or(&Value::Null), type_, Dialect::Converter);
-    match findings.error {
-        Some(error) => Err(managed::refuse_result(config, &error)),
+    match problems.error {
+        Some(error) => Err(managed::undecodable_result_error(config, &error)),
         None => Ok(object),
     }
 }
@@ -171,8 +173,8 @@ pub fn unsupported_for_custom() -> Status {
 }
 
 /// The 422 error for a patch whose result does not decode as the kind.
-pub(crate) fn refuse(shown: &str, error: String) -> Status {
-    Status::invalid("", "", "", &[FieldError::invalid("patch", &shown.into(), error)])
+pub(crate) fn invalid_patch_error(quoted_value: &str, error: String) -> Status {
+    Status::invalid("", "", "", &[FieldError::invalid("patch", &quoted_value.into(), error)])
 }
 
 fn parse_object(body: &[u8]) -> Result<(Value, Vec<String>), DecodeError> {
@@ -180,7 +182,7 @@ fn parse_object(body: &[u8]) -> Result<(Value, Vec<String>), DecodeError> {
         .map_err(|error| DecodeError::Syntax(go_syntax_error(&error, body)))?;
     if !patch.is_object() {
         return Err(DecodeError::WrongType {
-            json_type: go_value(&patch),
+            json_type: go_json_type(&patch),
             go_type: "map[string]interface {}",
         });
     }

@@ -22,7 +22,7 @@ const SET_ELEMENT_ORDER: &str = "$setElementOrder";
 const DELETE_FROM_LIST: &str = "$deleteFromPrimitiveList";
 /// Limit on the total number of values in repeatedly merged items. Each repetition of a merge key
 /// costs the item's full size.
-const MERGED_AGAIN_MAX: usize = 1_000_000;
+const REMERGED_VALUES_MAX: usize = 1_000_000;
 
 /// An error from applying a strategic merge patch.
 #[derive(Debug)]
@@ -37,35 +37,35 @@ enum MergeError {
     Other(String),
 }
 
-type Merged<T> = Result<T, MergeError>;
+type MergeResult<T> = Result<T, MergeError>;
 
 /// Counts the cost of merging the same list item repeatedly. The size limits of the patch and the
 /// object do not bound this cost.
 #[derive(Default)]
-struct Work {
-    merged_again: usize,
+struct Cost {
+    remerged_values: usize,
 }
 
-impl Work {
-    /// Adds the item's size to the cost, and fails above `MERGED_AGAIN_MAX`. Called when the item's
-    /// merge key already appeared in the patch.
-    fn merge_again(&mut self, item: &Value) -> Merged<()> {
-        self.merged_again += size(item);
-        if self.merged_again > MERGED_AGAIN_MAX { Err(MergeError::TooLarge) } else { Ok(()) }
+impl Cost {
+    /// Adds the item's size to the cost, and fails above `REMERGED_VALUES_MAX`. Called when the
+    /// item's merge key already appeared in the patch.
+    fn charge_remerge(&mut self, item: &Value) -> MergeResult<()> {
+        self.remerged_values += size(item);
+        if self.remerged_values > REMERGED_VALUES_MAX { Err(MergeError::TooLarge) } else { Ok(()) }
     }
 }
 
 /// Counts a value and all values nested in it. Every 64 bytes of a string or key count as one more
 /// value.
 fn size(value: &Value) -> usize {
-    const BYTES_A_VALUE: usize = 64;
+    const BYTES_PER_VALUE: usize = 64;
     1 + match value {
         Value::Object(members) => members
             .iter()
-            .map(|(name, member)| name.len() / BYTES_A_VALUE + size(member))
+            .map(|(name, member)| name.len() / BYTES_PER_VALUE + size(member))
             .sum::<usize>(),
         Value::Array(items) => items.iter().map(size).sum::<usize>(),
-        Value::String(text) => text.len() / BYTES_A_VALUE,
+        Value::String(text) => text.len() / BYTES_PER_VALUE,
         _ => 0,
     }
 }
@@ -80,16 +80,16 @@ pub fn strategic_merge(object: Value, patch: Value, type_: &'static Type) -> Res
         return Err(Status::bad_request("invalid JSON document"));
     };
     let merged =
-        merge_map(object, patch, Schema::Type(type_), &mut Work::default()).map_err(|refusal| {
-            match refusal {
+        merge_map(object, patch, Schema::Type(type_), &mut Cost::default()).map_err(|error| {
+            match error {
                 MergeError::Malformed(message) => Status::bad_request(message),
                 MergeError::Unsupported => unprocessable(),
                 MergeError::TooLarge => {
-                    let what = format!(
+                    let limit = format!(
                         "size of the list items that a strategic merge patch repeats is \
-                         {MERGED_AGAIN_MAX} values"
+                         {REMERGED_VALUES_MAX} values"
                     );
-                    Status::from(JsonPatchError::TooMuch(what))
+                    Status::from(JsonPatchError::TooMuch(limit))
                 }
                 MergeError::Other(message) => Status::failure(500, "", message),
             }
@@ -116,7 +116,7 @@ struct Member {
 }
 
 impl Schema {
-    fn of(shape: &'static Shape) -> Self {
+    fn from_shape(shape: &'static Shape) -> Self {
         match shape {
             Shape::Object(name) => schema::find(name).map_or(Self::Unknown, Self::Type),
             Shape::Map(item) => Self::Members(item),
@@ -124,7 +124,7 @@ impl Schema {
         }
     }
 
-    fn member(self, name: &str) -> Merged<Member> {
+    fn member(self, name: &str) -> MergeResult<Member> {
         match self {
             Self::Type(type_) => match type_.field(name) {
                 Some(field) => Ok(Member { shape: &field.shape, field: Some(field) }),
@@ -156,7 +156,7 @@ impl Member {
 
     /// Schema of a list's items.
     fn items(self) -> Schema {
-        if let Shape::List(item) = self.shape { Schema::of(item) } else { Schema::Unknown }
+        if let Shape::List(item) = self.shape { Schema::from_shape(item) } else { Schema::Unknown }
     }
 }
 
@@ -164,8 +164,8 @@ fn merge_map(
     mut original: Map<String, Value>,
     mut patch: Map<String, Value>,
     schema: Schema,
-    work: &mut Work,
-) -> Merged<Map<String, Value>> {
+    cost: &mut Cost,
+) -> MergeResult<Map<String, Value>> {
     if let Some(directive) = patch.get(DIRECTIVE) {
         return match directive.as_str() {
             Some("replace") => {
@@ -177,9 +177,9 @@ fn merge_map(
         };
     }
     retain_keys(&mut original, &mut patch)?;
-    list::merge_ordered_lists(&mut original, &mut patch, schema, work)?;
+    list::merge_ordered_lists(&mut original, &mut patch, schema, cost)?;
     for (key, value) in patch {
-        merge_member(&mut original, key, value, schema, work)?;
+        merge_member(&mut original, key, value, schema, cost)?;
     }
     Ok(original)
 }
@@ -189,10 +189,10 @@ fn merge_member(
     key: String,
     value: Value,
     schema: Schema,
-    work: &mut Work,
-) -> Merged<()> {
-    let deleted_from = key.starts_with(DELETE_FROM_LIST);
-    let key = if deleted_from {
+    cost: &mut Cost,
+) -> MergeResult<()> {
+    let is_delete_directive = key.starts_with(DELETE_FROM_LIST);
+    let key = if is_delete_directive {
         let name = key.strip_prefix(DELETE_FROM_LIST).and_then(|rest| rest.strip_prefix('/'));
         name.ok_or(MergeError::Malformed("invalid patch format of primitive list"))?.to_owned()
     } else {
@@ -208,21 +208,25 @@ fn merge_member(
             if member.replaces_map() {
                 *members = patch;
             } else {
-                *members =
-                    merge_map(std::mem::take(members), patch, Schema::of(member.shape), work)?;
+                *members = merge_map(
+                    std::mem::take(members),
+                    patch,
+                    Schema::from_shape(member.shape),
+                    cost,
+                )?;
             }
         }
         (Some(Value::Array(items)), Value::Array(patch)) => {
             let member = schema.member(&key)?;
-            *items = if deleted_from {
+            *items = if is_delete_directive {
                 list::delete_from(std::mem::take(items), &patch)?
             } else if member.merges_list() {
-                list::merge_list(std::mem::take(items), patch, member, work)?
+                list::merge_list(std::mem::take(items), patch, member, cost)?
             } else {
                 patch
             };
         }
-        (_, _) if deleted_from => {}
+        (_, _) if is_delete_directive => {}
         (_, mut value) => {
             discard_nulls(&mut value);
             match without_directives(value) {
@@ -241,7 +245,10 @@ fn unknown_directive(directive: &Value, patch: &Map<String, Value>) -> MergeErro
 
 /// Applies `$retainKeys`: removes unlisted keys from the object, and rejects a patch that sets an
 /// unlisted key.
-fn retain_keys(original: &mut Map<String, Value>, patch: &mut Map<String, Value>) -> Merged<()> {
+fn retain_keys(
+    original: &mut Map<String, Value>,
+    patch: &mut Map<String, Value>,
+) -> MergeResult<()> {
     let Some(directive) = patch.remove(RETAIN_KEYS) else { return Ok(()) };
     let malformed = || MergeError::Malformed("invalid patch format of retainKeys");
     let Value::Array(retained) = directive else { return Err(malformed()) };

@@ -92,10 +92,10 @@ fn patch_directive_deletes_or_replaces_list_items_and_maps() {
     ] {
         assert_eq!(containers(named("ab"), patch.clone()), expected, "{patch}");
     }
-    let gone =
+    let removed =
         patched(PatchType::Strategic, &pod(named("a")), &json!({"spec": {"$patch": "delete"}}))
             .unwrap();
-    assert_eq!(gone["spec"], json!({}));
+    assert_eq!(removed["spec"], json!({}));
 }
 
 #[test]
@@ -179,11 +179,8 @@ fn retain_keys_removes_unlisted_keys() {
     let merged = patched(PatchType::Strategic, &server, &patch).unwrap();
     assert_eq!(merged["spec"]["strategy"], json!({"type": "Recreate"}));
     let patch = json!({"spec": {"strategy": {"$retainKeys": ["type"], "rollingUpdate": {}}}});
-    let refused = patched(PatchType::Strategic, &server, &patch).unwrap_err();
-    assert_eq!(
-        (refused.code, refused.message.as_str()),
-        (400, "invalid patch format of retainKeys")
-    );
+    let error = patched(PatchType::Strategic, &server, &patch).unwrap_err();
+    assert_eq!((error.code, error.message.as_str()), (400, "invalid patch format of retainKeys"));
 }
 
 #[test]
@@ -225,9 +222,9 @@ fn json_patches_follow_the_rfc() {
         json!([{"op": "remove", "path": "/spec/nodeName"}]),
         json!([{"op": "fly", "path": "/spec"}]),
     ] {
-        let refused = patched(PatchType::Json, &server, &patch).unwrap_err();
+        let error = patched(PatchType::Json, &server, &patch).unwrap_err();
         assert_eq!(
-            (refused.code, refused.reason.as_str(), refused.message.as_str()),
+            (error.code, error.reason.as_str(), error.message.as_str()),
             (422, "Invalid", "the server rejected our request due to an error in our request"),
         );
     }
@@ -278,13 +275,16 @@ fn json_patch_accepts_null_body_and_missing_value() {
     assert_eq!(patch("null").unwrap(), node);
     let unset = patch(r#"[{"op": "replace", "path": "/spec/unschedulable"}]"#).unwrap();
     assert_eq!(unset, json!({"spec": {"unschedulable": null}}));
-    for (body, words) in
+    for (body, expected_message) in
         [("[1]", "number into Go value of type "), ("\"x\"", "string into Go value of type []")]
     {
-        let refused = Status::from(patch(body).unwrap_err());
+        let error = Status::from(patch(body).unwrap_err());
         assert_eq!(
-            refused.message,
-            format!("error decoding patch: json: cannot unmarshal {words}handlers.jsonPatchOp"),
+            error.message,
+            format!(
+                "error decoding patch: json: cannot unmarshal \
+                 {expected_message}handlers.jsonPatchOp"
+            ),
             "{body}"
         );
     }
@@ -345,9 +345,9 @@ fn undecodable_result_is_rejected_with_kubernetes_message() {
              string",
         ),
     ] {
-        let refused = patched(patch_type, &pod(json!([])), &patch).unwrap_err();
-        assert_eq!((refused.code, refused.reason.as_str()), (422, "Invalid"));
-        assert_eq!(refused.message, message);
+        let error = patched(patch_type, &pod(json!([])), &patch).unwrap_err();
+        assert_eq!((error.code, error.reason.as_str()), (422, "Invalid"));
+        assert_eq!(error.message, message);
     }
 }
 
@@ -382,8 +382,8 @@ fn malformed_patches_are_rejected() {
             "json: cannot unmarshal array into Go value of type map[string]interface {}",
         ),
     ] {
-        let refused = patched(PatchType::Strategic, &pod(named("a")), &patch).unwrap_err();
-        assert_eq!((refused.code, refused.message.as_str()), (code, message), "{patch}");
+        let error = patched(PatchType::Strategic, &pod(named("a")), &patch).unwrap_err();
+        assert_eq!((error.code, error.message.as_str()), (code, message), "{patch}");
     }
 }
 

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use super::{
     MAGIC,
     transcode::put_members,
-    wire::{put_bytes, put_head, put_message, put_number},
+    wire::{put_bytes, put_message, put_number, put_tag_and_length},
 };
 use crate::{
     resources::{PARTIAL, PARTIAL_LIST},
@@ -20,7 +20,7 @@ use crate::{
 
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 /// The envelope's trailer: empty `contentEncoding` and `contentType` fields.
-const END: &[u8] = b"\x1a\0\x22\0";
+const ENVELOPE_SUFFIX: &[u8] = b"\x1a\0\x22\0";
 
 /// An encoded object in its envelope. Clones share the bytes, which have no spare capacity because
 /// caches retain them.
@@ -34,13 +34,15 @@ impl Enveloped {
     /// Wraps a message in an envelope.
     #[must_use]
     pub fn new(api_version: &str, kind: &str, message: &[u8]) -> Self {
-        let bytes =
-            [&envelope_prefix(api_version, kind, message.len()), message, END].concat().into();
+        let bytes = [&envelope_prefix(api_version, kind, message.len()), message, ENVELOPE_SUFFIX]
+            .concat()
+            .into();
         Self { bytes, message_length: message.len() }
     }
 
     /// The object with its envelope, as used in GET responses and watch events.
     #[must_use]
+    #[deprecated(note = "whole=>bytes")]
     pub fn whole(&self) -> Bytes {
         self.bytes.clone()
     }
@@ -48,7 +50,7 @@ impl Enveloped {
     /// The message without the envelope, as used for list items.
     #[must_use]
     pub fn message(&self) -> Bytes {
-        let end = self.bytes.len() - END.len();
+        let end = self.bytes.len() - ENVELOPE_SUFFIX.len();
         self.bytes.slice(end - self.message_length..end)
     }
 }
@@ -61,7 +63,7 @@ fn envelope_prefix(api_version: &str, kind: &str, length: usize) -> Vec<u8> {
         put_bytes(bytes, 1, api_version.as_bytes());
         put_bytes(bytes, 2, kind.as_bytes());
     });
-    put_head(&mut bytes, 2, length);
+    put_tag_and_length(&mut bytes, 2, length);
     bytes
 }
 
@@ -86,9 +88,9 @@ fn message(type_: &'static Type, json: &[u8]) -> Option<Vec<u8>> {
 #[must_use]
 pub fn partial_message(metadata: &[u8]) -> Option<Bytes> {
     let metadata = message(schema::find(OBJECT_META)?, metadata)?;
-    let mut head = Vec::new();
-    put_head(&mut head, 1, metadata.len());
-    Some([head, metadata].concat().into())
+    let mut prefix = Vec::new();
+    put_tag_and_length(&mut prefix, 1, metadata.len());
+    Some([prefix, metadata].concat().into())
 }
 
 /// Encodes an object or list with its envelope, according to its `kind`. Returns `None` for a kind
@@ -98,20 +100,20 @@ pub fn encode_any(object: &Value) -> Option<Bytes> {
     let text = |name: &str| object.get(name).and_then(Value::as_str).unwrap_or_default();
     let version = text("apiVersion");
     let kind = text("kind");
-    let whole =
+    let encode_message =
         |type_, object: &Value| message(type_, &serde_json::to_vec(object).ok()?).map(Bytes::from);
     let partial = |object: &Value| partial_message(&serde_json::to_vec(&object["metadata"]).ok()?);
     let items = object["items"].as_array().into_iter().flatten();
-    let messages: Option<Vec<Bytes>> = match (kind, super::type_of(version, kind)) {
+    let messages: Option<Vec<Bytes>> = match (kind, super::find_type(version, kind)) {
         (PARTIAL, _) => return Some(Enveloped::new(version, kind, &partial(object)?).whole()),
         (PARTIAL_LIST, _) => items.map(partial).collect(),
         (_, Some(type_)) => {
-            return Some(Enveloped::new(version, kind, &whole(type_, object)?).whole());
+            return Some(Enveloped::new(version, kind, &encode_message(type_, object)?).whole());
         }
         // List kinds are not in the schema table.
         (_, None) => {
-            let type_ = super::type_of(version, kind.strip_suffix("List")?)?;
-            items.map(|item| whole(type_, item)).collect()
+            let type_ = super::find_type(version, kind.strip_suffix("List")?)?;
+            items.map(|item| encode_message(type_, item)).collect()
         }
     };
     Some(list(version, kind, object["metadata"].as_object()?, messages?).concat().into())
@@ -127,23 +129,24 @@ pub fn list(
     items: Vec<Bytes>,
 ) -> Vec<Bytes> {
     // The tag and length prefixes of all items share one allocation.
-    let mut heads = Vec::new();
+    let mut prefixes = Vec::new();
     let mut ends = Vec::with_capacity(items.len());
     for item in &items {
-        put_head(&mut heads, 2, item.len());
-        ends.push(heads.len());
+        put_tag_and_length(&mut prefixes, 2, item.len());
+        ends.push(prefixes.len());
     }
-    let own = list_metadata(metadata);
-    let length = own.len() + heads.len() + items.iter().map(Bytes::len).sum::<usize>();
+    let encoded_metadata = list_metadata(metadata);
+    let length =
+        encoded_metadata.len() + prefixes.len() + items.iter().map(Bytes::len).sum::<usize>();
     let mut chunks = Vec::with_capacity(2 * items.len() + 2);
-    chunks.push([envelope_prefix(api_version, kind, length), own].concat().into());
-    let heads = Bytes::from(heads);
+    chunks.push([envelope_prefix(api_version, kind, length), encoded_metadata].concat().into());
+    let prefixes = Bytes::from(prefixes);
     let mut start = 0;
     for (item, end) in items.into_iter().zip(ends) {
-        chunks.extend([heads.slice(start..end), item]);
+        chunks.extend([prefixes.slice(start..end), item]);
         start = end;
     }
-    chunks.push(Bytes::from_static(END));
+    chunks.push(Bytes::from_static(ENVELOPE_SUFFIX));
     chunks
 }
 
@@ -184,7 +187,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        protobuf::{alternatives::Alternative, decode},
+        protobuf::{decode, unions::Union},
         schema::{Field, Scalar, Shape},
     };
 
@@ -201,7 +204,7 @@ mod tests {
                     .boxed()
             }
             // For union types, generate the schema alternative.
-            Shape::Any if Alternative::of(field.any).is_some() => {
+            Shape::Any if Union::from_type_name(field.any).is_some() => {
                 Just(json!({"type": "string"})).boxed()
             }
             Shape::Any => {

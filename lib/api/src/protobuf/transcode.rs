@@ -13,7 +13,7 @@ use serde::{
 use serde_json::{Number, Value, value::RawValue};
 
 use super::{
-    alternatives::Alternative,
+    unions::Union,
     wire::{put_bytes, put_double, put_message, put_number},
 };
 use crate::{
@@ -27,15 +27,15 @@ pub(super) fn put_members(
     type_: &'static Type,
     object: &str,
 ) -> serde_json::Result<()> {
-    serde_json::Deserializer::from_str(object).deserialize_map(Members { bytes, type_ })
+    serde_json::Deserializer::from_str(object).deserialize_map(MessageWriter { bytes, type_ })
 }
 
-struct Members<'b> {
+struct MessageWriter<'b> {
     bytes: &'b mut Vec<u8>,
     type_: &'static Type,
 }
 
-impl<'de> Visitor<'de> for Members<'_> {
+impl<'de> Visitor<'de> for MessageWriter<'_> {
     type Value = ();
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -44,51 +44,52 @@ impl<'de> Visitor<'de> for Members<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {
         // Fields that are inlined in JSON but belong to an embedded message in protobuf.
-        let mut inner: Vec<(&'static Field, &RawValue)> = Vec::new();
+        let mut embedded: Vec<(&'static Field, &RawValue)> = Vec::new();
         while let Some(Name(name)) = members.next_key()? {
             match self.type_.field(&name).map(|field| (field, field.numbers.as_slice())) {
                 Some((field, [number])) => {
-                    members.next_value_seed(Put::field(self.bytes, *number, field))?
+                    members.next_value_seed(FieldWriter::field(self.bytes, *number, field))?
                 }
-                Some((field, [_, ..])) => inner.push((field, members.next_value()?)),
+                Some((field, [_, ..])) => embedded.push((field, members.next_value()?)),
                 _ => drop(members.next_value::<IgnoredAny>()?),
             }
         }
-        inner.sort_by_key(|(field, _)| &field.numbers);
-        put_inner(self.bytes, &inner, 0).map_err(A::Error::custom)
+        embedded.sort_by_key(|(field, _)| &field.numbers);
+        put_embedded_fields(self.bytes, &embedded, 0).map_err(A::Error::custom)
     }
 }
 
-fn put_inner(
+fn put_embedded_fields(
     bytes: &mut Vec<u8>,
     fields: &[(&'static Field, &RawValue)],
     level: usize,
 ) -> serde_json::Result<()> {
-    for group in fields.chunk_by(|one, other| one.0.numbers[level] == other.0.numbers[level]) {
+    for group in fields.chunk_by(|left, right| left.0.numbers[level] == right.0.numbers[level]) {
         let Some((field, value)) = group.first() else { continue };
         let number = field.numbers[level];
         if field.numbers.len() == level + 1 {
-            Put::field(bytes, number, field).deserialize(*value)?;
+            FieldWriter::field(bytes, number, field).deserialize(*value)?;
         } else {
-            put_message(bytes, number, |bytes| put_inner(bytes, group, level + 1))?;
+            put_message(bytes, number, |bytes| put_embedded_fields(bytes, group, level + 1))?;
         }
     }
     Ok(())
 }
 
 /// Writes a field's value, or one of its items, with the given field number.
-struct Put<'b> {
+struct FieldWriter<'b> {
     bytes: &'b mut Vec<u8>,
     number: u32,
     field: &'static Field,
     shape: &'static Shape,
 }
 
-impl<'b> Put<'b> {
+impl<'b> FieldWriter<'b> {
     fn field(bytes: &'b mut Vec<u8>, number: u32, field: &'static Field) -> Self {
         Self { bytes, number, field, shape: &field.shape }
     }
 
+    #[deprecated(note = "text=>put_string")]
     fn text(self, text: &str) {
         let Self { bytes, number, shape: Shape::Scalar(scalar), .. } = self else { return };
         match scalar {
@@ -110,24 +111,26 @@ impl<'b> Put<'b> {
         }
     }
 
-    fn amount(self, amount: &Number) {
-        let whole = amount.as_i64().unwrap_or_default();
+    #[deprecated(note = "amount=>put_json_number")]
+    fn amount(self, value: &Number) {
+        let integer = value.as_i64().unwrap_or_default();
         match self.shape {
             Shape::Scalar(Scalar::Int32 | Scalar::Int64) => {
-                put_number(self.bytes, self.number, whole)
+                put_number(self.bytes, self.number, integer)
             }
             Shape::Scalar(Scalar::IntOrString) => {
-                put_message(self.bytes, self.number, |bytes| put_number(bytes, 2, whole))
+                put_message(self.bytes, self.number, |bytes| put_number(bytes, 2, integer))
             }
             Shape::Scalar(Scalar::Double) => {
-                put_double(self.bytes, self.number, amount.as_f64().unwrap_or_default())
+                put_double(self.bytes, self.number, value.as_f64().unwrap_or_default())
             }
-            Shape::Scalar(Scalar::Quantity) => self.text(&amount.to_string()),
+            Shape::Scalar(Scalar::Quantity) => self.text(&value.to_string()),
             _ => {}
         }
     }
 
     /// Writes each map entry as a key/value message.
+    #[deprecated(note = "entries=>put_entries")]
     fn entries<'de, A: MapAccess<'de>>(
         self,
         shape: &'static Shape,
@@ -140,9 +143,9 @@ impl<'b> Put<'b> {
                 match shape {
                     // A protobuf map value cannot be repeated, so the list is wrapped in a message.
                     Shape::List(_) => put_message(bytes, 2, |bytes| {
-                        members.next_value_seed(Put { bytes, number: 1, field, shape })
+                        members.next_value_seed(FieldWriter { bytes, number: 1, field, shape })
                     }),
-                    _ => members.next_value_seed(Put { bytes, number: 2, field, shape }),
+                    _ => members.next_value_seed(FieldWriter { bytes, number: 2, field, shape }),
                 }
             })?;
         }
@@ -152,20 +155,20 @@ impl<'b> Put<'b> {
 
 fn put_time(bytes: &mut Vec<u8>, time: Instant) {
     put_number(bytes, 1, time.as_second());
-    let rest = time.utc().subsec_nanosecond();
-    if rest != 0 {
-        put_number(bytes, 2, rest.into());
+    let nanoseconds = time.utc().subsec_nanosecond();
+    if nanoseconds != 0 {
+        put_number(bytes, 2, nanoseconds.into());
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Put<'_> {
+impl<'de> DeserializeSeed<'de> for FieldWriter<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
         if !matches!(self.shape, Shape::Any) {
             return deserializer.deserialize_any(self);
         }
-        if let Some(alternative) = Alternative::of(self.field.any) {
+        if let Some(alternative) = Union::from_type_name(self.field.any) {
             let value = Value::deserialize(deserializer)?;
             return put_message(self.bytes, self.number, |bytes| alternative.encode(bytes, &value))
                 .map_err(D::Error::custom);
@@ -179,7 +182,7 @@ impl<'de> DeserializeSeed<'de> for Put<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Put<'_> {
+impl<'de> Visitor<'de> for FieldWriter<'_> {
     type Value = ();
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -197,19 +200,19 @@ impl<'de> Visitor<'de> for Put<'_> {
         Ok(())
     }
 
-    fn visit_i64<E>(self, amount: i64) -> Result<(), E> {
-        self.amount(&amount.into());
+    fn visit_i64<E>(self, value: i64) -> Result<(), E> {
+        self.amount(&value.into());
         Ok(())
     }
 
-    fn visit_u64<E>(self, amount: u64) -> Result<(), E> {
-        self.amount(&amount.into());
+    fn visit_u64<E>(self, value: u64) -> Result<(), E> {
+        self.amount(&value.into());
         Ok(())
     }
 
-    fn visit_f64<E>(self, amount: f64) -> Result<(), E> {
-        if let Some(amount) = Number::from_f64(amount) {
-            self.amount(&amount);
+    fn visit_f64<E>(self, value: f64) -> Result<(), E> {
+        if let Some(value) = Number::from_f64(value) {
+            self.amount(&value);
         }
         Ok(())
     }
@@ -223,7 +226,7 @@ impl<'de> Visitor<'de> for Put<'_> {
         let Self { bytes, number, field, shape: Shape::List(shape) } = self else {
             return IgnoredAny.visit_seq(items).map(drop);
         };
-        while items.next_element_seed(Put { bytes, number, field, shape })?.is_some() {}
+        while items.next_element_seed(FieldWriter { bytes, number, field, shape })?.is_some() {}
         Ok(())
     }
 
@@ -231,7 +234,7 @@ impl<'de> Visitor<'de> for Put<'_> {
         match self.shape {
             Shape::Object(name) if let Some(type_) = schema::find(name) => {
                 put_message(self.bytes, self.number, |bytes| {
-                    Members { bytes, type_ }.visit_map(members)
+                    MessageWriter { bytes, type_ }.visit_map(members)
                 })
             }
             Shape::Map(item) => self.entries(item, members),

@@ -9,7 +9,7 @@ const FIXED64: u8 = 1;
 const LENGTH: u8 = 2;
 
 /// The raw value of one field.
-pub(super) enum Wire<'a> {
+pub(super) enum WireValue<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
@@ -37,23 +37,23 @@ impl<'a> FieldReader<'a> {
         Ok(taken)
     }
 
-    pub(super) fn next(&mut self) -> Result<Option<(u32, Wire<'a>)>, ProtobufError> {
+    pub(super) fn next(&mut self) -> Result<Option<(u32, WireValue<'a>)>, ProtobufError> {
         if self.0.is_empty() {
             return Ok(None);
         }
         let tag = self.varint()?;
         let number = u32::try_from(tag >> 3).map_err(|_| ProtobufError::Truncated)?;
         let wire = match tag & 7 {
-            0 => Wire::Number(self.varint()?),
-            1 => Wire::Number(u64::from_le_bytes(
+            0 => WireValue::Number(self.varint()?),
+            1 => WireValue::Number(u64::from_le_bytes(
                 self.take(8)?.try_into().map_err(|_| ProtobufError::Truncated)?,
             )),
             2 => {
                 let length =
                     usize::try_from(self.varint()?).map_err(|_| ProtobufError::Truncated)?;
-                Wire::Bytes(self.take(length)?)
+                WireValue::Bytes(self.take(length)?)
             }
-            5 => Wire::Number(u64::from(u32::from_le_bytes(
+            5 => WireValue::Number(u64::from(u32::from_le_bytes(
                 self.take(4)?.try_into().map_err(|_| ProtobufError::Truncated)?,
             ))),
             _ => return Err(ProtobufError::Illegal("a field".to_owned())),
@@ -62,12 +62,15 @@ impl<'a> FieldReader<'a> {
     }
 
     /// Returns the last occurrence of a length-delimited field, or an empty slice if it is absent.
-    pub(super) fn bytes_of(message: &'a [u8], wanted: u32) -> Result<&'a [u8], ProtobufError> {
-        let mut parts = FieldReader(message);
+    pub(super) fn find_bytes(
+        message: &'a [u8],
+        field_number: u32,
+    ) -> Result<&'a [u8], ProtobufError> {
+        let mut reader = FieldReader(message);
         let mut found: &[u8] = &[];
-        while let Some((number, wire)) = parts.next()? {
-            if number == wanted
-                && let Wire::Bytes(bytes) = wire
+        while let Some((number, wire)) = reader.next()? {
+            if number == field_number
+                && let WireValue::Bytes(bytes) = wire
             {
                 found = bytes;
             }
@@ -100,13 +103,13 @@ pub(super) fn put_double(bytes: &mut Vec<u8>, number: u32, value: f64) {
 }
 
 /// Writes the tag and length of a length-delimited field.
-pub(super) fn put_head(bytes: &mut Vec<u8>, number: u32, length: usize) {
+pub(super) fn put_tag_and_length(bytes: &mut Vec<u8>, number: u32, length: usize) {
     put_tag(bytes, number, LENGTH);
     put_varint(bytes, length as u64);
 }
 
 pub(super) fn put_bytes(bytes: &mut Vec<u8>, number: u32, content: &[u8]) {
-    put_head(bytes, number, content.len());
+    put_tag_and_length(bytes, number, content.len());
     bytes.extend_from_slice(content);
 }
 
@@ -117,7 +120,7 @@ pub(super) fn put_message<R>(
     number: u32,
     write: impl FnOnce(&mut Vec<u8>) -> R,
 ) -> R {
-    put_head(bytes, number, 0);
+    put_tag_and_length(bytes, number, 0);
     let start = bytes.len();
     let written = write(bytes);
     let end = bytes.len();
@@ -127,8 +130,8 @@ pub(super) fn put_message<R>(
     } else {
         bytes[start - 1] = length as u8 | 0x80;
         put_varint(bytes, length as u64 >> 7);
-        let more = bytes.len() - end;
-        bytes[start..].rotate_right(more);
+        let extra_length_bytes = bytes.len() - end;
+        bytes[start..].rotate_right(extra_length_bytes);
     }
     written
 }

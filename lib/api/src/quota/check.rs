@@ -59,12 +59,12 @@ pub fn admit(change: &Change<'_>, quota: &Value, now: Timestamp) -> Result<List,
     let name = quota["metadata"]["name"].as_str().unwrap_or_default();
     let hard = hard(quota);
     let used = used(quota);
-    let bounded = hard.filtered(|name, _| evaluator.measures(name));
-    if let Some(detail) = evaluator.missing_resources(object, &bounded) {
+    let tracked_limits = hard.filtered(|name, _| evaluator.measures(name));
+    if let Some(detail) = evaluator.missing_resources(object, &tracked_limits) {
         return Err(AdmitError::MissingResources { quota: name.to_owned(), detail });
     }
-    if bounded.0.keys().any(|name| !used.0.contains_key(name)) {
-        let resources = bounded.0.into_keys().collect();
+    if tracked_limits.0.keys().any(|name| !used.0.contains_key(name)) {
+        let resources = tracked_limits.0.into_keys().collect();
         return Err(AdmitError::StatusUnknown { quota: name.to_owned(), resources });
     }
     let mut usage = evaluator.usage(object, now);
@@ -108,19 +108,23 @@ pub fn object_usage(
 }
 
 /// Returns the quota's new status for the usage `total`, or `None` if the status is up to date.
-/// `measured` returns whether an evaluator tracks a resource.
+/// `is_tracked` returns whether an evaluator tracks a resource.
 #[must_use]
-pub fn quota_status(quota: &Value, total: &List, measured: impl Fn(&str) -> bool) -> Option<Value> {
+pub fn quota_status(
+    quota: &Value,
+    total: &List,
+    is_tracked: impl Fn(&str) -> bool,
+) -> Option<Value> {
     let hard = List::parse(quota.at("/spec/hard"));
-    let mut used = hard.filtered(|name, _| measured(name));
+    let mut used = hard.filtered(|name, _| is_tracked(name));
     for (name, amount) in &mut used.0 {
         *amount = total.0.get(name).copied().unwrap_or_default();
     }
     let reported_hard = self::hard(quota);
     let reported_used = self::used(quota);
-    let known = quota.at("/status/hard").is_some() && quota.at("/status/used").is_some();
-    let same = known && reported_hard.same(&hard) && reported_used.same(&used);
-    (!same).then(|| {
+    let has_status = quota.at("/status/hard").is_some() && quota.at("/status/used").is_some();
+    let is_up_to_date = has_status && reported_hard.same(&hard) && reported_used.same(&used);
+    (!is_up_to_date).then(|| {
         json!({
             "hard": quota["spec"].get("hard").cloned().unwrap_or_else(|| json!({})),
             "used": used.to_value(),
@@ -159,20 +163,20 @@ mod tests {
 
     #[test]
     fn pod_is_admitted_or_rejected_with_kubernetes_message() {
-        let bounds = json!({"pods": "2", "requests.memory": "1Gi", "count/pods": "5"});
-        let asks = pod(json!({"memory": "512Mi"}));
+        let hard = json!({"pods": "2", "requests.memory": "1Gi", "count/pods": "5"});
+        let requesting = pod(json!({"memory": "512Mi"}));
         let free =
-            quota(bounds.clone(), json!({"pods": "0", "requests.memory": "0", "count/pods": "0"}));
+            quota(hard.clone(), json!({"pods": "0", "requests.memory": "0", "count/pods": "0"}));
         assert_eq!(
-            create(PODS, &asks, &free).unwrap(),
+            create(PODS, &requesting, &free).unwrap(),
             "count/pods=1,pods=1,requests.memory=512Mi"
         );
         let full = quota(
-            bounds.clone(),
+            hard.clone(),
             json!({"pods": "2", "requests.memory": "768Mi", "count/pods": "2"}),
         );
         assert_eq!(
-            create(PODS, &asks, &full).unwrap_err(),
+            create(PODS, &requesting, &full).unwrap_err(),
             "exceeded quota: q, requested: pods=1,requests.memory=512Mi, used: \
              pods=2,requests.memory=768Mi, limited: pods=2,requests.memory=1Gi"
         );
@@ -180,9 +184,9 @@ mod tests {
             create(PODS, &pod(json!({})), &free).unwrap_err(),
             "failed quota: q: must specify requests.memory for: c"
         );
-        let unknown = quota(bounds, json!({}));
+        let unknown = quota(hard, json!({}));
         assert_eq!(
-            create(PODS, &asks, &unknown).unwrap_err(),
+            create(PODS, &requesting, &unknown).unwrap_err(),
             "status unknown for quota: q, resources: count/pods,pods,requests.memory"
         );
     }
@@ -253,17 +257,17 @@ mod tests {
         );
         assert_eq!(usage("apps", "deployments", json!({})), "count/deployments.apps=1");
         assert_eq!(usage("", "secrets", json!({})), "count/secrets=1,secrets=1");
-        let ended = json!({"status": {"phase": "Succeeded"}, "spec": {}});
-        assert_eq!(usage("", "pods", ended), "count/pods=1");
+        let terminated = json!({"status": {"phase": "Succeeded"}, "spec": {}});
+        assert_eq!(usage("", "pods", terminated), "count/pods=1");
         let extended = pod(json!({"example.com/dongle": "3", "cpu": "1"}));
         assert_eq!(
             usage("", "pods", extended),
             "count/pods=1,cpu=1,pods=1,requests.cpu=1,requests.example.com/dongle=3"
         );
-        let whole = json!({
+        let expected = json!({
             "spec": {"resources": {"limits": {"memory": "1Gi"}}, "containers": [{"name": "c"}]},
         });
-        assert_eq!(usage("", "pods", whole), "count/pods=1,limits.memory=1Gi,pods=1");
+        assert_eq!(usage("", "pods", expected), "count/pods=1,limits.memory=1Gi,pods=1");
     }
 
     #[test]
@@ -280,8 +284,8 @@ mod tests {
             admit(&change, &quota, Timestamp::UNIX_EPOCH).unwrap().to_string(),
             "services.nodeports=1"
         );
-        let back = Change { evaluator: services, object: &old, old: &new, is_status: false };
-        assert_eq!(admit(&back, &quota, Timestamp::UNIX_EPOCH).unwrap(), List::default());
+        let reverted = Change { evaluator: services, object: &old, old: &new, is_status: false };
+        assert_eq!(admit(&reverted, &quota, Timestamp::UNIX_EPOCH).unwrap(), List::default());
     }
 
     #[test]
@@ -294,9 +298,9 @@ mod tests {
             status,
             json!({"hard": {"pods": "5", "unknown.io/x": "1"}, "used": {"pods": "2"}})
         );
-        let mut true_now = reported;
-        true_now["status"] = status;
-        assert_eq!(quota_status(&true_now, &total, |name| name == "pods"), None);
+        let mut up_to_date = reported;
+        up_to_date["status"] = status;
+        assert_eq!(quota_status(&up_to_date, &total, |name| name == "pods"), None);
     }
 
     #[test]

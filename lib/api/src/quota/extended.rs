@@ -17,7 +17,7 @@ use crate::{
 /// Suffix of the quota resource name for a DeviceClass's devices.
 pub const DEVICES: &str = ".deviceclass.resource.k8s.io/devices";
 /// Annotation on a claim that the scheduler created for a pod's extended resources.
-const MADE_FOR_POD: &str = "resource.kubernetes.io/extended-resource-claim";
+const EXTENDED_RESOURCE_CLAIM_ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
 
 /// The cluster state needed to count claims as extended resources.
 #[derive(Clone, Debug, Default)]
@@ -49,14 +49,18 @@ pub static NONE: ExtendedResources =
 
 /// Returns the owning pod's name and UID if the claim was created for its extended resources.
 #[must_use]
+#[deprecated(note = "made_for=>owning_pod")]
 pub fn made_for(claim: &Value) -> Option<(&str, &str)> {
     let owners =
         meta::get(claim, "ownerReferences").and_then(Value::as_array).into_iter().flatten();
     let mut pods = owners.filter(|owner| {
         owner["controller"] == true && owner["kind"] == "Pod" && owner["apiVersion"] == "v1"
     });
-    let is_such = meta::annotation(claim, MADE_FOR_POD) == Some("true");
-    pods.next().filter(|_| is_such).map(|owner| (text(owner, "/name"), text(owner, "/uid")))
+    let is_for_extended_resources =
+        meta::annotation(claim, EXTENDED_RESOURCE_CLAIM_ANNOTATION) == Some("true");
+    pods.next()
+        .filter(|_| is_for_extended_resources)
+        .map(|owner| (text(owner, "/name"), text(owner, "/uid")))
 }
 
 fn creation_order(claim: &Value) -> CreationOrder {
@@ -75,13 +79,13 @@ impl ExtendedResources {
             let resource = class.at("/spec/extendedResourceName")?.as_str()?;
             Some((meta::name(class).to_owned(), resource.to_owned()))
         };
-        let made = |claim: &Value| {
+        let pod_claim = |claim: &Value| {
             let (_, uid) = made_for(claim)?;
             Some(PodClaim { pod_uid: uid.to_owned(), order: creation_order(claim) })
         };
         Self {
             names: classes.iter().filter_map(name).collect(),
-            claims: claims.iter().filter_map(made).collect(),
+            claims: claims.iter().filter_map(pod_claim).collect(),
             pods: pods.into_iter().map(|pod| (meta::text(&pod, "uid").to_owned(), pod)).collect(),
         }
     }
@@ -97,23 +101,23 @@ impl ExtendedResources {
                 extended.add(&format!("requests.{resource}"), *amount);
             }
         }
-        let more = extended.beyond(&self.charged(claim, now));
-        list.add_all(&more.filtered(|_, amount: Amount| !amount.quantity.is_zero()));
+        let uncharged = extended.beyond(&self.usage_charged_to_pod(claim, now));
+        list.add_all(&uncharged.filtered(|_, amount: Amount| !amount.quantity.is_zero()));
     }
 
     /// The usage already charged to the claim's owning pod. Only one claim per pod gets this
     /// deduction.
-    fn charged(&self, claim: &Value, now: Timestamp) -> List {
+    fn usage_charged_to_pod(&self, claim: &Value, now: Timestamp) -> List {
         let Some((_, uid)) = made_for(claim) else { return List::default() };
         let Some(pod) = self.pods.get(uid) else { return List::default() };
-        let is_its = match pod.at("/status/extendedResourceClaimStatus/resourceClaimName") {
+        let is_pods_claim = match pod.at("/status/extendedResourceClaimStatus/resourceClaimName") {
             Some(name) => *name == meta::name(claim),
             None => self
                 .claims
                 .iter()
                 .all(|other| other.pod_uid != uid || other.order >= creation_order(claim)),
         };
-        if is_its { Evaluator::new("", "pods").usage(pod, now) } else { List::default() }
+        if is_pods_claim { Evaluator::new("", "pods").usage(pod, now) } else { List::default() }
     }
 }
 
@@ -136,8 +140,11 @@ mod tests {
                 })
             })
             .collect();
-        let metadata =
-            json!({"name": name, "annotations": {MADE_FOR_POD: "true"}, "ownerReferences": owners});
+        let metadata = json!({
+            "name": name,
+            "annotations": {EXTENDED_RESOURCE_CLAIM_ANNOTATION: "true"},
+            "ownerReferences": owners,
+        });
         let exactly =
             json!({"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": count});
         json!({

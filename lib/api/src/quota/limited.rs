@@ -18,6 +18,7 @@ use super::{
 /// One `limitedResources` entry of the quota admission configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+#[deprecated(note = "Limited=>LimitedResource")]
 pub struct Limited {
     pub api_group: String,
     /// Plural resource name.
@@ -46,21 +47,23 @@ pub fn check_covered(
 ) -> Result<(), Uncovered> {
     let Change { evaluator, object, old, .. } = *change;
     let usage = evaluator.usage(object, now);
-    let falls_under: Vec<&Value> =
+    let matching_quotas: Vec<&Value> =
         quotas.iter().filter(|quota| matches(evaluator, object, quota)).collect();
-    let is_new = old.is_null() || falls_under.iter().any(|quota| !matches(evaluator, old, quota));
-    let is_something = |list: &List| list.0.values().any(|amount| !amount.quantity.is_zero());
+    let is_new =
+        old.is_null() || matching_quotas.iter().any(|quota| !matches(evaluator, old, quota));
+    let is_nonzero = |list: &List| list.0.values().any(|amount| !amount.quantity.is_zero());
     let uses_more = if is_new {
-        is_something(&usage)
+        is_nonzero(&usage)
     } else {
-        is_something(&usage.beyond(&evaluator.usage(old, now)))
+        is_nonzero(&usage.beyond(&evaluator.usage(old, now)))
     };
     if !uses_more {
         return Ok(());
     }
-    let is_bounded =
-        |name: &str| falls_under.iter().any(|quota| quota["status"]["hard"].get(name).is_some());
-    let own = limited.iter().filter(|limited| {
+    let is_covered = |name: &str| {
+        matching_quotas.iter().any(|quota| quota["status"]["hard"].get(name).is_some())
+    };
+    let applicable = limited.iter().filter(|limited| {
         limited.api_group == evaluator.group && limited.resource == evaluator.plural
     });
     let used: Vec<&str> = usage
@@ -69,36 +72,43 @@ pub fn check_covered(
         .filter(|(_, amount)| !amount.quantity.is_zero())
         .map(|(name, _)| name.as_str())
         .collect();
-    let open: BTreeSet<&str> = own
+    let uncovered: BTreeSet<&str> = applicable
         .flat_map(|limited| {
             used.iter().filter(|name| {
                 limited.match_contains.iter().any(|part| name.contains(part.as_str()))
             })
         })
         .copied()
-        .filter(|name| !is_bounded(name))
+        .filter(|name| !is_covered(name))
         .collect();
-    if !open.is_empty() {
-        let open: Vec<&str> = open.into_iter().collect();
-        return Err(Uncovered::Usage(format!("insufficient quota to consume: {}", open.join(","))));
+    if !uncovered.is_empty() {
+        let uncovered: Vec<&str> = uncovered.into_iter().collect();
+        return Err(Uncovered::Usage(format!(
+            "insufficient quota to consume: {}",
+            uncovered.join(",")
+        )));
     }
-    let has = |scope: &Value| scope::has(evaluator, object, scope);
-    let bounded: Vec<Value> = quotas.iter().flat_map(scope::requirements).filter(has).collect();
-    let is_open = |scope: &&Value| {
-        has(scope) && !bounded.iter().any(|bounded| bounded["scopeName"] == scope["scopeName"])
+    let in_scope = |scope: &Value| scope::matches_requirement(evaluator, object, scope);
+    let covered_scopes: Vec<Value> =
+        quotas.iter().flat_map(scope::requirements).filter(in_scope).collect();
+    let is_uncovered = |scope: &&Value| {
+        in_scope(scope)
+            && !covered_scopes
+                .iter()
+                .any(|covered_scopes| covered_scopes["scopeName"] == scope["scopeName"])
     };
-    let open: Vec<String> = limited
+    let uncovered: Vec<String> = limited
         .iter()
         .flat_map(|limited| &limited.match_scopes)
-        .filter(is_open)
+        .filter(is_uncovered)
         .map(format_scope)
         .collect();
-    if open.is_empty() {
+    if uncovered.is_empty() {
         return Ok(());
     }
     Err(Uncovered::Scopes(format!(
         "insufficient quota to match these scopes: [{}]",
-        open.join(" ")
+        uncovered.join(" ")
     )))
 }
 
@@ -138,12 +148,12 @@ mod tests {
         let pods = limited(json!({"resource": "pods", "matchContains": ["pods"]}));
         let pod = json!({"spec": {"containers": [{"name": "c"}]}});
         let quota = |hard: Value| json!({"status": {"hard": hard}});
-        let refused =
+        let error =
             |names: &str| Err(Uncovered::Usage(format!("insufficient quota to consume: {names}")));
-        assert_eq!(check(&pods, &pod, &Value::Null, &[]), refused("count/pods,pods"));
+        assert_eq!(check(&pods, &pod, &Value::Null, &[]), error("count/pods,pods"));
         assert_eq!(
             check(&pods, &pod, &Value::Null, &[quota(json!({"pods": "1"}))]),
-            refused("count/pods")
+            error("count/pods")
         );
         let both = [quota(json!({"pods": "1"})), quota(json!({"count/pods": "1"}))];
         assert_eq!(check(&pods, &pod, &Value::Null, &both), Ok(()));

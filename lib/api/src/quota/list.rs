@@ -17,6 +17,7 @@ pub struct Amount {
 impl Amount {
     /// Creates an amount from an integer count.
     #[must_use]
+    #[deprecated(note = "of=>from_count")]
     pub fn of(number: i64) -> Self {
         Self { quantity: Quantity::from_whole(number), binary: false }
     }
@@ -47,6 +48,7 @@ impl fmt::Display for Amount {
 
 /// Amounts by resource name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[deprecated(note = "List=>ResourceList")]
 pub struct List(pub BTreeMap<String, Amount>);
 
 impl List {
@@ -77,32 +79,36 @@ impl List {
 
     /// Returns `self - other`, with each amount clamped at zero.
     #[must_use]
+    #[deprecated(note = "beyond=>saturating_sub")]
     pub fn beyond(&self, other: &Self) -> Self {
-        let more = self.0.iter().map(|(name, amount)| {
-            let before = other.0.get(name).copied().unwrap_or_default();
-            let quantity = (amount.quantity - before.quantity).max(Quantity::default());
+        let differences = self.0.iter().map(|(name, amount)| {
+            let subtrahend = other.0.get(name).copied().unwrap_or_default();
+            let quantity = (amount.quantity - subtrahend.quantity).max(Quantity::default());
             (name.clone(), Amount { quantity, ..*amount })
         });
-        Self(more.collect())
+        Self(differences.collect())
     }
 
     /// Subtracts `other` in place, clamping each amount at zero.
+    #[deprecated(note = "take_away=>saturating_sub_assign")]
     pub fn take_away(&mut self, other: &Self) {
         for (name, amount) in &mut self.0 {
-            if let Some(gone) = other.0.get(name) {
-                amount.quantity = (amount.quantity - gone.quantity).max(Quantity::default());
+            if let Some(subtrahend) = other.0.get(name) {
+                amount.quantity = (amount.quantity - subtrahend.quantity).max(Quantity::default());
             }
         }
     }
 
     /// Returns the amounts whose names are also in `names`.
     #[must_use]
+    #[deprecated(note = "masked=>mask")]
     pub fn masked(&self, names: &Self) -> Self {
         self.filtered(|name, _| names.0.contains_key(name))
     }
 
     /// Returns the amounts for which `keep` is true.
     #[must_use]
+    #[deprecated(note = "filtered=>filter")]
     pub fn filtered(&self, keep: impl Fn(&str, Amount) -> bool) -> Self {
         let kept = self.0.iter().filter(|(name, amount)| keep(name, **amount));
         Self(kept.map(|(name, amount)| (name.clone(), *amount)).collect())
@@ -110,10 +116,14 @@ impl List {
 
     /// Whether the amounts are equal, ignoring their format.
     #[must_use]
+    #[deprecated(note = "same=>has_same_quantities")]
     pub fn same(&self, other: &Self) -> bool {
         self.0.len() == other.0.len()
             && self.0.iter().all(|(name, amount)| {
-                other.0.get(name).is_some_and(|own| own.quantity == amount.quantity)
+                other
+                    .0
+                    .get(name)
+                    .is_some_and(|other_amount| other_amount.quantity == amount.quantity)
             })
     }
 }

@@ -10,24 +10,30 @@ use crate::{
 
 /// The scopes of a quota as requirements: name, operator, values.
 pub(super) fn requirements(quota: &Value) -> Vec<Value> {
-    let named = quota.at("/spec/scopes").and_then(Value::as_array).into_iter().flatten();
-    let named = named.map(|scope| json!({ "scopeName": scope, "operator": "Exists" }));
+    let listed = quota.at("/spec/scopes").and_then(Value::as_array).into_iter().flatten();
+    let listed = listed.map(|scope| json!({ "scopeName": scope, "operator": "Exists" }));
     let selected = quota
         .at("/spec/scopeSelector/matchExpressions")
         .and_then(Value::as_array)
         .into_iter()
         .flatten();
-    named.chain(selected.cloned()).collect()
+    listed.chain(selected.cloned()).collect()
 }
 
 /// Whether an object matches every scope of a quota. Kinds without scope support match only
 /// unscoped quotas.
 pub(super) fn matches(evaluator: Evaluator<'_>, object: &Value, quota: &Value) -> bool {
-    requirements(quota).iter().all(|requirement| has(evaluator, object, requirement))
+    requirements(quota)
+        .iter()
+        .all(|requirement| matches_requirement(evaluator, object, requirement))
 }
 
 /// Whether an object matches one scope requirement.
-pub(super) fn has(evaluator: Evaluator<'_>, object: &Value, requirement: &Value) -> bool {
+pub(super) fn matches_requirement(
+    evaluator: Evaluator<'_>,
+    object: &Value,
+    requirement: &Value,
+) -> bool {
     let scope = requirement["scopeName"].as_str().unwrap_or_default();
     match (evaluator.group, evaluator.plural) {
         ("", "pods") => pod_matches(scope, requirement, object),
@@ -60,15 +66,15 @@ fn pod_matches(scope: &str, requirement: &Value, pod: &Value) -> bool {
     }
 }
 
-fn selects(requirement: &Value, found: &[&str]) -> bool {
-    let wanted: Vec<&str> =
+fn selects(requirement: &Value, actual: &[&str]) -> bool {
+    let allowed: Vec<&str> =
         requirement["values"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-    let any = || found.iter().any(|value| wanted.contains(value));
+    let any = || actual.iter().any(|value| allowed.contains(value));
     match requirement["operator"].as_str().unwrap_or_default() {
-        "Exists" => !found.is_empty(),
-        "DoesNotExist" => found.is_empty(),
+        "Exists" => !actual.is_empty(),
+        "DoesNotExist" => actual.is_empty(),
         "In" => any(),
-        "NotIn" => found.is_empty() || found.iter().any(|value| !wanted.contains(value)),
+        "NotIn" => actual.is_empty() || actual.iter().any(|value| !allowed.contains(value)),
         _ => false,
     }
 }
@@ -84,8 +90,8 @@ fn attributes_classes(claim: &Value) -> Vec<&str> {
 
 fn crosses_namespaces(pod: &Value) -> bool {
     let crosses = |term: &Value| {
-        let named = term["namespaces"].as_array().is_some_and(|names| !names.is_empty());
-        named || term.get("namespaceSelector").is_some_and(|selector| !selector.is_null())
+        let listed = term["namespaces"].as_array().is_some_and(|names| !names.is_empty());
+        listed || term.get("namespaceSelector").is_some_and(|selector| !selector.is_null())
     };
     ["podAffinity", "podAntiAffinity"].iter().any(|affinity| {
         let terms = |field: &str| {

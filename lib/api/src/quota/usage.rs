@@ -55,18 +55,21 @@ impl<'a> Evaluator<'a> {
 
     /// Also counts ResourceClaims against the extended resources that they map to.
     #[must_use]
+    #[deprecated(note = "with=>with_extended_resources")]
     pub fn with(self, extended: &'a ExtendedResources) -> Self {
         Self { extended, ..self }
     }
 
     /// Whether this evaluator is for ResourceClaims.
     #[must_use]
+    #[deprecated(note = "is_of_claims=>is_for_resource_claims")]
     pub fn is_of_claims(&self) -> bool {
         (self.group, self.plural) == ("resource.k8s.io", "resourceclaims")
     }
 
     /// Returns the name of the object count quota: `count/PLURAL.GROUP`.
     #[must_use]
+    #[deprecated(note = "object_count=>object_count_name")]
     pub fn object_count(&self) -> String {
         if self.group.is_empty() {
             format!("count/{}", self.plural)
@@ -75,12 +78,14 @@ impl<'a> Evaluator<'a> {
         }
     }
 
+    #[deprecated(note = "is=>is_core_resource")]
     fn is(&self, plural: &str) -> bool {
         self.group.is_empty() && self.plural == plural
     }
 
     /// Whether objects of this resource count against the quota resource `name`.
     #[must_use]
+    #[deprecated(note = "measures=>tracks")]
     pub fn measures(&self, name: &str) -> bool {
         if name == self.object_count() {
             return true;
@@ -95,8 +100,9 @@ impl<'a> Evaluator<'a> {
             }
             ("", "services") => SERVICE_RESOURCES.contains(&name),
             ("", "persistentvolumeclaims") => {
-                let own = name.split_once(STORAGE_CLASS).map_or(name, |(_, own)| own);
-                CLAIM_RESOURCES.contains(&own)
+                let resource =
+                    name.split_once(STORAGE_CLASS).map_or(name, |(_, resource)| resource);
+                CLAIM_RESOURCES.contains(&resource)
             }
             ("resource.k8s.io", "resourceclaims") => {
                 name.ends_with(DEVICES)
@@ -128,16 +134,16 @@ impl<'a> Evaluator<'a> {
     }
 
     /// Returns an error message if containers omit a CPU or memory request or limit that is in
-    /// `bounded`.
+    /// `tracked_limits`.
     #[must_use]
-    pub fn missing_resources(&self, object: &Value, bounded: &List) -> Option<String> {
+    pub fn missing_resources(&self, object: &Value, tracked_limits: &List) -> Option<String> {
         if !self.is("pods") || object.at("/spec/resources").is_some_and(has_amounts) {
             return None;
         }
         let parts: Vec<String> = REQUIRED_PER_CONTAINER
             .iter()
-            .filter(|name| bounded.0.contains_key(**name))
-            .filter_map(|name| missing(object, name))
+            .filter(|name| tracked_limits.0.contains_key(**name))
+            .filter_map(|name| describe_missing(object, name))
             .collect();
         (!parts.is_empty()).then(|| format!("must specify {}", parts.join("; ")))
     }
@@ -149,7 +155,7 @@ fn has_amounts(resources: &Value) -> bool {
         .any(|field| resources[*field].as_object().is_some_and(|amounts| !amounts.is_empty()))
 }
 
-fn missing(pod: &Value, name: &str) -> Option<String> {
+fn describe_missing(pod: &Value, name: &str) -> Option<String> {
     let (field, resource) = match name.split_once('.') {
         Some((field, resource)) => (field, resource),
         None => ("requests", name),
@@ -217,8 +223,9 @@ fn add_pod(list: &mut List, pod: &Value) {
 pub fn is_binary(spec: &Value, field: &str, name: &str) -> bool {
     let lists = ["containers", "initContainers"].into_iter();
     let containers = lists.filter_map(|list| spec.get(list)?.as_array()).flatten();
-    let mut all = std::iter::once(spec).chain(containers);
-    all.find_map(|one| one["resources"][field].get(name)?.as_str())
+    let mut sources = std::iter::once(spec).chain(containers);
+    sources
+        .find_map(|source| source["resources"][field].get(name)?.as_str())
         .is_some_and(|text| text.ends_with('i'))
 }
 
@@ -242,8 +249,8 @@ fn add_service(list: &mut List, service: &Value) {
 }
 
 fn add_claim(list: &mut List, claim: &Value) {
-    let annotated = meta::annotation(claim, "volume.beta.kubernetes.io/storage-class");
-    let class = annotated.unwrap_or_else(|| text(claim, "/spec/storageClassName"));
+    let annotation = meta::annotation(claim, "volume.beta.kubernetes.io/storage-class");
+    let class = annotation.unwrap_or_else(|| text(claim, "/spec/storageClassName"));
     let mut add = |name: &str, amount: Amount| {
         list.add(name, amount);
         if !class.is_empty() {
@@ -256,11 +263,11 @@ fn add_claim(list: &mut List, claim: &Value) {
     };
     let allocated =
         claim.at("/status/allocatedResources/storage").map(Amount::parse).unwrap_or_default();
-    let most = if allocated.quantity > requested.quantity { allocated } else { requested };
+    let max = if allocated.quantity > requested.quantity { allocated } else { requested };
     // Round up to whole bytes.
     add(
         "requests.storage",
-        Amount { quantity: crate::quantity::Quantity::from_whole(most.quantity.whole()), ..most },
+        Amount { quantity: crate::quantity::Quantity::from_whole(max.quantity.whole()), ..max },
     );
 }
 
@@ -271,19 +278,19 @@ fn add_devices(list: &mut List, claim: &Value) {
         let alternatives = request["firstAvailable"].as_array().into_iter().flatten();
         let options: Vec<&Value> = request.get("exactly").into_iter().chain(alternatives).collect();
         // For each device class, charge the largest alternative.
-        let mut most = List::default();
+        let mut max = List::default();
         for option in options {
             let class = format!("{}{DEVICES}", text(option, "/deviceClassName"));
-            let number = if option["allocationMode"] == "All" {
+            let count = if option["allocationMode"] == "All" {
                 32
             } else {
                 option["count"].as_i64().unwrap_or(1)
             };
-            let known = most.0.entry(class).or_default();
-            if Amount::of(number).quantity > known.quantity {
-                *known = Amount::of(number);
+            let current = max.0.entry(class).or_default();
+            if Amount::of(count).quantity > current.quantity {
+                *current = Amount::of(count);
             }
         }
-        list.add_all(&most);
+        list.add_all(&max);
     }
 }

@@ -31,11 +31,12 @@ pub const SHAPES_MAX: usize = 50_000;
 /// The supported verbs, in the order that discovery lists them.
 const VERBS: &[&str] =
     &["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"];
-const PART_VERBS: &[&str] = &["get", "patch", "update"];
+const SUBRESOURCE_VERBS: &[&str] = &["get", "patch", "update"];
 
 /// A server's registry entries, interned by shape.
 #[derive(Default)]
 pub struct Entries {
+    #[deprecated(note = "known=>served")]
     known: Mutex<HashMap<Shape, (&'static Resource, &'static CustomStrategy)>>,
     stored: Mutex<HashMap<Shape, &'static Resource>>,
 }
@@ -53,16 +54,17 @@ struct Shape {
 }
 
 impl Shape {
-    fn of(definition: &Definition, version: &Version) -> Self {
-        let names = &definition.names;
+    #[deprecated(note = "of=>new")]
+    fn of(crd: &Definition, version: &Version) -> Self {
+        let names = &crd.names;
         Self {
-            group: definition.group.clone(),
+            group: crd.group.clone(),
             version: version.name.clone(),
             names: [&names.plural, &names.singular, &names.kind, &names.list_kind]
                 .map(Clone::clone),
             short_names: names.short_names.clone(),
             categories: names.categories.clone(),
-            namespaced: definition.namespaced,
+            namespaced: crd.namespaced,
             has_status: version.has_status,
             has_scale: version.scale.is_some(),
         }
@@ -80,23 +82,24 @@ fn leak_all(texts: &[String]) -> &'static [&'static str] {
 impl Entries {
     /// The entries of a CRD's served versions in spec order, with their strategies updated to this
     /// CRD. A version that would exceed `SHAPES_MAX` is omitted.
-    pub fn of(&self, definition: &Arc<Definition>) -> Vec<&'static Resource> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+    #[deprecated(note = "of=>served_resources")]
+    pub fn of(&self, crd: &Arc<Definition>) -> Vec<&'static Resource> {
+        let mut interned = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let mut entries = Vec::new();
         for (index, version) in
-            definition.versions.iter().enumerate().filter(|(_, version)| version.served)
+            crd.versions.iter().enumerate().filter(|(_, version)| version.served)
         {
-            let Some(served) = Served::new(definition, index).map(Arc::new) else { continue };
-            let shape = Shape::of(definition, version);
-            if let Some((resource, strategy)) = known.get(&shape) {
+            let Some(served) = Served::new(crd, index).map(Arc::new) else { continue };
+            let shape = Shape::of(crd, version);
+            if let Some((resource, strategy)) = interned.get(&shape) {
                 strategy.swap(served);
                 entries.push(*resource);
-            } else if known.len() < SHAPES_MAX {
+            } else if interned.len() < SHAPES_MAX {
                 let strategy: &'static CustomStrategy =
                     Box::leak(Box::new(CustomStrategy::new(served)));
                 let resource: &'static Resource =
-                    Box::leak(Box::new(entry(definition, version, strategy)));
-                known.insert(shape, (resource, strategy));
+                    Box::leak(Box::new(entry(crd, version, strategy)));
+                interned.insert(shape, (resource, strategy));
                 entries.push(resource);
             }
         }
@@ -105,26 +108,26 @@ impl Entries {
 
     /// The entry for the server's internal access to a CRD's objects in their stored form; `None`
     /// if it would exceed `SHAPES_MAX`.
-    pub fn stored(&self, definition: &Definition) -> Option<&'static Resource> {
-        let version = definition.storage_version()?;
-        let mut known = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
-        let shape = Shape::of(definition, version);
-        if let Some(resource) = known.get(&shape) {
+    pub fn stored(&self, crd: &Definition) -> Option<&'static Resource> {
+        let version = crd.storage_version()?;
+        let mut interned = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        let shape = Shape::of(crd, version);
+        if let Some(resource) = interned.get(&shape) {
             return Some(resource);
         }
-        (known.len() < SHAPES_MAX).then(|| {
+        (interned.len() < SHAPES_MAX).then(|| {
             let resource: &'static Resource =
-                Box::leak(Box::new(entry(definition, version, &AsStored)));
-            known.insert(shape, resource);
+                Box::leak(Box::new(entry(crd, version, &StoredFormStrategy)));
+            interned.insert(shape, resource);
             resource
         })
     }
 }
 
 /// The strategy for objects in their stored form. Only their metadata is interpreted.
-struct AsStored;
+struct StoredFormStrategy;
 
-impl Strategy for AsStored {
+impl Strategy for StoredFormStrategy {
     fn validate(&self, _object: &Value) -> Vec<FieldError> {
         Vec::new()
     }
@@ -146,30 +149,30 @@ impl Strategy for AsStored {
     }
 }
 
-fn entry(definition: &Definition, version: &Version, strategy: &'static dyn Strategy) -> Resource {
-    let names = &definition.names;
+fn entry(crd: &Definition, version: &Version, strategy: &'static dyn Strategy) -> Resource {
+    let names = &crd.names;
     let key = ResourceKey {
-        group: leak(&definition.group),
+        group: leak(&crd.group),
         version: leak(&version.name),
         plural: leak(&names.plural),
         kind: leak(&names.kind),
-        namespaced: definition.namespaced,
+        namespaced: crd.namespaced,
     };
-    let mut parts = Vec::new();
+    let mut subresources = Vec::new();
     if version.has_status {
-        parts.push(Subresource {
+        subresources.push(Subresource {
             name: "status",
             kind: key.kind,
             group_version: None,
-            verbs: PART_VERBS,
+            verbs: SUBRESOURCE_VERBS,
         });
     }
     if version.scale.is_some() {
-        parts.push(Subresource {
+        subresources.push(Subresource {
             name: "scale",
             kind: "Scale",
             group_version: Some(("autoscaling", "v1")),
-            verbs: PART_VERBS,
+            verbs: SUBRESOURCE_VERBS,
         });
     }
     Resource {
@@ -178,9 +181,9 @@ fn entry(definition: &Definition, version: &Version, strategy: &'static dyn Stra
         short_names: leak_all(&names.short_names),
         categories: leak_all(&names.categories),
         verbs: VERBS,
-        subresources: parts.leak(),
+        subresources: subresources.leak(),
         strategy,
-        prefix: format!("/registry/{}/{}/", definition.group, names.plural),
+        prefix: format!("/registry/{}/{}/", crd.group, names.plural),
         stored_as: key,
         conversion: None,
         type_: None.into(),
@@ -194,7 +197,7 @@ mod tests {
 
     #[test]
     fn crd_update_with_same_shape_reuses_registry_entry() {
-        let definition = |description: &str| {
+        let crd = |description: &str| {
             Arc::new(Definition::parse(&json!({
                 "spec": {
                     "group": "g",
@@ -212,13 +215,13 @@ mod tests {
             })))
         };
         let entries = Entries::default();
-        let first = entries.of(&definition("a"));
-        let second = entries.of(&definition("b"));
+        let first = entries.of(&crd("a"));
+        let second = entries.of(&crd("b"));
         assert_eq!(first.len(), 1);
         assert!(std::ptr::eq(first[0], second[0]));
-        let known =
+        let interned =
             second[0].strategy.custom().and_then(|served| served.version().schema().cloned());
-        assert_eq!(known.map(|schema| schema.description).as_deref(), Some("b"));
+        assert_eq!(interned.map(|schema| schema.description).as_deref(), Some("b"));
         assert_eq!(second[0].prefix, "/registry/g/ks/");
     }
 }

@@ -20,11 +20,11 @@ pub(super) struct Entry {
 const ALL_VERBS: &[&str] =
     &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
 const CREATE: &[&str] = &["create"];
-const PART_VERBS: &[&str] = &["get", "patch", "update"];
+const SUBRESOURCE_VERBS: &[&str] = &["get", "patch", "update"];
 const CONNECT: &[&str] = &["create", "get"];
 const PROXY: &[&str] = &["create", "delete", "get", "patch", "update"];
 
-const fn part(
+const fn subresource(
     name: &'static str,
     kind: &'static str,
     verbs: &'static [&'static str],
@@ -33,10 +33,10 @@ const fn part(
 }
 
 const fn status(kind: &'static str) -> Subresource {
-    part("status", kind, PART_VERBS)
+    subresource("status", kind, SUBRESOURCE_VERBS)
 }
 
-const fn foreign(
+const fn cross_group_subresource(
     name: &'static str,
     kind: &'static str,
     group_version: (&'static str, &'static str),
@@ -45,23 +45,24 @@ const fn foreign(
     Subresource { name, kind, group_version: Some(group_version), verbs }
 }
 
-const SCALE: Subresource = foreign("scale", "Scale", ("autoscaling", "v1"), PART_VERBS);
+const SCALE: Subresource =
+    cross_group_subresource("scale", "Scale", ("autoscaling", "v1"), SUBRESOURCE_VERBS);
 
 /// An entry without short names, categories and subresources.
-const fn plain(key: ResourceKey) -> Entry {
+const fn entry(key: ResourceKey) -> Entry {
     Entry { key, short_names: &[], categories: &[], verbs: ALL_VERBS, subresources: &[] }
 }
 
 impl Entry {
-    const fn short(self, short_names: &'static [&'static str]) -> Self {
+    const fn short_names(self, short_names: &'static [&'static str]) -> Self {
         Self { short_names, ..self }
     }
 
-    const fn of(self, categories: &'static [&'static str]) -> Self {
+    const fn categories(self, categories: &'static [&'static str]) -> Self {
         Self { categories, ..self }
     }
 
-    const fn parts(self, subresources: &'static [Subresource]) -> Self {
+    const fn subresources(self, subresources: &'static [Subresource]) -> Self {
         Self { subresources, ..self }
     }
 
@@ -75,108 +76,121 @@ const EXTENSIONS: &[&str] = &["api-extensions"];
 
 /// All built-in resources: stored resources, ComponentStatus (computed per request) and reviews.
 pub(super) const ENTRIES: &[Entry] = &[
-    plain(r::COMPONENT_STATUSES).short(&["cs"]).verbs(&["get", "list"]),
-    plain(r::CONFIG_MAPS).short(&["cm"]),
-    plain(r::ENDPOINTS).short(&["ep"]),
-    plain(r::EVENTS).short(&["ev"]),
-    plain(r::LIMIT_RANGES).short(&["limits"]),
-    plain(r::NAMESPACES)
-        .short(&["ns"])
+    entry(r::COMPONENT_STATUSES).short_names(&["cs"]).verbs(&["get", "list"]),
+    entry(r::CONFIG_MAPS).short_names(&["cm"]),
+    entry(r::ENDPOINTS).short_names(&["ep"]),
+    entry(r::EVENTS).short_names(&["ev"]),
+    entry(r::LIMIT_RANGES).short_names(&["limits"]),
+    entry(r::NAMESPACES)
+        .short_names(&["ns"])
         .verbs(&["create", "delete", "get", "list", "patch", "update", "watch"])
-        .parts(&[part("finalize", "Namespace", &["update"]), status("Namespace")]),
-    plain(r::NODES)
-        .short(&["no"])
-        .parts(&[part("proxy", "NodeProxyOptions", PROXY), status("Node")]),
-    plain(r::PERSISTENT_VOLUME_CLAIMS).short(&["pvc"]).parts(&[status("PersistentVolumeClaim")]),
-    plain(r::PERSISTENT_VOLUMES).short(&["pv"]).parts(&[status("PersistentVolume")]),
-    plain(r::PODS).short(&["po"]).of(ALL).parts(&[
-        part("attach", "PodAttachOptions", CONNECT),
-        part("binding", "Binding", CREATE),
-        part("ephemeralcontainers", "Pod", PART_VERBS),
-        foreign("eviction", "Eviction", ("policy", "v1"), CREATE),
-        part("exec", "PodExecOptions", CONNECT),
-        part("log", "Pod", &["get"]),
-        part("portforward", "PodPortForwardOptions", CONNECT),
-        part("proxy", "PodProxyOptions", PROXY),
-        part("resize", "Pod", PART_VERBS),
+        .subresources(&[subresource("finalize", "Namespace", &["update"]), status("Namespace")]),
+    entry(r::NODES)
+        .short_names(&["no"])
+        .subresources(&[subresource("proxy", "NodeProxyOptions", PROXY), status("Node")]),
+    entry(r::PERSISTENT_VOLUME_CLAIMS)
+        .short_names(&["pvc"])
+        .subresources(&[status("PersistentVolumeClaim")]),
+    entry(r::PERSISTENT_VOLUMES).short_names(&["pv"]).subresources(&[status("PersistentVolume")]),
+    entry(r::PODS).short_names(&["po"]).categories(ALL).subresources(&[
+        subresource("attach", "PodAttachOptions", CONNECT),
+        subresource("binding", "Binding", CREATE),
+        subresource("ephemeralcontainers", "Pod", SUBRESOURCE_VERBS),
+        cross_group_subresource("eviction", "Eviction", ("policy", "v1"), CREATE),
+        subresource("exec", "PodExecOptions", CONNECT),
+        subresource("log", "Pod", &["get"]),
+        subresource("portforward", "PodPortForwardOptions", CONNECT),
+        subresource("proxy", "PodProxyOptions", PROXY),
+        subresource("resize", "Pod", SUBRESOURCE_VERBS),
         status("Pod"),
     ]),
-    plain(r::POD_TEMPLATES),
-    plain(r::REPLICATION_CONTROLLERS)
-        .short(&["rc"])
-        .of(ALL)
-        .parts(&[SCALE, status("ReplicationController")]),
-    plain(r::RESOURCE_QUOTAS).short(&["quota"]).parts(&[status("ResourceQuota")]),
-    plain(r::SECRETS),
-    plain(r::SERVICE_ACCOUNTS).short(&["sa"]).parts(&[foreign(
+    entry(r::POD_TEMPLATES),
+    entry(r::REPLICATION_CONTROLLERS)
+        .short_names(&["rc"])
+        .categories(ALL)
+        .subresources(&[SCALE, status("ReplicationController")]),
+    entry(r::RESOURCE_QUOTAS).short_names(&["quota"]).subresources(&[status("ResourceQuota")]),
+    entry(r::SECRETS),
+    entry(r::SERVICE_ACCOUNTS).short_names(&["sa"]).subresources(&[cross_group_subresource(
         "token",
         "TokenRequest",
         ("authentication.k8s.io", "v1"),
         CREATE,
     )]),
-    plain(r::SERVICES)
-        .short(&["svc"])
-        .of(ALL)
-        .parts(&[part("proxy", "ServiceProxyOptions", PROXY), status("Service")]),
-    plain(r::API_SERVICES).of(EXTENSIONS).parts(&[status("APIService")]),
-    plain(r::CONTROLLER_REVISIONS),
-    plain(r::DAEMON_SETS).short(&["ds"]).of(ALL).parts(&[status("DaemonSet")]),
-    plain(r::DEPLOYMENTS).short(&["deploy"]).of(ALL).parts(&[SCALE, status("Deployment")]),
-    plain(r::REPLICA_SETS).short(&["rs"]).of(ALL).parts(&[SCALE, status("ReplicaSet")]),
-    plain(r::STATEFUL_SETS).short(&["sts"]).of(ALL).parts(&[SCALE, status("StatefulSet")]),
-    plain(r::EVENTS_V1).short(&["ev"]),
-    plain(r::HORIZONTAL_POD_AUTOSCALERS)
-        .short(&["hpa"])
-        .of(ALL)
-        .parts(&[status("HorizontalPodAutoscaler")]),
-    plain(r::HORIZONTAL_POD_AUTOSCALERS_V1)
-        .short(&["hpa"])
-        .of(ALL)
-        .parts(&[status("HorizontalPodAutoscaler")]),
-    plain(r::CRON_JOBS).short(&["cj"]).of(ALL).parts(&[status("CronJob")]),
-    plain(r::JOBS).of(ALL).parts(&[status("Job")]),
-    plain(r::CERTIFICATE_SIGNING_REQUESTS).short(&["csr"]).parts(&[
-        part("approval", "CertificateSigningRequest", PART_VERBS),
+    entry(r::SERVICES)
+        .short_names(&["svc"])
+        .categories(ALL)
+        .subresources(&[subresource("proxy", "ServiceProxyOptions", PROXY), status("Service")]),
+    entry(r::API_SERVICES).categories(EXTENSIONS).subresources(&[status("APIService")]),
+    entry(r::CONTROLLER_REVISIONS),
+    entry(r::DAEMON_SETS).short_names(&["ds"]).categories(ALL).subresources(&[status("DaemonSet")]),
+    entry(r::DEPLOYMENTS)
+        .short_names(&["deploy"])
+        .categories(ALL)
+        .subresources(&[SCALE, status("Deployment")]),
+    entry(r::REPLICA_SETS)
+        .short_names(&["rs"])
+        .categories(ALL)
+        .subresources(&[SCALE, status("ReplicaSet")]),
+    entry(r::STATEFUL_SETS)
+        .short_names(&["sts"])
+        .categories(ALL)
+        .subresources(&[SCALE, status("StatefulSet")]),
+    entry(r::EVENTS_V1).short_names(&["ev"]),
+    entry(r::HORIZONTAL_POD_AUTOSCALERS)
+        .short_names(&["hpa"])
+        .categories(ALL)
+        .subresources(&[status("HorizontalPodAutoscaler")]),
+    entry(r::HORIZONTAL_POD_AUTOSCALERS_V1)
+        .short_names(&["hpa"])
+        .categories(ALL)
+        .subresources(&[status("HorizontalPodAutoscaler")]),
+    entry(r::CRON_JOBS).short_names(&["cj"]).categories(ALL).subresources(&[status("CronJob")]),
+    entry(r::JOBS).categories(ALL).subresources(&[status("Job")]),
+    entry(r::CERTIFICATE_SIGNING_REQUESTS).short_names(&["csr"]).subresources(&[
+        subresource("approval", "CertificateSigningRequest", SUBRESOURCE_VERBS),
         status("CertificateSigningRequest"),
     ]),
-    plain(r::INGRESS_CLASSES),
-    plain(r::INGRESSES).short(&["ing"]).parts(&[status("Ingress")]),
-    plain(r::IP_ADDRESSES).short(&["ip"]),
-    plain(r::NETWORK_POLICIES).short(&["netpol"]),
-    plain(r::SERVICE_CIDRS).parts(&[status("ServiceCIDR")]),
-    plain(r::POD_DISRUPTION_BUDGETS).short(&["pdb"]).parts(&[status("PodDisruptionBudget")]),
-    plain(r::ROLES),
-    plain(r::ROLE_BINDINGS),
-    plain(r::CLUSTER_ROLES),
-    plain(r::CLUSTER_ROLE_BINDINGS),
-    plain(r::CSI_DRIVERS),
-    plain(r::CSI_NODES),
-    plain(r::CSI_STORAGE_CAPACITIES),
-    plain(r::STORAGE_CLASSES).short(&["sc"]),
-    plain(r::VOLUME_ATTACHMENTS).parts(&[status("VolumeAttachment")]),
-    plain(r::VOLUME_ATTRIBUTES_CLASSES).short(&["vac"]),
-    plain(r::MUTATING_ADMISSION_POLICIES).of(EXTENSIONS),
-    plain(r::MUTATING_ADMISSION_POLICY_BINDINGS).of(EXTENSIONS),
-    plain(r::MUTATING_WEBHOOK_CONFIGURATIONS).of(EXTENSIONS),
-    plain(r::VALIDATING_ADMISSION_POLICIES)
-        .of(EXTENSIONS)
-        .parts(&[status("ValidatingAdmissionPolicy")]),
-    plain(r::VALIDATING_ADMISSION_POLICY_BINDINGS).of(EXTENSIONS),
-    plain(r::VALIDATING_WEBHOOK_CONFIGURATIONS).of(EXTENSIONS),
-    plain(r::CUSTOM_RESOURCE_DEFINITIONS)
-        .short(&["crd", "crds"])
-        .of(EXTENSIONS)
-        .parts(&[status("CustomResourceDefinition")]),
-    plain(r::PRIORITY_CLASSES).short(&["pc"]),
-    plain(r::LEASES),
-    plain(r::RUNTIME_CLASSES),
-    plain(r::ENDPOINT_SLICES),
-    plain(r::DEVICE_CLASSES),
-    plain(r::RESOURCE_CLAIMS).parts(&[status("ResourceClaim")]),
-    plain(r::RESOURCE_CLAIM_TEMPLATES),
-    plain(r::RESOURCE_SLICES),
-    plain(r::FLOW_SCHEMAS).parts(&[status("FlowSchema")]),
-    plain(r::PRIORITY_LEVEL_CONFIGURATIONS).parts(&[status("PriorityLevelConfiguration")]),
+    entry(r::INGRESS_CLASSES),
+    entry(r::INGRESSES).short_names(&["ing"]).subresources(&[status("Ingress")]),
+    entry(r::IP_ADDRESSES).short_names(&["ip"]),
+    entry(r::NETWORK_POLICIES).short_names(&["netpol"]),
+    entry(r::SERVICE_CIDRS).subresources(&[status("ServiceCIDR")]),
+    entry(r::POD_DISRUPTION_BUDGETS)
+        .short_names(&["pdb"])
+        .subresources(&[status("PodDisruptionBudget")]),
+    entry(r::ROLES),
+    entry(r::ROLE_BINDINGS),
+    entry(r::CLUSTER_ROLES),
+    entry(r::CLUSTER_ROLE_BINDINGS),
+    entry(r::CSI_DRIVERS),
+    entry(r::CSI_NODES),
+    entry(r::CSI_STORAGE_CAPACITIES),
+    entry(r::STORAGE_CLASSES).short_names(&["sc"]),
+    entry(r::VOLUME_ATTACHMENTS).subresources(&[status("VolumeAttachment")]),
+    entry(r::VOLUME_ATTRIBUTES_CLASSES).short_names(&["vac"]),
+    entry(r::MUTATING_ADMISSION_POLICIES).categories(EXTENSIONS),
+    entry(r::MUTATING_ADMISSION_POLICY_BINDINGS).categories(EXTENSIONS),
+    entry(r::MUTATING_WEBHOOK_CONFIGURATIONS).categories(EXTENSIONS),
+    entry(r::VALIDATING_ADMISSION_POLICIES)
+        .categories(EXTENSIONS)
+        .subresources(&[status("ValidatingAdmissionPolicy")]),
+    entry(r::VALIDATING_ADMISSION_POLICY_BINDINGS).categories(EXTENSIONS),
+    entry(r::VALIDATING_WEBHOOK_CONFIGURATIONS).categories(EXTENSIONS),
+    entry(r::CUSTOM_RESOURCE_DEFINITIONS)
+        .short_names(&["crd", "crds"])
+        .categories(EXTENSIONS)
+        .subresources(&[status("CustomResourceDefinition")]),
+    entry(r::PRIORITY_CLASSES).short_names(&["pc"]),
+    entry(r::LEASES),
+    entry(r::RUNTIME_CLASSES),
+    entry(r::ENDPOINT_SLICES),
+    entry(r::DEVICE_CLASSES),
+    entry(r::RESOURCE_CLAIMS).subresources(&[status("ResourceClaim")]),
+    entry(r::RESOURCE_CLAIM_TEMPLATES),
+    entry(r::RESOURCE_SLICES),
+    entry(r::FLOW_SCHEMAS).subresources(&[status("FlowSchema")]),
+    entry(r::PRIORITY_LEVEL_CONFIGURATIONS).subresources(&[status("PriorityLevelConfiguration")]),
     review(reviews::SELF_SUBJECT_REVIEWS),
     review(reviews::TOKEN_REVIEWS),
     review(reviews::LOCAL_SUBJECT_ACCESS_REVIEWS),
@@ -188,9 +202,9 @@ pub(super) const ENTRIES: &[Entry] = &[
 
 /// The resources that are served only with gang scheduling.
 pub(super) const GANG_ENTRIES: &[Entry] =
-    &[plain(r::POD_GROUPS).parts(&[status("PodGroup")]), plain(r::WORKLOADS)];
+    &[entry(r::POD_GROUPS).subresources(&[status("PodGroup")]), entry(r::WORKLOADS)];
 
 /// A create-only resource that is never stored.
 const fn review(key: ResourceKey) -> Entry {
-    plain(key).verbs(CREATE)
+    entry(key).verbs(CREATE)
 }

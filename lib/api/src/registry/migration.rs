@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 
 use super::{Resource, find_kind};
 use crate::{
-    conversion::definition,
+    conversion::crd,
     decode::{Dialect, walk_value},
     kinds::service,
-    object::{Pointer, is_of_version, stored_bytes, text},
+    object::{Pointer, has_api_version, stored_bytes, text},
     protobuf,
     resources::{
         CUSTOM_RESOURCE_DEFINITIONS, PERSISTENT_VOLUME_CLAIMS, POD_DISRUPTION_BUDGETS, ResourceKey,
@@ -49,28 +49,32 @@ impl Resource {
     /// unchanged, so that decoding it later reports the error.
     #[must_use]
     pub fn to_native_form(&self, value: Bytes) -> Bytes {
-        let own = &self.stored_as;
+        let storage_key = &self.stored_as;
         // A trailing newline marks JSON written by Kubernetes' encoder or by hand. Such an object
         // may predate defaulted fields.
         let is_foreign = value.ends_with(b"\n");
         if self.strategy.custom().is_some()
-            || !is_foreign && is_of_version(&value, own.group, own.version)
+            || !is_foreign && has_api_version(&value, storage_key.group, storage_key.version)
         {
             return value;
         }
         let decoded = if protobuf::is_protobuf(&value) {
-            protobuf::decode_stored(&value, |version, kind| type_of_older(own, version, kind)).ok()
+            protobuf::decode_stored(&value, |version, kind| {
+                type_for_older_version(storage_key, version, kind)
+            })
+            .ok()
         } else {
             serde_json::from_slice(&value).ok()
         };
-        let own_version =
-            decoded.filter(Value::is_object).and_then(|object| in_own_version(own, object));
-        let Some((object, type_)) = own_version.zip(schema::of(own)) else { return value };
+        let converted = decoded
+            .filter(Value::is_object)
+            .and_then(|object| to_storage_version(storage_key, object));
+        let Some((object, type_)) = converted.zip(schema::of(storage_key)) else { return value };
         let (mut object, _) = walk_value(object, type_, Dialect::Json);
         self.stored().strategy.set_defaults(&mut object);
-        if *own == SERVICES {
+        if *storage_key == SERVICES {
             service::complete_older(&mut object);
-        } else if *own == PERSISTENT_VOLUME_CLAIMS {
+        } else if *storage_key == PERSISTENT_VOLUME_CLAIMS {
             default_data_source_ref(&mut object);
         }
         stored_bytes(&object)
@@ -78,20 +82,22 @@ impl Resource {
 }
 
 /// Converts an object to the storage version. Returns `None` if its version is unsupported.
-fn in_own_version(own: &ResourceKey, mut object: Value) -> Option<Value> {
+fn to_storage_version(storage_key: &ResourceKey, mut object: Value) -> Option<Value> {
     let version = text(&object, "/apiVersion");
-    if version == own.api_version() {
+    if version == storage_key.api_version() {
         return Some(object);
     }
-    if let Some(served) = find_kind(version, own.kind).filter(|served| served.stored_as == *own) {
+    if let Some(served) =
+        find_kind(version, storage_key.kind).filter(|served| served.stored_as == *storage_key)
+    {
         return Some(served.to_stored(object));
     }
-    if *own == CUSTOM_RESOURCE_DEFINITIONS && version == "apiextensions.k8s.io/v1beta1" {
-        return Some(definition::from_v1beta1(object));
+    if *storage_key == CUSTOM_RESOURCE_DEFINITIONS && version == "apiextensions.k8s.io/v1beta1" {
+        return Some(crd::from_v1beta1(object));
     }
-    is_alike(own, version).then(|| {
-        object["apiVersion"] = own.api_version().into();
-        if *own == POD_DISRUPTION_BUDGETS {
+    is_compatible_version(storage_key, version).then(|| {
+        object["apiVersion"] = storage_key.api_version().into();
+        if *storage_key == POD_DISRUPTION_BUDGETS {
             convert_v1beta1_selector(&mut object);
         }
         object
@@ -101,19 +107,19 @@ fn in_own_version(own: &ResourceKey, mut object: Value) -> Option<Value> {
 /// Preserves the meaning of a v1beta1 PDB selector. An empty selector matches no pods in v1beta1
 /// but all pods in v1. So empty becomes `EMPTY_SELECTOR_LABEL` with `Exists`, and
 /// `EMPTY_SELECTOR_LABEL` with `DoesNotExist` becomes empty.
-fn convert_v1beta1_selector(budget: &mut Value) {
-    let Some(selector) = budget.at_mut("/spec/selector").filter(|selector| selector.is_object())
+fn convert_v1beta1_selector(pdb: &mut Value) {
+    let Some(selector) = pdb.at_mut("/spec/selector").filter(|selector| selector.is_object())
     else {
         return;
     };
-    let of_label = |operator: &str| {
+    let with_operator = |operator: &str| {
         json!({
             "matchExpressions": [{"key": EMPTY_SELECTOR_LABEL, "operator": operator}],
         })
     };
     if selector.as_object().is_some_and(serde_json::Map::is_empty) {
-        *selector = of_label("Exists");
-    } else if *selector == of_label("DoesNotExist") {
+        *selector = with_operator("Exists");
+    } else if *selector == with_operator("DoesNotExist") {
         *selector = json!({});
     }
 }
@@ -129,21 +135,25 @@ fn default_data_source_ref(claim: &mut Value) {
     }
 }
 
-fn is_alike(own: &ResourceKey, api_version: &str) -> bool {
+fn is_compatible_version(storage_key: &ResourceKey, api_version: &str) -> bool {
     let Some((group, version)) = api_version.split_once('/') else { return false };
     // Workloads and NetworkPolicies originated in `extensions`. A beta Ingress has different
     // backend fields.
-    let is_of_group = group == "extensions" || group == own.group;
-    is_of_group
-        && own.kind != "Ingress"
+    let is_same_group = group == "extensions" || group == storage_key.group;
+    is_same_group
+        && storage_key.kind != "Ingress"
         && COMPATIBLE_VERSIONS
             .iter()
-            .any(|(known, old)| *known == own.group && old.contains(&version))
+            .any(|(name, old)| *name == storage_key.group && old.contains(&version))
 }
 
-fn type_of_older(own: &ResourceKey, api_version: &str, kind: &str) -> Option<&'static Type> {
-    let is_own = kind == own.kind && is_alike(own, api_version);
-    is_own.then(|| schema::of(own)).flatten()
+fn type_for_older_version(
+    storage_key: &ResourceKey,
+    api_version: &str,
+    kind: &str,
+) -> Option<&'static Type> {
+    let is_compatible = kind == storage_key.kind && is_compatible_version(storage_key, api_version);
+    is_compatible.then(|| schema::of(storage_key)).flatten()
 }
 
 #[cfg(test)]
@@ -259,18 +269,18 @@ mod tests {
     #[test]
     fn converted_v1beta1_pdb_selects_the_same_pods() {
         let budgets = find("policy", "v1", "poddisruptionbudgets").unwrap();
-        let of_label = |operator: &str| {
+        let with_operator = |operator: &str| {
             json!({
                 "matchExpressions": [{"key": EMPTY_SELECTOR_LABEL, "operator": operator}],
             })
         };
-        let of_app = json!({"matchLabels": {"app": "a"}});
+        let app_selector = json!({"matchLabels": {"app": "a"}});
         let cases = [
-            (json!({}), of_label("Exists")),
-            (of_label("DoesNotExist"), json!({})),
-            (of_app.clone(), of_app),
+            (json!({}), with_operator("Exists")),
+            (with_operator("DoesNotExist"), json!({})),
+            (app_selector.clone(), app_selector),
         ];
-        for (selector, wanted) in cases {
+        for (selector, expected) in cases {
             let found = read(
                 budgets,
                 "policy/v1beta1",
@@ -278,7 +288,7 @@ mod tests {
             );
             assert_eq!(
                 (&found["apiVersion"], &found["spec"]["selector"]),
-                (&json!("policy/v1"), &wanted)
+                (&json!("policy/v1"), &expected)
             );
         }
     }
@@ -310,8 +320,8 @@ mod tests {
     #[test]
     fn native_values_are_not_decoded() {
         let pods = find("", "v1", "pods").unwrap();
-        let own =
+        let storage_key =
             Bytes::from_static(br#"{"kind":"Pod","apiVersion":"v1","metadata":{"name":"a"}}"#);
-        assert_eq!(pods.to_native_form(own.clone()).as_ptr(), own.as_ptr());
+        assert_eq!(pods.to_native_form(storage_key.clone()).as_ptr(), storage_key.as_ptr());
     }
 }

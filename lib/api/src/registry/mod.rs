@@ -29,8 +29,8 @@ mod entries;
 mod migration;
 pub mod priority;
 pub mod reviews;
+mod storage_behavior;
 mod stored;
-mod update;
 pub mod versions;
 
 /// A resource that the API serves, in one group version.
@@ -96,7 +96,7 @@ static RESOURCES: LazyLock<Vec<Resource>> = LazyLock::new(|| {
 });
 
 fn resource(entry: &entries::Entry) -> Resource {
-    let stored = stored::of(&entry.key);
+    let stored = stored::storage_version(&entry.key);
     Resource {
         key: entry.key,
         singular: singular(&entry.key),
@@ -156,6 +156,7 @@ pub fn find_kind(api_version: &str, kind: &str) -> Option<&'static Resource> {
 
 /// The resource with this key.
 #[must_use]
+#[deprecated(note = "of=>find_by_key")]
 pub fn of(key: &ResourceKey) -> Option<&'static Resource> {
     find(key.group, key.version, key.plural)
 }
@@ -168,6 +169,7 @@ pub fn group_versions() -> Vec<(&'static str, &'static str)> {
 
 /// Returns the group versions of `resources` in order, without consecutive duplicates.
 #[must_use]
+#[deprecated(note = "group_versions_of=>distinct_group_versions")]
 pub fn group_versions_of(resources: &[&'static Resource]) -> Vec<(&'static str, &'static str)> {
     let mut list: Vec<_> =
         resources.iter().map(|resource| (resource.key.group, resource.key.version)).collect();
@@ -197,6 +199,7 @@ impl Resource {
 
     /// Returns the warning to add to every response if this version of the resource is deprecated.
     #[must_use]
+    #[deprecated(note = "deprecation=>deprecation_warning")]
     pub fn deprecation(&self) -> Option<String> {
         if let Some(served) = self.strategy.custom() {
             return served.version().deprecation_warning.clone();
@@ -209,11 +212,12 @@ impl Resource {
 
     /// Builds the error for unknown or duplicate fields under strict field validation.
     #[must_use]
-    pub fn refuse_strictly(&self, findings: &[String]) -> Status {
+    #[deprecated(note = "refuse_strictly=>strict_decoding_error")]
+    pub fn refuse_strictly(&self, strict_errors: &[String]) -> Status {
         match (self.strategy.custom(), Expected::of(self)) {
-            (Some(served), _) => served.refuse_strictly(findings),
-            (None, Some(expected)) => decode::refuse_strictly(expected, findings),
-            (None, None) => Status::bad_request(decode::strict_error(findings)),
+            (Some(served), _) => served.refuse_strictly(strict_errors),
+            (None, Some(expected)) => decode::refuse_strictly(expected, strict_errors),
+            (None, None) => Status::bad_request(decode::strict_error(strict_errors)),
         }
     }
 
@@ -238,9 +242,9 @@ impl Resource {
             return served.clean(object).map(|_| ());
         }
         let Some(type_) = self.type_() else { return Ok(()) };
-        let (cleaned, findings) = decode::walk_value(object.take(), type_, decode::Dialect::Json);
+        let (cleaned, problems) = decode::walk_value(object.take(), type_, decode::Dialect::Json);
         *object = cleaned;
-        match findings.error {
+        match problems.error {
             Some(error) => Err(Status::internal_error(error)),
             None => Ok(()),
         }
@@ -304,8 +308,8 @@ impl Resource {
                 .version()
                 .selectable_fields
                 .iter()
-                .find(|(known, _)| known == path)
-                .map(|(known, _)| known.clone());
+                .find(|(field, _)| field == path)
+                .map(|(field, _)| field.clone());
         }
         let path = match self.conversion {
             Some(conversion) => conversion.stored_field(path)?,
@@ -315,12 +319,13 @@ impl Resource {
             .strategy
             .selectable_fields()
             .iter()
-            .find(|known| **known == path)
-            .map(|known| (*known).to_owned())
+            .find(|field| **field == path)
+            .map(|field| (*field).to_owned())
     }
 
     /// Returns the group-qualified name, such as `pods` or `deployments.apps`.
     #[must_use]
+    #[deprecated(note = "qualified=>qualified_name")]
     pub fn qualified(&self) -> String {
         if self.key.group.is_empty() {
             self.key.plural.to_owned()
@@ -342,7 +347,7 @@ impl Resource {
 
     #[must_use]
     pub fn subresource(&self, name: &str) -> Option<&'static Subresource> {
-        self.subresources.iter().find(|part| part.name == name)
+        self.subresources.iter().find(|subresource| subresource.name == name)
     }
 
     /// Encodes an object of this resource as protobuf. Returns `None` for a custom resource.
@@ -376,6 +381,7 @@ impl Subresource {
 impl Expected<'static> {
     /// The type accepted by a resource's main endpoints.
     #[must_use]
+    #[deprecated(note = "of=>for_resource")]
     pub fn of(resource: &Resource) -> Option<Self> {
         let key = resource.key;
         Some(Self {
@@ -389,14 +395,15 @@ impl Expected<'static> {
 
     /// The type accepted by a subresource's endpoint.
     #[must_use]
-    pub fn of_subresource(resource: &Resource, part: &Subresource) -> Option<Self> {
+    #[deprecated(note = "of_subresource=>for_subresource")]
+    pub fn of_subresource(resource: &Resource, subresource: &Subresource) -> Option<Self> {
         let (group, version) =
-            part.group_version.unwrap_or((resource.key.group, resource.key.version));
+            subresource.group_version.unwrap_or((resource.key.group, resource.key.version));
         Some(Self {
             group,
             version,
-            kind: part.kind,
-            type_: part.type_(&resource.key)?,
+            kind: subresource.kind,
+            type_: subresource.type_(&resource.key)?,
             is_registered,
         })
     }
@@ -430,7 +437,7 @@ mod tests {
 
     /// Formats the discovery entry of a resource or subresource as one line.
     fn line(entry: &Value) -> String {
-        let words = |field: &str| {
+        let strings = |field: &str| {
             entry[field]
                 .as_array()
                 .map_or_else(String::new, |list| Value::from(list.clone()).to_string())
@@ -439,7 +446,7 @@ mod tests {
             ["name", "kind", "singularName"].map(|field| entry[field].as_str().unwrap_or_default());
         let [group, version] =
             ["group", "version"].map(|field| entry[field].as_str().unwrap_or_default());
-        let [verbs, short, categories] = ["verbs", "shortNames", "categories"].map(words);
+        let [verbs, short, categories] = ["verbs", "shortNames", "categories"].map(strings);
         format!(
             "{name} {kind} {singular} {} {group}/{version} {verbs} {short} {categories}",
             entry["namespaced"]

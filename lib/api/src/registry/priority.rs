@@ -5,9 +5,9 @@
 pub type Priority = (i64, i64);
 
 /// Priority of custom resources: low, and equal for all versions so that they sort by name.
-pub const OF_CUSTOM: Priority = (1000, 100);
+pub const CUSTOM_RESOURCE_PRIORITY: Priority = (1000, 100);
 /// Priority of `apiregistration.k8s.io`, the highest.
-const OF_REGISTRATION: Priority = (i64::MAX, 15);
+const API_REGISTRATION_PRIORITY: Priority = (i64::MAX, 15);
 
 /// The priorities that kube-apiserver uses.
 const BUILT_IN: [(&str, &str, Priority); 23] = [
@@ -33,19 +33,20 @@ const BUILT_IN: [(&str, &str, Priority); 23] = [
     ("discovery.k8s.io", "v1", (16_200, 15)),
     ("resource.k8s.io", "v1", (16_200, 21)),
     ("flowcontrol.apiserver.k8s.io", "v1", (16_100, 21)),
-    ("apiregistration.k8s.io", "v1", OF_REGISTRATION),
+    ("apiregistration.k8s.io", "v1", API_REGISTRATION_PRIORITY),
 ];
 
 #[must_use]
-pub fn of_built_in(group: &str, version: &str) -> Option<Priority> {
+pub fn built_in_priority(group: &str, version: &str) -> Option<Priority> {
     BUILT_IN
         .iter()
-        .find(|(known, own, _)| *known == group && *own == version)
+        .find(|(entry_group, entry_version, _)| *entry_group == group && *entry_version == version)
         .map(|(.., priority)| *priority)
 }
 
 /// The priority of any group version that this server serves.
 #[must_use]
+#[deprecated(note = "of_served=>served_priority")]
 pub fn of_served(group: &str, version: &str) -> Priority {
-    of_built_in(group, version).unwrap_or(OF_CUSTOM)
+    built_in_priority(group, version).unwrap_or(CUSTOM_RESOURCE_PRIORITY)
 }

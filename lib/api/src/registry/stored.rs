@@ -10,23 +10,24 @@ use crate::conversion::{self, Conversion};
 use crate::resources::{self, ResourceKey};
 
 /// The storage version of a served resource.
-pub(super) struct Stored {
+pub(super) struct StorageVersion {
     pub(super) key: ResourceKey,
     /// Converts between the served and storage versions; `None` if they are the same.
     pub(super) conversion: Option<&'static dyn Conversion>,
 }
 
 /// Returns the storage version of a served resource.
-pub(super) fn of(key: &ResourceKey) -> Stored {
+pub(super) fn storage_version(key: &ResourceKey) -> StorageVersion {
     match *key {
-        resources::EVENTS_V1 => {
-            Stored { key: resources::EVENTS, conversion: Some(&conversion::event::EventConversion) }
-        }
-        resources::HORIZONTAL_POD_AUTOSCALERS_V1 => Stored {
+        resources::EVENTS_V1 => StorageVersion {
+            key: resources::EVENTS,
+            conversion: Some(&conversion::event::EventConversion),
+        },
+        resources::HORIZONTAL_POD_AUTOSCALERS_V1 => StorageVersion {
             key: resources::HORIZONTAL_POD_AUTOSCALERS,
             conversion: Some(&conversion::autoscaler::AutoscalerConversion),
         },
-        key => Stored { key, conversion: None },
+        key => StorageVersion { key, conversion: None },
     }
 }
 
@@ -54,7 +55,7 @@ mod tests {
 
     #[test]
     fn key_prefixes_match_kube_apiserver() {
-        for (key, wanted) in [
+        for (key, expected) in [
             (resources::PODS, "/registry/pods/"),
             (resources::NODES, "/registry/minions/"),
             (resources::SERVICES, "/registry/services/specs/"),
@@ -67,7 +68,7 @@ mod tests {
             ),
             (resources::API_SERVICES, "/registry/apiregistration.k8s.io/apiservices/"),
         ] {
-            assert_eq!(prefix(&key), wanted);
+            assert_eq!(prefix(&key), expected);
         }
     }
 }

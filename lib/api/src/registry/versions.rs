@@ -9,11 +9,12 @@ use crate::{
 };
 
 /// The versions of a resource.
+#[deprecated(note = "BuiltIn=>BuiltInVersions")]
 pub struct BuiltIn<'r>(pub &'r Resource);
 
 impl BuiltIn<'_> {
     /// Returns the same resource in `api_version`, which may be in another group, as with Events.
-    fn in_version(&self, api_version: &str) -> Option<&'static Resource> {
+    fn find_version(&self, api_version: &str) -> Option<&'static Resource> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         find(group, version, self.0.key.plural).filter(|other| other.stored_as == self.0.stored_as)
     }
@@ -21,18 +22,18 @@ impl BuiltIn<'_> {
 
 impl Versions for BuiltIn<'_> {
     fn with_schema(&self, api_version: &str, call: &mut dyn FnMut(&Owned<'_>)) {
-        if let Some(type_) = self.in_version(api_version).and_then(Resource::type_) {
+        if let Some(type_) = self.find_version(api_version).and_then(Resource::type_) {
             call(&Owned::of(type_));
         }
     }
 
     fn convert(&self, object: &Value, api_version: &str) -> Option<Value> {
-        let to = self.in_version(api_version)?;
-        let own = text(object, "/apiVersion");
-        if own == api_version || own.is_empty() {
+        let to = self.find_version(api_version)?;
+        let current_version = text(object, "/apiVersion");
+        if current_version == api_version || current_version.is_empty() {
             return Some(object.clone());
         }
-        let from = self.in_version(own)?;
+        let from = self.find_version(current_version)?;
         Some(to.to_served(from.to_stored(object.clone())))
     }
 }

@@ -77,21 +77,28 @@ pub struct Field {
     pub default: &'static str,
     /// Comma-separated enum values of a string, or of the items of a list or map, with `_` for
     /// spaces. Empty if unrestricted.
+    #[deprecated(note = "words=>enum_list")]
     words: &'static str,
     /// Protobuf field number, or a path of numbers through messages that JSON inlines. Empty if the
     /// field has none.
+    #[deprecated(note = "numbers=>protobuf_numbers")]
     pub numbers: Vec<u32>,
     /// Whether the Go field is a pointer, so that zero differs from unset.
+    #[deprecated(note = "pointer=>is_pointer")]
     pub pointer: bool,
     /// Whether Kubernetes serializes the scalar even if it is zero.
+    #[deprecated(note = "always=>always_serialized")]
     pub always: bool,
     /// Whether the Go field is a struct held by value, which is serialized even if unset.
     pub by_value: bool,
     /// Whether Kubernetes serializes an unset list, map or struct as null.
+    #[deprecated(note = "null=>serializes_null")]
     pub null: bool,
     /// Whether v1.36 drops the field because its feature gate is disabled by default.
+    #[deprecated(note = "closed=>is_gated_off")]
     pub closed: bool,
     /// Name in OpenAPI of the type behind [`Shape::Any`]; empty for other shapes.
+    #[deprecated(note = "any=>opaque_type")]
     pub any: &'static str,
 }
 
@@ -100,6 +107,7 @@ impl Field {
     /// holds either a schema or an alternative, which is a list of schemas, a boolean or a list of
     /// strings.
     #[must_use]
+    #[deprecated(note = "objects=>union_schema_type")]
     pub fn objects(&self) -> Option<&'static Type> {
         const SCHEMA: &str =
             "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
@@ -112,11 +120,12 @@ impl Field {
     /// Returns the enum values of a string, or of the items of a list or map. Empty if
     /// unrestricted.
     #[must_use]
+    #[deprecated(note = "words=>enum_values")]
     pub fn words(&self) -> Vec<String> {
         if self.words.is_empty() {
             Vec::new()
         } else {
-            self.words.split(',').map(|word| word.replace('_', " ")).collect()
+            self.words.split(',').map(|value| value.replace('_', " ")).collect()
         }
     }
 
@@ -124,8 +133,8 @@ impl Field {
     /// Kubernetes always serializes.
     #[must_use]
     pub fn default_value(&self) -> Option<Value> {
-        let is_text = self.always && self.shape == Shape::Scalar(Scalar::String);
-        let empty = || if self.by_value { Some(json!({})) } else { is_text.then(|| json!("")) };
+        let is_string = self.always && self.shape == Shape::Scalar(Scalar::String);
+        let empty = || if self.by_value { Some(json!({})) } else { is_string.then(|| json!("")) };
         serde_json::from_str(self.default).ok().or_else(empty)
     }
 
@@ -147,6 +156,7 @@ pub struct Type {
     /// Indexes into `fields`, by field name.
     field_indexes: HashMap<&'static str, usize>,
     /// Indexes of the fields that Kubernetes always serializes.
+    #[deprecated(note = "always=>always_serialized")]
     always: Vec<usize>,
     /// `x-kubernetes-map-type` of the type itself.
     pub map_type: &'static str,
@@ -155,18 +165,20 @@ pub struct Type {
 impl Type {
     /// Returns the index of a field in `fields`, which is always below 128.
     #[must_use]
+    #[deprecated(note = "place=>field_index")]
     pub fn place(&self, name: &str) -> Option<usize> {
         self.field_indexes.get(name).copied()
     }
 
     #[must_use]
     pub fn field(&self, name: &str) -> Option<&Field> {
-        self.place(name).map(|place| &self.fields[place])
+        self.place(name).map(|index| &self.fields[index])
     }
 
     /// Fields that Kubernetes always serializes.
+    #[deprecated(note = "always=>always_serialized_fields")]
     pub fn always(&self) -> impl Iterator<Item = &Field> {
-        self.always.iter().map(|place| &self.fields[*place])
+        self.always.iter().map(|index| &self.fields[*index])
     }
 
     /// Name without the package.
@@ -208,6 +220,7 @@ pub fn type_name(group: &str, version: &str, kind: &str) -> String {
 
 /// Type of a resource's objects.
 #[must_use]
+#[deprecated(note = "of=>find_by_key")]
 pub fn of(key: &ResourceKey) -> Option<&'static Type> {
     find(&type_name(key.group, key.version, key.kind))
 }
@@ -215,10 +228,10 @@ pub fn of(key: &ResourceKey) -> Option<&'static Type> {
 fn parse(table: &'static str) -> impl Iterator<Item = (&'static str, Type)> {
     let mut types: Vec<Type> = Vec::new();
     for line in table.lines() {
-        let mut words = line.split_ascii_whitespace();
-        let (Some(first), Some(second)) = (words.next(), words.next()) else { continue };
+        let mut tokens = line.split_ascii_whitespace();
+        let (Some(first), Some(second)) = (tokens.next(), tokens.next()) else { continue };
         if !line.starts_with(' ') {
-            let map_type = words.find_map(|flag| flag.strip_prefix("map=")).unwrap_or_default();
+            let map_type = tokens.find_map(|flag| flag.strip_prefix("map=")).unwrap_or_default();
             types.push(Type {
                 name: second,
                 short_name: second.rsplit('.').next().unwrap_or(second),
@@ -228,16 +241,16 @@ fn parse(table: &'static str) -> impl Iterator<Item = (&'static str, Type)> {
                 map_type,
             });
         } else if let Some(owner) = types.last_mut() {
-            owner.fields.push(parse_field(first, second, words));
+            owner.fields.push(parse_field(first, second, tokens));
         }
     }
     for owner in &mut types {
         owner.fields.sort_by_key(|field| field.name);
         owner.fields.shrink_to_fit();
         owner.field_indexes =
-            owner.fields.iter().enumerate().map(|(place, field)| (field.name, place)).collect();
+            owner.fields.iter().enumerate().map(|(index, field)| (field.name, index)).collect();
         owner.always =
-            (0..owner.fields.len()).filter(|place| owner.fields[*place].always).collect();
+            (0..owner.fields.len()).filter(|index| owner.fields[*index].always).collect();
     }
     types.into_iter().map(|owner| (owner.name, owner))
 }

@@ -31,6 +31,7 @@ pub struct FieldSelector {
 impl FieldSelector {
     /// Whether any term refers to a field other than name and namespace.
     #[must_use]
+    #[deprecated(note = "looks_inside=>needs_object_fields")]
     pub fn looks_inside(&self) -> bool {
         self.terms
             .iter()
@@ -79,9 +80,9 @@ impl FieldSelector {
 /// Splits at unescaped commas.
 fn split(text: &str) -> Vec<&str> {
     let mut is_escaped = false;
-    let parts = text.split(|letter| {
-        let is_end = letter == ',' && !is_escaped;
-        is_escaped = letter == '\\' && !is_escaped;
+    let parts = text.split(|character| {
+        let is_end = character == ',' && !is_escaped;
+        is_escaped = character == '\\' && !is_escaped;
         is_end
     });
     parts.collect()
@@ -90,20 +91,20 @@ fn split(text: &str) -> Vec<&str> {
 /// Unescapes a value.
 fn unescape(text: &str) -> Result<String, ParseError> {
     let mut value = String::with_capacity(text.len());
-    let mut letters = text.chars();
-    while let Some(letter) = letters.next() {
-        value.push(match letter {
-            '\\' => match letters.next() {
+    let mut characters = text.chars();
+    while let Some(character) = characters.next() {
+        value.push(match character {
+            '\\' => match characters.next() {
                 Some(escaped @ ('\\' | ',' | '=')) => escaped,
                 other => {
-                    let sequence: String = [letter].into_iter().chain(other).collect();
+                    let sequence: String = [character].into_iter().chain(other).collect();
                     return Err(ParseError::InvalidEscape(sequence));
                 }
             },
             ',' | '=' => {
-                return Err(ParseError::UnescapedCharacter { code_point: letter.into() });
+                return Err(ParseError::UnescapedCharacter { code_point: character.into() });
             }
-            letter => letter,
+            character => character,
         });
     }
     Ok(value)
@@ -135,14 +136,14 @@ mod tests {
             texts,
             [("count", false, ""), ("reason", true, r"a,b=c\"), ("type", true, "Normal")]
         );
-        for (text, refusal) in [
+        for (text, expected) in [
             ("nonsense", "invalid selector: 'nonsense'; can't understand 'nonsense'"),
             ("a=b=c", "invalid field selector: unescaped character in value: 61"),
             ("a=b!=c", "invalid field selector: unescaped character in value: 61"),
             (r"a=\b", r"invalid field selector: invalid escape sequence: \b"),
             (r"a=b\", r"invalid field selector: invalid escape sequence: \"),
         ] {
-            assert_eq!(FieldSelector::parse(text).unwrap_err().to_string(), refusal, "{text}");
+            assert_eq!(FieldSelector::parse(text).unwrap_err().to_string(), expected, "{text}");
         }
     }
 }

@@ -30,8 +30,10 @@ pub struct Row {
     metadata: Chunk,
     rank: i64,
     /// Validity period, in Unix seconds.
+    #[deprecated(note = "seconds=>valid_period")]
     seconds: RangeInclusive<i64>,
     /// See [`columns_serial`].
+    #[deprecated(note = "columns=>columns_serial")]
     columns: u32,
 }
 
@@ -44,36 +46,38 @@ fn columns_serial(resource: &Resource) -> u32 {
 impl Row {
     /// Builds the row of an object in its served form.
     #[must_use]
+    #[deprecated(note = "of=>new")]
     pub fn of(resource: &Resource, item: &Encoded, now: Timestamp) -> Self {
         let strategy = resource.stored().strategy;
         let columns = columns_serial(resource);
-        let object = match strategy.shown_parts() {
-            Some(shown) => item.parts(Parts::Only(&[shown])),
+        let object = match strategy.table_paths() {
+            Some(paths) => item.parts(Parts::Only(&[paths])),
             // A CRD's printer columns can refer to any field.
             None if strategy.custom().is_some() => item.value(),
             None => item.value_without_owners(),
         };
-        let bare = row(resource, &object, now, IncludeObject::None, "");
-        let stays = |life: &i64| {
-            let later = now.checked_add(SignedDuration::from_secs(*life));
+        let row_without_object = row(resource, &object, now, IncludeObject::None, "");
+        let is_unchanged_after = |lifetime: &i64| {
+            let later = now.checked_add(SignedDuration::from_secs(*lifetime));
             later.is_ok_and(|later| {
-                bare["cells"].as_array() == Some(&strategy.cells(&object, later))
+                row_without_object["cells"].as_array() == Some(&strategy.cells(&object, later))
             })
         };
-        let life = ROW_LIFETIMES.into_iter().take_while(stays).last().unwrap_or(0);
-        let written = serde_json::to_vec(&bare).unwrap_or_default();
+        let lifetime = ROW_LIFETIMES.into_iter().take_while(is_unchanged_after).last().unwrap_or(0);
+        let json = serde_json::to_vec(&row_without_object).unwrap_or_default();
         Self {
-            head: Bytes::copy_from_slice(written.strip_suffix(b"null}").unwrap_or_default()),
+            head: Bytes::copy_from_slice(json.strip_suffix(b"null}").unwrap_or_default()),
             metadata: Chunk::metadata(item),
             rank: strategy.row_rank(&object),
-            seconds: now.as_second()..=now.as_second() + life,
+            seconds: now.as_second()..=now.as_second() + lifetime,
             columns,
         }
     }
 
-    /// Whether the cached row is still valid: [`Row::of`] would build the same row from the same
+    /// Whether the cached row is still valid: [`Row::new`] would build the same row from the same
     /// object.
     #[must_use]
+    #[deprecated(note = "is_true=>is_valid")]
     pub fn is_true(&self, resource: &Resource, now: Timestamp) -> bool {
         self.seconds.contains(&now.as_second()) && self.columns == columns_serial(resource)
     }
@@ -95,7 +99,7 @@ pub fn table_chunks<'a>(
     let head = format!(
         r#"{{"kind":"Table","apiVersion":"{group_version}","metadata":{metadata},"columnDefinitions":{columns},"rows":["#
     );
-    joined(head, rows, |chunks, (item, row)| {
+    join_items(head, rows, |chunks, (item, row)| {
         chunks.push(row.head.clone().into());
         match include {
             IncludeObject::None => chunks.push(Chunk::text("null")),
@@ -125,7 +129,7 @@ pub fn partial_chunks<'a>(
     let head = format!(
         r#"{{"kind":"{PARTIAL_LIST}","apiVersion":"{group_version}","metadata":{metadata},"items":["#
     );
-    joined(head, items, |chunks, item| {
+    join_items(head, items, |chunks, item| {
         chunks.extend(partial.iter().cloned().chain([Chunk::metadata(item)]))
     })
 }
@@ -146,7 +150,7 @@ fn partial_head(group_version: &str) -> [Chunk; 2] {
 
 /// Builds a JSON object whose last member is an array of objects. `head` is everything before the
 /// first item. `write` omits each item's closing brace.
-fn joined<T>(
+fn join_items<T>(
     head: String,
     items: impl IntoIterator<Item = T>,
     write: impl Fn(&mut Vec<Chunk>, T),
@@ -240,8 +244,8 @@ mod tests {
     #[test]
     fn rows_of_older_objects_stay_valid_longer() {
         let day = 86_400;
-        for (second, life) in [(30, 0), (1200, 10), (day + 60, 120), (30 * day + 7200, 3600)] {
-            assert_eq!(pod_row(second).seconds, second..=second + life);
+        for (second, lifetime) in [(30, 0), (1200, 10), (day + 60, 120), (30 * day + 7200, 3600)] {
+            assert_eq!(pod_row(second).seconds, second..=second + lifetime);
         }
     }
 

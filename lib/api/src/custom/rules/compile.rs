@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The error for rules on a schema that has no CEL type.
-const UNTYPED: &str = "internal error: failed to construct type information for \
+const NO_CEL_TYPE: &str = "internal error: failed to construct type information for \
                        x-kubernetes-validations rules: unable to convert structural schema to CEL \
                        declarations";
 
@@ -24,7 +24,7 @@ const UNTYPED: &str = "internal error: failed to construct type information for 
 pub(super) struct Node {
     pub(super) type_: Option<Type>,
     pub(super) schema_type: String,
-    pub(super) own: Vec<Compiled>,
+    pub(super) rules: Vec<CompiledRule>,
     pub(super) properties: BTreeMap<String, Node>,
     pub(super) additional: Option<Box<Node>>,
     pub(super) items: Option<Box<Node>>,
@@ -34,7 +34,7 @@ pub(super) struct Node {
 
 /// A compiled rule and its `messageExpression`.
 #[derive(Clone)]
-pub(super) struct Compiled {
+pub(super) struct CompiledRule {
     pub(super) rule: Rule,
     pub(super) program: Program,
     pub(super) message: Option<Program>,
@@ -51,7 +51,14 @@ pub fn compile(schema: &Schema, path: &str) -> (Option<Rules>, Vec<FieldError>) 
     let mut types = TypeTable::default();
     declare(schema, "self", true, &mut types);
     let types = Arc::new(types);
-    let root = node(schema, "self", true, Location { path, within: None }, &types, &mut errors);
+    let root = compile_node(
+        schema,
+        "self",
+        true,
+        Location { path, uncorrelatable_path: None },
+        &types,
+        &mut errors,
+    );
     (Some(Rules { types, root }), errors)
 }
 
@@ -64,14 +71,14 @@ fn has_rules(schema: &Schema) -> bool {
 struct Location<'a> {
     path: &'a str,
     /// Path of the outermost enclosing list whose items cannot be correlated with their old values.
-    within: Option<&'a str>,
+    uncorrelatable_path: Option<&'a str>,
 }
 
-fn node(
+fn compile_node(
     schema: &Schema,
     name: &str,
     is_resource: bool,
-    Location { path, within }: Location<'_>,
+    Location { path, uncorrelatable_path }: Location<'_>,
     types: &Arc<TypeTable>,
     errors: &mut Vec<FieldError>,
 ) -> Node {
@@ -84,18 +91,18 @@ fn node(
             type_: ErrorType::Internal,
             field: format!("{path}.x-kubernetes-validations"),
             value: String::new(),
-            detail: UNTYPED.to_owned(),
+            detail: NO_CEL_TYPE.to_owned(),
         });
     }
-    let mut own = Vec::new();
+    let mut rules = Vec::new();
     for (index, rule) in schema.rules.iter().enumerate() {
         let Some(type_) = &type_ else { break };
         match compile_rule(rule, type_, types, &format!("{path}.x-kubernetes-validations[{index}]"))
         {
-            Ok(compiled) if compiled.is_transition && within.is_some() => {
+            Ok(compiled) if compiled.is_transition && uncorrelatable_path.is_some() => {
                 let detail = format!(
                     "oldSelf cannot be used on the uncorrelatable portion of the schema within {}",
-                    within.unwrap_or_default()
+                    uncorrelatable_path.unwrap_or_default()
                 );
                 errors.push(FieldError::invalid(
                     format!("{path}.x-kubernetes-validations[{index}].rule"),
@@ -103,28 +110,38 @@ fn node(
                     detail,
                 ));
             }
-            Ok(compiled) => own.push(compiled),
+            Ok(compiled) => rules.push(compiled),
             Err(error) => errors.push(error),
         }
     }
-    let below = |field: &Schema,
-                 step: &str,
-                 inner: String,
-                 is_correlatable: bool,
-                 errors: &mut Vec<FieldError>| {
-        let place =
-            Location { path: &inner, within: within.or((!is_correlatable).then_some(path)) };
-        node(field, &format!("{name}.{step}"), field.embedded_resource, place, types, errors)
+    let compile_child = |field: &Schema,
+                         segment: &str,
+                         inner: String,
+                         is_correlatable: bool,
+                         errors: &mut Vec<FieldError>| {
+        let location = Location {
+            path: &inner,
+            uncorrelatable_path: uncorrelatable_path.or((!is_correlatable).then_some(path)),
+        };
+        compile_node(
+            field,
+            &format!("{name}.{segment}"),
+            field.embedded_resource,
+            location,
+            types,
+            errors,
+        )
     };
     let mut properties = BTreeMap::new();
     for (property, field) in &schema.properties {
-        let inner = below(field, property, format!("{path}.properties[{property}]"), true, errors);
+        let inner =
+            compile_child(field, property, format!("{path}.properties[{property}]"), true, errors);
         if inner.type_.is_some() {
             properties.insert(property.clone(), inner);
         }
     }
     let additional = match &schema.additional {
-        Additional::Schema(values) => Some(Box::new(below(
+        Additional::Schema(values) => Some(Box::new(compile_child(
             values,
             "@values",
             format!("{path}.additionalProperties"),
@@ -134,12 +151,18 @@ fn node(
         Additional::Unset | Additional::Any(_) => None,
     };
     let items = schema.items.as_ref().map(|items| {
-        Box::new(below(items, "@items", format!("{path}.items"), schema.list_type == "map", errors))
+        Box::new(compile_child(
+            items,
+            "@items",
+            format!("{path}.items"),
+            schema.list_type == "map",
+            errors,
+        ))
     });
     Node {
         type_,
         schema_type: schema.type_.clone(),
-        own,
+        rules,
         properties,
         additional,
         items,
@@ -162,38 +185,38 @@ fn compile_rule(
     type_: &Type,
     types: &Arc<TypeTable>,
     path: &str,
-) -> Result<Compiled, FieldError> {
+) -> Result<CompiledRule, FieldError> {
     let optional = rule.optional_old_self == Some(true);
     let environment = environment(rule, type_, types);
-    let refuse = |field: &str, detail: String| FieldError {
+    let invalid = |field: &str, detail: String| FieldError {
         value: rule.to_string(),
         ..FieldError::invalid(format!("{path}.{field}"), &Value::Null, detail)
     };
     let program = Program::compile(&rule.rule, &environment)
-        .map_err(|issues| refuse("rule", format!("compilation failed: {issues}")))?;
+        .map_err(|issues| invalid("rule", format!("compilation failed: {issues}")))?;
     if *program.type_() != Type::Bool {
-        return Err(refuse("rule", "cel expression must evaluate to a bool".into()));
+        return Err(invalid("rule", "cel expression must evaluate to a bool".into()));
     }
     program
         .instantiate()
-        .map_err(|error| refuse("rule", format!("program instantiation failed: {error}")))?;
+        .map_err(|error| invalid("rule", format!("program instantiation failed: {error}")))?;
     let message = if rule.message_expression.is_empty() {
         None
     } else {
         let compiled = Program::compile(&rule.message_expression, &environment);
         let compiled = compiled.map_err(|issues| {
-            refuse("messageExpression", format!("messageExpression compilation failed: {issues}"))
+            invalid("messageExpression", format!("messageExpression compilation failed: {issues}"))
         })?;
         if *compiled.type_() != Type::String {
-            return Err(refuse(
+            return Err(invalid(
                 "messageExpression",
                 "messageExpression must evaluate to a string".into(),
             ));
         }
-        let unusable = |error| {
-            refuse("messageExpression", format!("messageExpression instantiation failed: {error}"))
+        let instantiation_error = |error| {
+            invalid("messageExpression", format!("messageExpression instantiation failed: {error}"))
         };
-        compiled.instantiate().map_err(unusable)?;
+        compiled.instantiate().map_err(instantiation_error)?;
         Some(compiled)
     };
     let is_transition = program.uses("oldSelf");
@@ -205,5 +228,5 @@ fn compile_rule(
             "may not be set if oldSelf is not used in rule",
         ));
     }
-    Ok(Compiled { rule: rule.clone(), program, message, is_transition })
+    Ok(CompiledRule { rule: rule.clone(), program, message, is_transition })
 }

@@ -51,7 +51,7 @@ pub(super) fn set_rule_defaults(rule: &mut Value) {
 
 /// Validates a `MatchResources`.
 pub(super) fn check_resources(resources: &At<'_>, errors: &mut Errors) {
-    resources.get("matchPolicy").text_one_of(MATCH_POLICIES, errors);
+    resources.get("matchPolicy").string_one_of(MATCH_POLICIES, errors);
     for selector in ["namespaceSelector", "objectSelector"].map(|field| resources.get(field)) {
         if selector.is_absent() {
             selector.required("", errors);
@@ -144,7 +144,7 @@ fn check_wildcard_list(words: &At<'_>, what: &str, errors: &mut Errors) {
 pub(super) fn check_mutated(resources: &At<'_>, errors: &mut Errors) {
     for operation in resources.items("resourceRules").flat_map(|rule| rule.items("operations")) {
         operation
-            .shown_at(format!("{}.resourceRules.operations", resources.path))
+            .with_path(format!("{}.resourceRules.operations", resources.path))
             .one_of(MUTATED, errors);
     }
 }

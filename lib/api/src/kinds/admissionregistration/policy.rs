@@ -31,11 +31,11 @@ const PARAM_KIND: Column =
     column("ParamKind", "string", 0, "Kind of the policy's parameter objects.");
 
 pub static VALIDATING_ADMISSION_POLICY: Kind = Kind {
-    status_keeps: crate::strategy::USERS_METADATA,
+    status_keeps: crate::strategy::USER_METADATA,
     validate_status: |new, _old, errors| {
         let status = At::root(new).get("status");
         let warnings = status.items("typeChecking.expressionWarnings");
-        warnings.for_each(|warning| warning.must_have(&["warning", "fieldRef"], errors));
+        warnings.for_each(|warning| warning.require_fields(&["warning", "fieldRef"], errors));
         check_conditions(&status.get("conditions"), errors);
     },
     defaults: set_defaults,
@@ -188,7 +188,7 @@ fn set_defaults(object: &mut Value) {
 
 /// Validates the fields shared by both policy kinds and returns the scope for their expressions.
 fn check_common(spec: &At<'_>, errors: &mut Errors) -> Scope {
-    spec.get("failurePolicy").text_one_of(FAILURE_POLICIES, errors);
+    spec.get("failurePolicy").string_one_of(FAILURE_POLICIES, errors);
     let kind = spec.get("paramKind");
     if kind.is_set() {
         let version = kind.get("apiVersion");
@@ -304,7 +304,7 @@ fn check_annotations(annotations: &At<'_>, name: &str, scope: &Scope, errors: &m
 
 fn check_binding(object: &Value, errors: &mut Errors) {
     let spec = At::root(object).get("spec");
-    spec.get("policyName").must_be_named(names::dns_subdomain, errors);
+    spec.get("policyName").require_valid_name(names::dns_subdomain, errors);
     let reference = spec.get("paramRef");
     if reference.is_set() {
         let own = reference.get("name");

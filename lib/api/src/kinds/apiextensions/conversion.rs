@@ -3,18 +3,20 @@
 use serde_json::Value;
 
 use super::super::webhook_client;
-use crate::check::{At, Errors};
-use crate::custom::ca_bundle;
+use crate::{
+    check::{At, Errors},
+    custom::ca_bundle,
+};
 
 /// Validates `spec.conversion`. As in Kubernetes, errors use the field paths of the internal type
 /// instead of the v1 paths.
 pub(super) fn check(conversion: &Value, errors: &mut Errors) {
     let conversion = At::new(conversion, "spec.conversion");
     let client =
-        conversion.get("webhook.clientConfig").shown_at("spec.conversion.webhookClientConfig");
+        conversion.get("webhook.clientConfig").with_path("spec.conversion.webhookClientConfig");
     let versions = conversion
         .get("webhook.conversionReviewVersions")
-        .shown_at("spec.conversion.conversionReviewVersions");
+        .with_path("spec.conversion.conversionReviewVersions");
     conversion.get("strategy").required_one_of(&["None", "Webhook"], errors);
     if conversion.get("strategy").text() == "Webhook" {
         if client.is_absent() {
@@ -41,6 +43,6 @@ pub(super) fn check_ca_bundle(conversion: &Value, errors: &mut Errors) {
     if let Some(problem) =
         ca_bundle::problem(conversion).filter(|_| conversion["strategy"] == "Webhook")
     {
-        bundle.shown_at("spec.conversion.webhookClientConfig.caBundle").invalid(problem, errors);
+        bundle.with_path("spec.conversion.webhookClientConfig.caBundle").invalid(problem, errors);
     }
 }

@@ -9,8 +9,10 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::{field_path, keywords::Level};
-use crate::check::{At, Errors};
-use crate::field::FieldError;
+use crate::{
+    check::{At, Errors},
+    field::FieldError,
+};
 
 const REASONS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
@@ -107,8 +109,10 @@ fn list_map(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
     }
     let type_ = items.get("type");
     if type_.text() != "object" {
-        return type_
-            .quote_text("must be object if parent array's x-kubernetes-list-type is map", errors);
+        return type_.invalid_string(
+            "must be object if parent array's x-kubernetes-list-type is map",
+            errors,
+        );
     }
     let mut seen = BTreeSet::new();
     for key in keys.each() {
@@ -117,7 +121,7 @@ fn list_map(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
             keys.invalid("entries must all be names of item properties", errors);
         } else if matches!(property["type"].as_str(), Some("array" | "object")) {
             let at = format!("{}.properties[{}].type", items.path, key.text());
-            type_.shown_at(at).invalid(
+            type_.with_path(at).invalid(
                 "must be a scalar type if parent array's x-kubernetes-list-type is map",
                 errors,
             );

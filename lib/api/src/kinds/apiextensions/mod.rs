@@ -20,7 +20,7 @@ use super::{
 use crate::{
     check::{At, Errors},
     custom::{
-        approval::{APPROVAL, Approval},
+        approval::{APPROVAL_ANNOTATION, Approval},
         ca_bundle, formats,
         schema::Schema,
     },
@@ -37,7 +37,7 @@ const COLUMNS: &[Column] = &[NAME, column("Created At", "date", 0, "When the obj
 const OWN_GROUP: &str = "kontiki.io";
 
 pub const CUSTOM_RESOURCE_DEFINITION: Kind = Kind {
-    status_keeps: crate::strategy::USERS_METADATA,
+    status_keeps: crate::strategy::USER_METADATA,
     defaults: set_defaults,
     create: |object, _| remember_storage_version(object),
     update: |new, _| remember_storage_version(new),
@@ -122,12 +122,14 @@ fn validate(object: &Value, errors: &mut Errors) {
     let scope = spec.get("scope");
     let versions = spec.get("versions");
     if meta::name(object) != format!("{}.{}", text(object, "/spec/names/plural"), group.text()) {
-        root.get("metadata.name").quote_text("must be spec.names.plural+\".\"+spec.group", errors);
+        root.get("metadata.name")
+            .invalid_string("must be spec.names.plural+\".\"+spec.group", errors);
     }
     // Reported on `metadata.name`, whose errors are ignored on update, so that an existing CRD can
     // still be modified.
     if group.text() == OWN_GROUP {
-        root.get("metadata.name").quote_text(format!("the group {OWN_GROUP} is reserved"), errors);
+        root.get("metadata.name")
+            .invalid_string(format!("the group {OWN_GROUP} is reserved"), errors);
     }
     let reasons = names::dns_subdomain(group.text());
     if group.is_empty() {
@@ -144,13 +146,14 @@ fn validate(object: &Value, errors: &mut Errors) {
     conversion::check(spec.get("conversion").value, errors);
     validate_stored(&root.get("status.storedVersions"), &versions, errors);
     match Approval::of(object) {
-        Some(Approval::Missing(detail)) => {
-            errors.push(FieldError::required(format!("metadata.annotations[{APPROVAL}]"), detail))
-        }
+        Some(Approval::Missing(detail)) => errors.push(FieldError::required(
+            format!("metadata.annotations[{APPROVAL_ANNOTATION}]"),
+            detail,
+        )),
         Some(Approval::Invalid(detail)) => {
-            let value = meta::annotation(object, APPROVAL).unwrap_or_default();
+            let value = meta::annotation(object, APPROVAL_ANNOTATION).unwrap_or_default();
             errors.push(FieldError::invalid(
-                format!("metadata.annotations[{APPROVAL}]"),
+                format!("metadata.annotations[{APPROVAL_ANNOTATION}]"),
                 &value.into(),
                 detail,
             ));
@@ -196,7 +199,7 @@ fn validate_stored(stored: &At<'_>, versions: &At<'_>, errors: &mut Errors) {
 }
 
 fn validate_names(given: &At<'_>, errors: &mut Errors) {
-    given.must_have(&["plural", "singular", "kind", "listKind"], errors);
+    given.require_fields(&["plural", "singular", "kind", "listKind"], errors);
     let refuse = |name: &At<'_>, reasons: Vec<String>, before: &str, errors: &mut Errors| {
         if !reasons.is_empty() {
             name.invalid(format!("{before}{}", reasons.join(",")), errors);

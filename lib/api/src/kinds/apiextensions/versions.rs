@@ -59,14 +59,14 @@ pub(super) fn check(versions: &At<'_>, errors: &mut Errors) {
         refuse_all(versions, "must have exactly one version marked as storage version", errors);
     }
     let Some(first) = versions.each().next() else { return };
-    refuse_name(&first.get("name").shown_at("spec.version"), errors);
+    refuse_name(&first.get("name").with_path("spec.version"), errors);
 }
 
 /// Validates the settings that all versions share. Kubernetes checks them after `spec.names`.
 pub(super) fn check_shared(versions: &At<'_>, errors: &mut Errors) {
     let Some(first) = versions.each().next() else { return };
     for (field, whole, check) in PARTS.iter().filter(|(field, ..)| are_same(versions, field)) {
-        check(&first.get(field).shown_at(format!("spec.{whole}")), first.value, errors);
+        check(&first.get(field).with_path(format!("spec.{whole}")), first.value, errors);
     }
 }
 
@@ -82,7 +82,7 @@ fn are_same(versions: &At<'_>, field: &str) -> bool {
 fn refuse_name(name: &At<'_>, errors: &mut Errors) {
     let reasons = names::dns_1035_label(name.text());
     if !reasons.is_empty() {
-        name.quote_text(reasons.join(","), errors);
+        name.invalid_string(reasons.join(","), errors);
     }
 }
 
@@ -142,7 +142,7 @@ fn check_column(column: &At<'_>, errors: &mut Errors) {
     if !format.is_empty() && !COLUMN_FORMATS.contains(&format.text()) {
         format.invalid(one_of(&COLUMN_FORMATS), errors);
     }
-    must_be_path(&path.shown_at(format!("{}.JSONPath", column.path)), errors);
+    must_be_path(&path.with_path(format!("{}.JSONPath", column.path)), errors);
 }
 
 /// Requires a JSON path that starts with a dot. Returns whether it is valid.

@@ -134,7 +134,7 @@ fn check(object: &Value, errors: &mut Errors) {
     let spec = At::root(object).get("spec");
     let selector = spec.get("selector");
     if selector.is_label_selector(errors) {
-        validate::template_is_selected(&spec, errors);
+        validate::selector_matches_template(&spec, errors);
     }
     if selector.is_set()
         && selector.get("matchLabels").is_empty()
@@ -163,10 +163,10 @@ fn check_strategy(strategy: &At<'_>, errors: &mut Errors) {
             let [unavailable, surge] =
                 ["maxUnavailable", "maxSurge"].map(|field| rolling.get(field));
             for count in [&unavailable, &surge] {
-                count.count_or_percent(errors);
-                count.at_most_all(errors);
+                count.int_or_percent(errors);
+                count.at_most_100_percent(errors);
             }
-            match (unavailable.counts_nothing(), surge.counts_nothing()) {
+            match (unavailable.is_zero_int_or_percent(), surge.is_zero_int_or_percent()) {
                 (true, true) => unavailable.required("cannot be 0 when maxSurge is 0", errors),
                 (false, false) => {
                     surge.invalid("may not be set when maxUnavailable is non-zero", errors)

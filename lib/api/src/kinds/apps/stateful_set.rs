@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::{
-    check::{At, Errors, same_spec_but, validate},
+    check::{At, Errors, specs_equal_except, validate},
     field::FieldError,
     kinds::{
         common::{AGE, NAME, age, column, default, items_mut, map_of, name},
@@ -52,7 +52,7 @@ pub static STATEFUL_SET: Kind = Kind {
                 errors.retain(|error| !is_within_template(error));
             }
         }
-        if !same_spec_but(new, old, &MUTABLE) {
+        if !specs_equal_except(new, old, &MUTABLE) {
             At::root(new).get("spec").forbidden(FORBIDDEN, errors);
         }
     },
@@ -161,14 +161,14 @@ fn check(object: &Value, errors: &mut Errors) {
     let selector = spec.get("selector");
     let mut is_selector = true;
     if !selector.must_be_set(errors) {
-        validate::template_is_selected(&spec, errors);
+        validate::selector_matches_template(&spec, errors);
     } else {
         is_selector = selector.is_label_selector(errors);
         if selector.get("matchLabels").is_empty() && selector.get("matchExpressions").is_empty() {
             selector.invalid("empty selector is invalid for statefulset", errors);
         }
         if is_selector {
-            validate::template_is_selected(&spec, errors);
+            validate::selector_matches_template(&spec, errors);
         } else {
             selector.invalid_selector("", errors);
         }
@@ -218,9 +218,9 @@ fn check_strategy(strategy: &At<'_>, errors: &mut Errors) {
             rolling.get("partition").not_negative(errors);
             let unavailable = rolling.get("maxUnavailable");
             if unavailable.is_set() {
-                unavailable.count_or_percent(errors);
-                unavailable.at_most_all(errors);
-                if unavailable.counts_nothing() {
+                unavailable.int_or_percent(errors);
+                unavailable.at_most_100_percent(errors);
+                if unavailable.is_zero_int_or_percent() {
                     unavailable.invalid("cannot be 0", errors);
                 }
             }

@@ -132,7 +132,7 @@ fn check(object: &Value, old: &Value, errors: &mut Errors) {
         let group = target.get("apiVersion").text().split_once('/').map_or("", |(group, _)| group);
         // ReplicationController is the only scalable kind in the core group.
         if group.is_empty() && target.get("kind").text() != "ReplicationController" {
-            target.get("apiVersion").quote_text("apiVersion must specify API group", errors);
+            target.get("apiVersion").invalid_string("apiVersion must specify API group", errors);
         }
     }
     spec.items("metrics").for_each(|metric| metrics::check(&metric, errors));
@@ -170,7 +170,7 @@ fn check_rules(rules: &At<'_>, errors: &mut Errors) {
         policies.required("must specify at least one Policy", errors);
     }
     for policy in policies.each() {
-        policy.get("type").text_one_of(&["Percent", "Pods"], errors);
+        policy.get("type").string_one_of(&["Percent", "Pods"], errors);
         for field in ["value", "periodSeconds"].map(|field| policy.get(field)) {
             let number = field.number().unwrap_or(0);
             if number <= 0 {

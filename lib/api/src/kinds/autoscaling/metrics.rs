@@ -29,7 +29,7 @@ pub(super) fn check(metric: &At<'_>, errors: &mut Errors) {
     if type_.is_empty() {
         type_.required("must specify a metric source type", errors);
     }
-    type_.text_one_of(TYPES, errors);
+    type_.string_one_of(TYPES, errors);
     let given: Vec<_> = SOURCES
         .iter()
         .map(|(_, field)| (*field, metric.get(field)))
@@ -47,7 +47,7 @@ pub(super) fn check(metric: &At<'_>, errors: &mut Errors) {
                 .required("must populate information for the given metric source", errors);
         }
         Some(_) => {}
-        None => type_.text_one_of(TYPES, errors),
+        None => type_.string_one_of(TYPES, errors),
     }
     for (_, other) in given.iter().filter(|(field, _)| given.len() > 1 && Some(*field) != expected)
     {
@@ -124,7 +124,7 @@ fn check_target(target: &At<'_>, errors: &mut Errors) {
         type_.required("must specify a metric target type", errors);
     }
     if !["Utilization", "Value", "AverageValue"].contains(&type_.text()) {
-        type_.quote_text("must be either Utilization, Value, or AverageValue", errors);
+        type_.invalid_string("must be either Utilization, Value, or AverageValue", errors);
     }
     for field in ["value", "averageValue"].map(|field| target.get(field)) {
         if field.is_set()

@@ -12,8 +12,8 @@ pub(super) fn check(reference: &At<'_>, errors: &mut Errors) {
 }
 
 pub(super) fn check_names(reference: &At<'_>, errors: &mut Errors) {
-    reference.get("kind").must_be_named(names::path_segment, errors);
-    reference.get("name").must_be_named(names::path_segment, errors);
+    reference.get("kind").require_valid_name(names::path_segment, errors);
+    reference.get("name").require_valid_name(names::path_segment, errors);
 }
 
 pub(super) fn check_version(reference: &At<'_>, errors: &mut Errors) {

@@ -70,12 +70,12 @@ fn check_failure_rule(spec: &At<'_>, rule: &At<'_>, errors: &mut Errors) {
     }
     match (codes.is_set(), !conditions.is_empty()) {
         (true, true) => {
-            rule.invalid_unquoted(
+            rule.invalid_without_value(
                 "specifying both OnExitCodes and OnPodConditions is not supported",
                 errors,
             );
         }
-        (false, false) => rule.invalid_unquoted(
+        (false, false) => rule.invalid_without_value(
             "specifying one of OnExitCodes and OnPodConditions is required",
             errors,
         ),

@@ -54,7 +54,7 @@ pub static JOB: Kind = Kind {
         check_spec(&spec, errors);
         let selector = spec.get("selector");
         if !selector.must_be_set(errors) || selector.is_label_selector(errors) {
-            validate::template_is_selected(&spec, errors);
+            validate::selector_matches_template(&spec, errors);
         }
         check_host_names(object, errors);
     },
@@ -221,7 +221,7 @@ pub(super) fn check_spec(spec: &At<'_>, errors: &mut Errors) {
     let managed_by = spec.get("managedBy");
     if managed_by.is_set() {
         managed_by.domain_path(errors);
-        managed_by.at_most_bytes(63, errors);
+        managed_by.max_bytes(63, errors);
     }
     spec.get("completionMode").one_of(&["NonIndexed", "Indexed"], errors);
     let indexed = spec.get("completionMode").text() == "Indexed";

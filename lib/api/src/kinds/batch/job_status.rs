@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::failure_policy::{common_index, count_indexes};
-use crate::check::{At, Errors, has_condition};
-use crate::kinds::common::items;
+use crate::{
+    check::{At, Errors, has_condition},
+    kinds::common::items,
+};
 
 pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
     let update = Update { new, old, status: At::root(new).get("status") };
@@ -80,7 +82,7 @@ impl Update<'_> {
 
     fn check_conditions(&self, errors: &mut Errors) {
         let conditions = self.status.get("conditions");
-        let mut refuse = |detail: &str| conditions.invalid_unquoted(detail, errors);
+        let mut refuse = |detail: &str| conditions.invalid_without_value(detail, errors);
         for other in ["Failed", "FailureTarget"] {
             if self.is("Complete") && self.is(other) && self.flips(&["Complete", other]) {
                 refuse(&format!("cannot set Complete=True and {other}=true conditions"));

@@ -52,7 +52,7 @@ fn check(object: &Value, errors: &mut Errors) {
         let several = subset.get("ports").len() > 1;
         for port in subset.items("ports") {
             match several {
-                true => port.get("name").must_be_named(names::dns_label, errors),
+                true => port.get("name").require_valid_name(names::dns_label, errors),
                 false => port.get("name").named(names::dns_label, errors),
             }
             port.get("port").port(errors);
@@ -68,7 +68,7 @@ fn check(object: &Value, errors: &mut Errors) {
 /// non-canonical forms.
 pub fn check_address(at: &At<'_>, errors: &mut Errors) {
     let Some(address) = cidr::decimal(at.text()).or_else(|| at.text().parse().ok()) else {
-        return at.quote_text("must be a valid IP address", errors);
+        return at.invalid_string("must be a valid IP address", errors);
     };
     // Treat an IPv4-mapped IPv6 address as the IPv4 address that it reaches.
     let address = address.to_canonical();

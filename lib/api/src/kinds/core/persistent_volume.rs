@@ -142,9 +142,9 @@ fn set_phase_transition_time(new: &mut Value, old: &Value, now: Timestamp) {
 
 fn check(object: &Value, errors: &mut Errors) {
     let spec = At::root(object).get("spec");
-    let portal = spec.get("iscsi.targetPortal").shown_at("spec.iscsi.targetportal");
+    let portal = spec.get("iscsi.targetPortal").with_path("spec.iscsi.targetportal");
     sources::check_portal(text(object, "/metadata/name"), &spec.get("iscsi"), &portal, errors);
-    spec.must_have(&["accessModes"], errors);
+    spec.require_fields(&["accessModes"], errors);
     claim::check_access_modes(&spec.get("accessModes"), errors);
     let capacity = spec.get("capacity");
     if capacity.is_empty() {
@@ -203,7 +203,7 @@ fn check_sources(spec: &At<'_>, errors: &mut Errors) {
     } else {
         source.path.clone()
     };
-    sources::check(kind, &source.shown_at(shown), true, errors);
+    sources::check(kind, &source.with_path(shown), true, errors);
     if kind == "local" && spec.get("nodeAffinity").is_absent() {
         spec.get("nodeAffinity").required("Local volume requires node affinity", errors);
     }

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use crate::{
-    check::{At, Errors, same_spec_but, validate},
+    check::{At, Errors, specs_equal_except, validate},
     field::FieldError,
     internal,
     kinds::{
@@ -154,7 +154,7 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
             old["spec"]["resources"]["requests"]["storage"].clone();
         copy(&mut compared, new, "volumeAttributesClassName");
     }
-    if !same_spec_but(&changed, &compared, &[]) {
+    if !specs_equal_except(&changed, &compared, &[]) {
         let difference = internal::difference(
             "core.PersistentVolumeClaimSpec",
             &compared["spec"],

@@ -24,7 +24,7 @@ const SUBJECTS: [(&str, &str); 3] =
 const METHODS: &[&str] = &["ByNamespace", "ByUser"];
 
 pub static FLOW_SCHEMA: Kind = Kind {
-    status_keeps: crate::strategy::USERS_METADATA,
+    status_keeps: crate::strategy::USER_METADATA,
     validate_status: |new, _old, errors| {
         check_condition_types(&At::root(new).get("status.conditions"), errors)
     },
@@ -160,7 +160,7 @@ fn check_rule(rule: &At<'_>, errors: &mut Errors) {
 fn check_subject(subject: &At<'_>, errors: &mut Errors) {
     const KINDS: &[&str] = &["Group", "ServiceAccount", "User"];
     if !KINDS.contains(&subject.get("kind").text()) {
-        return subject.get("kind").text_one_of(KINDS, errors);
+        return subject.get("kind").string_one_of(KINDS, errors);
     }
     for (kind, field) in SUBJECTS {
         let own = subject.get("kind").text() == kind;
@@ -187,7 +187,7 @@ fn check_service_account(account: &At<'_>, errors: &mut Errors) {
     let name = account.get("name");
     let namespace = account.get("namespace");
     if name.text() != "*" {
-        name.must_be_named(names::dns_subdomain, errors);
+        name.require_valid_name(names::dns_subdomain, errors);
     }
     if namespace.is_empty() {
         namespace.required("must specify namespace for service account", errors);

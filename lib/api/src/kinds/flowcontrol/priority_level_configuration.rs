@@ -22,7 +22,7 @@ const QUEUES_MAX: i64 = 10_000_000;
 const PRESERVE_ZERO: &str = "flowcontrol.k8s.io/v1beta3-preserve-zero-concurrency-shares";
 
 pub static PRIORITY_LEVEL_CONFIGURATION: Kind = Kind {
-    status_keeps: crate::strategy::USERS_METADATA,
+    status_keeps: crate::strategy::USER_METADATA,
     validate_status: |new, _old, errors| {
         check_condition_types(&At::root(new).get("status.conditions"), errors)
     },
@@ -141,7 +141,7 @@ fn check_limited(limited: &At<'_>, errors: &mut Errors) {
             queuing.required("must not be empty if limited.limitResponse.type is Limited", errors)
         }
         "Queue" => check_queuing(&queuing, errors),
-        _ => type_.text_one_of(&["Queue", "Reject"], errors),
+        _ => type_.string_one_of(&["Queue", "Reject"], errors),
     }
 }
 

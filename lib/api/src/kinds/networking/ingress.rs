@@ -173,7 +173,7 @@ fn check_backend(backend: &At<'_>, errors: &mut Errors) {
         (true, true) => empty.invalid("cannot set both resource and service backends", errors),
         (true, false) => check_reference(&resource, errors),
         (false, true) => {
-            service.get("name").must_be_named(names::dns_label, errors);
+            service.get("name").require_valid_name(names::dns_label, errors);
             let port = service.get("port.name");
             let number = service.get("port.number");
             match (!port.is_empty(), number.number().is_some_and(|number| number != 0)) {

@@ -25,7 +25,7 @@ pub static INGRESS_CLASS: Kind = Kind {
     validate_update: |new, old, errors| {
         let controller = At::root(new).get("spec.controller");
         if controller.text() != text(old, "/spec/controller") {
-            controller.quote_text(validate::IMMUTABLE, errors);
+            controller.invalid_string(validate::IMMUTABLE, errors);
         }
         check(new, errors);
     },
@@ -53,7 +53,7 @@ pub static INGRESS_CLASS: Kind = Kind {
 fn check(object: &Value, errors: &mut Errors) {
     let spec = At::root(object).get("spec");
     let controller = spec.get("controller");
-    controller.at_most_bytes(CONTROLLER_MAX, errors);
+    controller.max_bytes(CONTROLLER_MAX, errors);
     controller.domain_path(errors);
     let parameters = spec.get("parameters");
     if parameters.is_set() {
@@ -70,8 +70,8 @@ pub(super) fn check_reference(reference: &At<'_>, errors: &mut Errors) {
             .into_iter()
             .for_each(|reason| group.invalid(reason, errors));
     }
-    reference.get("kind").must_be_named(names::path_segment, errors);
-    reference.get("name").must_be_named(names::path_segment, errors);
+    reference.get("kind").require_valid_name(names::path_segment, errors);
+    reference.get("name").require_valid_name(names::path_segment, errors);
 }
 
 fn check_scope(parameters: &At<'_>, errors: &mut Errors) {

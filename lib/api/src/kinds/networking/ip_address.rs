@@ -21,8 +21,8 @@ pub static IP_ADDRESS: Kind = Kind {
             return parent.required("", errors);
         }
         parent.get("group").named(names::dns_subdomain, errors);
-        parent.get("resource").must_be_named(names::path_segment, errors);
-        parent.get("name").must_be_named(names::path_segment, errors);
+        parent.get("resource").require_valid_name(names::path_segment, errors);
+        parent.get("name").require_valid_name(names::path_segment, errors);
         parent.get("namespace").named(names::path_segment, errors);
     },
     validate_update: |new, old, errors| {

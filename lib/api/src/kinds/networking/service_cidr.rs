@@ -12,7 +12,7 @@ use crate::{
 };
 
 pub static SERVICE_CIDR: Kind = Kind {
-    status_keeps: crate::strategy::USERS_METADATA,
+    status_keeps: crate::strategy::USER_METADATA,
     validate: |object, errors| check(&At::root(object).get("spec.cidrs"), errors),
     validated_once: true,
     validate_update: |new, old, errors| {

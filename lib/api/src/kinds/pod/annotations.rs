@@ -36,7 +36,7 @@ pub(super) fn check(annotations: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     for (key, profile) in
         each(annotations).filter(|(key, _)| *key == SECCOMP_OF_POD || key.starts_with(SECCOMP))
     {
-        check_seccomp(&profile.shown_at(format!("{}.{key}", annotations.path)), errors);
+        check_seccomp(&profile.with_path(format!("{}.{key}", annotations.path)), errors);
     }
     for (key, profile) in each(annotations) {
         let Some(name) = key.strip_prefix(APPARMOR) else { continue };
@@ -101,7 +101,7 @@ pub(super) fn check_profiles(annotations: &At<'_>, spec: &At<'_>, errors: &mut E
     for container in containers(spec) {
         let annotation = one(annotations, &format!("{APPARMOR}{}", container.get("name").text()));
         let own = container.get("securityContext.appArmorProfile");
-        let profile = if own.is_set() { own } else { of_pod.shown_at(own.path) };
+        let profile = if own.is_set() { own } else { of_pod.with_path(own.path) };
         compare(&profile, &annotation, "apparmor", errors);
     }
 }

@@ -90,7 +90,7 @@ fn check_init<'a>(
     }
     check_name(container, seen, errors);
     check_host_ports(
-        std::iter::once(container.shown_at(format!("{}.initContainers[0]", pod.spec.path))),
+        std::iter::once(container.with_path(format!("{}.initContainers[0]", pod.spec.path))),
         errors,
     );
     if is_sidecar {
@@ -153,8 +153,8 @@ pub(super) fn check_image(container: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_common(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
-    container.get("name").must_be_named(names::dns_label, errors);
-    container.must_have(&["image"], errors);
+    container.get("name").require_valid_name(names::dns_label, errors);
+    container.require_fields(&["image"], errors);
     container.get("terminationMessagePolicy").one_of(&["File", "FallbackToLogsOnError"], errors);
     check_ports(container, errors);
     environment::check(container, errors);
@@ -227,32 +227,32 @@ fn check_mounts(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
     for mount in all.each() {
         let [name, path, part, expression] =
             ["name", "mountPath", "subPath", "subPathExpr"].map(|field| mount.get(field));
-        mount.must_have(&["name"], errors);
+        mount.require_fields(&["name"], errors);
         if !pod.volumes.contains_key(name.text()) {
             At { value: &json!(name.text()), ..name.clone() }.not_found(errors);
         }
-        mount.must_have(&["mountPath"], errors);
+        mount.require_fields(&["mountPath"], errors);
         if !taken.insert(path.text()) {
-            path.quote_text("must be unique", errors);
+            path.invalid_string("must be unique", errors);
         }
         if devices.iter().any(|(device, _)| *device == name.text()) {
-            name.quote_text("must not already exist in volumeDevices", errors);
+            name.invalid_string("must not already exist in volumeDevices", errors);
         }
         if devices.iter().any(|(_, device)| *device == path.text()) {
-            path.quote_text("must not already exist as a path in volumeDevices", errors);
+            path.invalid_string("must not already exist as a path in volumeDevices", errors);
         }
         // Here and below, Kubernetes omits the list index from the error path.
-        paths::relative(&part.shown_at(all.path.field("subPath")), errors);
+        paths::relative(&part.with_path(all.path.field("subPath")), errors);
         if !expression.is_empty() && !part.is_empty() {
             expression.invalid("subPathExpr and subPath are mutually exclusive", errors);
         }
-        paths::relative(&expression.shown_at(all.path.field("subPathExpr")), errors);
+        paths::relative(&expression.with_path(all.path.field("subPathExpr")), errors);
         check_propagation(&mount, &all, container, errors);
     }
 }
 
 fn check_propagation(mount: &At<'_>, all: &At<'_>, container: &At<'_>, errors: &mut Errors) {
-    let propagation = mount.get("mountPropagation").shown_at(all.path.field("mountPropagation"));
+    let propagation = mount.get("mountPropagation").with_path(all.path.field("mountPropagation"));
     propagation.one_of(&["Bidirectional", "HostToContainer", "None"], errors);
     if propagation.text() == "Bidirectional"
         && *container.get("securityContext.privileged").value != json!(true)
@@ -262,7 +262,7 @@ fn check_propagation(mount: &At<'_>, all: &At<'_>, container: &At<'_>, errors: &
             errors,
         );
     }
-    let recursive = mount.get("recursiveReadOnly").shown_at(all.path.field("recursiveReadOnly"));
+    let recursive = mount.get("recursiveReadOnly").with_path(all.path.field("recursiveReadOnly"));
     recursive.one_of(&["Disabled", "Enabled", "IfPossible"], errors);
     if matches!(recursive.text(), "Enabled" | "IfPossible") {
         if *mount.get("readOnly").value != json!(true) {
@@ -285,7 +285,7 @@ fn check_devices(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
         let name = device.get("name");
         let path = device.get("devicePath");
         let volume = pod.volumes.get(name.text());
-        device.must_have(&["name"], errors);
+        device.require_fields(&["name"], errors);
         if !names.insert(name.text()) && !name.is_empty() {
             name.invalid("must be unique", errors);
         }
@@ -303,9 +303,9 @@ fn check_devices(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
             }
             Some(_) => {}
         }
-        device.must_have(&["devicePath"], errors);
+        device.require_fields(&["devicePath"], errors);
         if taken.contains(path.text()) {
-            path.quote_text("must be unique", errors);
+            path.invalid_string("must be unique", errors);
         }
         if path.text().split('/').any(|step| step == "..") {
             path.invalid("can not contain backsteps ('..')", errors);
@@ -313,10 +313,10 @@ fn check_devices(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
             taken.insert(path.text());
         }
         if mounts.iter().any(|(mount, _)| *mount == name.text()) {
-            name.quote_text("must not already exist in volumeMounts", errors);
+            name.invalid_string("must not already exist in volumeMounts", errors);
         }
         if mounts.iter().any(|(_, mount)| *mount == path.text()) {
-            path.quote_text("must not already exist as a path in volumeMounts", errors);
+            path.invalid_string("must not already exist as a path in volumeMounts", errors);
         }
     }
 }
@@ -328,14 +328,17 @@ fn check_resize(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for policy in all.each() {
         let [resource, restart] =
-            ["resourceName", "restartPolicy"].map(|field| policy.get(field).shown_at(&all.path));
+            ["resourceName", "restartPolicy"].map(|field| policy.get(field).with_path(&all.path));
         if !seen.insert(resource.text()) {
-            resource.shown_at(&policy.path).duplicate(errors);
+            resource.with_path(&policy.path).duplicate(errors);
         }
         resource.required_one_of(&["cpu", "memory"], errors);
         restart.required_one_of(&["NotRequired", "RestartContainer"], errors);
         if never && restart.text() != "NotRequired" {
-            restart.quote_text("must be 'NotRequired' when pod `restartPolicy` is 'Never'", errors);
+            restart.invalid_string(
+                "must be 'NotRequired' when pod `restartPolicy` is 'Never'",
+                errors,
+            );
         }
     }
 }
@@ -350,13 +353,13 @@ fn check_restart(container: &At<'_>, errors: &mut Errors) {
     policy.one_of(&["Always", "Never", "OnFailure"], errors);
     rules.too_many(RESTART_RULES_MAX, errors);
     for rule in rules.each() {
-        rule.get("action").text_one_of(&["Restart", "RestartAllContainers"], errors);
+        rule.get("action").string_one_of(&["Restart", "RestartAllContainers"], errors);
         let codes = rule.get("exitCodes");
         if codes.is_absent() {
             codes.required("must be specified", errors);
             continue;
         }
-        codes.get("operator").text_one_of(&["In", "NotIn"], errors);
+        codes.get("operator").string_one_of(&["In", "NotIn"], errors);
         codes.get("values").too_many(EXIT_CODES_MAX, errors);
     }
 }

@@ -57,7 +57,7 @@ const SOURCES: &[&str] =
 /// Validates a container's `env` and `envFrom`.
 pub(super) fn check(container: &At<'_>, errors: &mut Errors) {
     for variable in container.items("env") {
-        variable.get("name").must_be_named(names::environment_variable, errors);
+        variable.get("name").require_valid_name(names::environment_variable, errors);
         check_source(&variable, errors);
     }
     let all = container.get("envFrom");
@@ -65,7 +65,7 @@ pub(super) fn check(container: &At<'_>, errors: &mut Errors) {
         from.get("prefix").named(names::environment_variable, errors);
         let given = ["configMapRef", "secretRef"].map(|field| from.get(field));
         for source in given.iter().filter(|source| source.is_set()) {
-            source.get("name").must_be_named(names::dns_subdomain, errors);
+            source.get("name").require_valid_name(names::dns_subdomain, errors);
         }
         match given.iter().filter(|source| source.is_set()).count() {
             0 => {
@@ -99,7 +99,7 @@ fn check_source(variable: &At<'_>, errors: &mut Errors) {
         .filter(|key| key.is_set())
     {
         key.get("name").validate_with(names::dns_subdomain, errors);
-        key.get("key").must_be_named(names::config_map_key, errors);
+        key.get("key").require_valid_name(names::config_map_key, errors);
     }
     check_file(&source.get("fileKeyRef"), errors);
     let wrong = match SOURCES.iter().filter(|field| source.get(field).is_set()).count() {
@@ -117,8 +117,8 @@ fn check_source(variable: &At<'_>, errors: &mut Errors) {
 /// Validates a `fileKeyRef`, which selects a key from an env file in a volume.
 fn check_file(file: &At<'_>, errors: &mut Errors) {
     if file.is_set() {
-        file.get("key").must_be_named(names::environment_variable, errors);
-        file.get("volumeName").must_be_named(names::dns_label, errors);
+        file.get("key").require_valid_name(names::environment_variable, errors);
+        file.get("volumeName").require_valid_name(names::dns_label, errors);
         if file.get("path").must_be_set(errors) {
             paths::no_back_steps(&file.get("path"), errors);
         }
@@ -191,7 +191,7 @@ pub(super) fn check_field(field: &At<'_>, supported: &[&str], errors: &mut Error
             );
         }
         None if path.text() == "spec.host" && supported.contains(&"spec.nodeName") => {}
-        None => path.text_one_of(supported, errors),
+        None => path.string_one_of(supported, errors),
     }
 }
 

@@ -59,7 +59,7 @@ fn check_handler(holder: &At<'_>, kinds: &[&str], grace: Option<i64>, errors: &m
         kinds.iter().map(|kind| (*kind, holder.get(kind))).filter(|(_, handler)| handler.is_set());
     match given.next() {
         None => holder.required("must specify a handler type", errors),
-        Some(("exec", exec)) => exec.must_have(&["command"], errors),
+        Some(("exec", exec)) => exec.require_fields(&["command"], errors),
         Some(("httpGet", request)) => check_request(&request, errors),
         Some(("sleep", sleep)) => check_sleep(&sleep, grace, errors),
         Some((_, socket)) => check_port(&socket.get("port"), errors),
@@ -69,11 +69,11 @@ fn check_handler(holder: &At<'_>, kinds: &[&str], grace: Option<i64>, errors: &m
 }
 
 fn check_request(request: &At<'_>, errors: &mut Errors) {
-    request.must_have(&["path"], errors);
+    request.require_fields(&["path"], errors);
     check_port(&request.get("port"), errors);
     request.get("scheme").one_of(&["HTTP", "HTTPS"], errors);
     for name in request.items("httpHeaders").map(|header| header.get("name")) {
-        name.shown_at(request.path.field("httpHeaders")).validate_with(names::http_header, errors);
+        name.with_path(request.path.field("httpHeaders")).validate_with(names::http_header, errors);
     }
 }
 

@@ -140,7 +140,7 @@ impl Strategy for PodStrategy {
         columns::cells(object, now)
     }
 
-    fn shown_parts(&self) -> Option<&'static [&'static str]> {
+    fn table_paths(&self) -> Option<&'static [&'static str]> {
         Some(columns::SHOWN)
     }
 

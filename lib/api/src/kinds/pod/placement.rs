@@ -102,7 +102,7 @@ fn check_node_term(term: &At<'_>, is_required: bool, errors: &mut Errors) {
                 );
             }
             "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
-            _ => operator.quote_text("not a valid selector operator", errors),
+            _ => operator.invalid_string("not a valid selector operator", errors),
         }
         key.validate_with(names::qualified_name, errors);
         values
@@ -115,7 +115,7 @@ fn check_node_term(term: &At<'_>, is_required: bool, errors: &mut Errors) {
         let operator = requirement.get("operator");
         let values = requirement.get("values");
         if !matches!(operator.text(), "In" | "NotIn") {
-            operator.quote_text("not a valid selector operator", errors);
+            operator.invalid_string("not a valid selector operator", errors);
         } else if values.len() != 1 {
             values.required(
                 "must be only one value when `operator` is 'In' or 'NotIn' for node field selector",
@@ -123,7 +123,7 @@ fn check_node_term(term: &At<'_>, is_required: bool, errors: &mut Errors) {
             );
         }
         if key.text() != "metadata.name" {
-            key.quote_text("not a valid field selector key", errors);
+            key.invalid_string("not a valid field selector key", errors);
         } else {
             values.each().for_each(|value| value.validate_with(names::dns_subdomain, errors));
         }
@@ -139,7 +139,7 @@ fn check_pod_term(term: &At<'_>, errors: &mut Errors) {
         selector.label_selector(errors);
     }
     for namespace in term.items("namespaces") {
-        namespace.shown_at(term.path.field("namespace")).validate_with(names::dns_label, errors);
+        namespace.with_path(term.path.field("namespace")).validate_with(names::dns_label, errors);
     }
     check_label_keys(term, errors);
     let key = term.get("topologyKey");
@@ -166,7 +166,7 @@ fn check_label_keys(term: &At<'_>, errors: &mut Errors) {
         if let Some(index) = own.each().position(|own| own.text() == key.text())
             && selected.contains(key.text())
         {
-            key.shown_at(format!("{}[{index}]", term.path))
+            key.with_path(format!("{}[{index}]", term.path))
                 .invalid("exists in both matchLabelKeys and labelSelector", errors);
         }
         selected.insert(key.text());
@@ -183,12 +183,12 @@ fn check_toleration(toleration: &At<'_>, errors: &mut Errors) {
     if key.is_empty() && operator.text() != "Exists" {
         let detail = "operator must be Exists when `key` is empty, which means \"match all values \
                       and all keys\"";
-        operator.quote_text(detail, errors);
+        operator.invalid_string(detail, errors);
     }
     if toleration.get("tolerationSeconds").is_set() && effect.text() != "NoExecute" {
-        effect.quote_text("effect must be 'NoExecute' when `tolerationSeconds` is set", errors);
+        effect.invalid_string("effect must be 'NoExecute' when `tolerationSeconds` is set", errors);
     }
-    let shown = value.shown_at(&operator.path);
+    let shown = value.with_path(&operator.path);
     match operator.text() {
         "" | "Equal" => {
             let reasons = names::label_value(value.text());
@@ -233,7 +233,7 @@ pub(super) fn check_spread(spec: &At<'_>, errors: &mut Errors) {
         if key.is_empty() {
             key.required("can not be empty", errors);
         }
-        when.text_one_of(&["DoNotSchedule", "ScheduleAnyway"], errors);
+        when.string_one_of(&["DoNotSchedule", "ScheduleAnyway"], errors);
         if pairs[index + 1..].contains(&pairs[index]) {
             let path = constraint.path.field("{topologyKey, whenUnsatisfiable}");
             At { value: &json!(format!("{{{}}}", pairs[index])), path }.duplicate(errors);

@@ -155,11 +155,11 @@ pub(super) fn check(
         let limit = At::new(limits.value.get(name).unwrap_or(&serde_json::Value::Null), "");
         match amount(&at).zip(amount(&limit)) {
             Some((requested, most)) if requested != most && !may_be_overcommitted(name) => {
-                at.shown_at(&requests.path)
+                at.with_path(&requests.path)
                     .invalid(format!("must be equal to {name} limit of {}", limit.text()), errors);
             }
             Some((requested, most)) if requested > most => {
-                at.shown_at(&requests.path).invalid(
+                at.with_path(&requests.path).invalid(
                     format!("must be less than or equal to {name} limit of {}", limit.text()),
                     errors,
                 );

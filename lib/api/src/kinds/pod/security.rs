@@ -67,8 +67,9 @@ pub(super) fn check_pod(spec: &At<'_>, errors: &mut Errors) {
     );
     check_ids(context.items("supplementalGroups"), errors);
     if is(spec, "shareProcessNamespace", true) && is(spec, "hostPID", true) {
-        let at =
-            spec.get("shareProcessNamespace").shown_at(context.path.field("shareProcessNamespace"));
+        let at = spec
+            .get("shareProcessNamespace")
+            .with_path(context.path.field("shareProcessNamespace"));
         at.invalid("ShareProcessNamespace and HostPID cannot both be enabled", errors);
     }
     check_sysctls(spec, &context, errors);
@@ -179,7 +180,7 @@ pub(super) fn check_system(spec: &At<'_>, errors: &mut Errors) {
                 .filter(given)
                 .for_each(|at| at.forbidden("cannot be set for a windows pod", errors));
         }
-        _ => name.shown_at(spec.get("os").path).one_of(&["linux", "windows"], errors),
+        _ => name.with_path(spec.get("os").path).one_of(&["linux", "windows"], errors),
     }
 }
 
@@ -324,7 +325,7 @@ fn check_others(context: &At<'_>, errors: &mut Errors) {
             if name.text().trim() != name.text() {
                 name.invalid("must not be padded with whitespace", errors);
             }
-            name.at_most_bytes(PROFILE_BYTES_MAX, errors);
+            name.max_bytes(PROFILE_BYTES_MAX, errors);
         }
         "RuntimeDefault" | "Unconfined" if name.is_set() => {
             name.invalid("can only be set when AppArmor type is Localhost", errors);

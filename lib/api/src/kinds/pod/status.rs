@@ -57,7 +57,7 @@ pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
         let type_ = condition.get("type");
         if !OWN_CONDITIONS.contains(&type_.text()) {
             type_
-                .shown_at(condition.path.field("Type"))
+                .with_path(condition.path.field("Type"))
                 .validate_with(names::qualified_name, &mut errors);
         }
     }
@@ -72,7 +72,7 @@ pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
     check_generation(&status, &mut errors);
     let class = status.get("qosClass");
     if class.text() != before.get("qosClass").text() {
-        class.quote_text(IMMUTABLE, &mut errors);
+        class.invalid_string(IMMUTABLE, &mut errors);
     }
     check_claims(&status, &At::root(new).get("spec"), &mut errors);
     check_addresses(&status.get("podIPs"), &before.get("podIPs"), "[]core.PodIP", &mut errors);
@@ -80,7 +80,7 @@ pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
     if let Some(first) = hosts.each().next().map(|first| first.get("ip"))
         && first.text() != status.get("hostIP").text()
     {
-        first.quote_text("must be equal to `hostIP`", &mut errors);
+        first.invalid_string("must be equal to `hostIP`", &mut errors);
     }
     check_addresses(&hosts, &before.get("hostIPs"), "[]core.HostIP", &mut errors);
     errors
@@ -104,7 +104,7 @@ fn check_claims(status: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
             .items("resourceClaims")
             .any(|requested| requested.get("name").text() == name.text())
         {
-            name.quote_text("must match the name of an entry in `spec.resourceClaims`", errors);
+            name.invalid_string("must match the name of an entry in `spec.resourceClaims`", errors);
         }
         if !seen.insert(name.text()) {
             name.duplicate(errors);

@@ -120,7 +120,7 @@ fn check_spec(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
         spec.get("preemptionPolicy").required_one_of(&["PreemptLowerPriority", "Never"], errors);
     }
     if spec.get("schedulingGroup").is_set() {
-        spec.get("schedulingGroup.podGroupName").must_be_named(names::dns_subdomain, errors);
+        spec.get("schedulingGroup.podGroupName").require_valid_name(names::dns_subdomain, errors);
     }
     let overhead = json!({"limits": spec.get("overhead").value});
     let overhead = At::new(&overhead, spec.get("overhead").path);
@@ -190,7 +190,7 @@ fn check_host_network(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
 fn check_gates(spec: &At<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for gate in spec.items("schedulingGates") {
-        let name = gate.get("name").shown_at(&gate.path);
+        let name = gate.get("name").with_path(&gate.path);
         name.validate_with(names::qualified_name, errors);
         if !seen.insert(name.text()) {
             name.duplicate(errors);
@@ -248,7 +248,7 @@ fn check_hostname(spec: &At<'_>, errors: &mut Errors) {
     {
         name.forbidden(format!("may not be specified when {field} is true"), errors);
     }
-    name.at_most_bytes(HOSTNAME_BYTES_MAX, errors);
+    name.max_bytes(HOSTNAME_BYTES_MAX, errors);
     name.validate_with(names::dns_subdomain, errors);
 }
 
@@ -257,8 +257,9 @@ fn check_hostname(spec: &At<'_>, errors: &mut Errors) {
 pub fn validate_template(template: &Value, path: &str) -> Vec<FieldError> {
     let mut errors = Errors::new();
     // Kubernetes leaves `metadata` out of these paths.
-    let all =
-        At::new(template, path).get("metadata.annotations").shown_at(format!("{path}.annotations"));
+    let all = At::new(template, path)
+        .get("metadata.annotations")
+        .with_path(format!("{path}.annotations"));
     let spec = At::new(&template["spec"], format!("{path}.spec"));
     validate::labels(template.at("/metadata/labels"), &format!("{path}.labels"), &mut errors);
     for key in all.value.as_object().into_iter().flatten().map(|(key, _)| key) {

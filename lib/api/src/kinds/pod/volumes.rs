@@ -81,7 +81,7 @@ pub(super) fn check<'a>(spec: &At<'a>, holder: Holder<'_>, errors: &mut Errors) 
                 name.invalid(format!("PVC name {claim:?}: {reason}"), &mut own);
             }
         }
-        name.must_be_named(names::dns_label, &mut own);
+        name.require_valid_name(names::dns_label, &mut own);
         if usable.contains_key(name.text()) {
             name.duplicate(&mut own);
         }
@@ -114,20 +114,20 @@ fn check_source(volume: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
             }
         }
         "secret" => {
-            source.must_have(&["secretName"], errors);
+            source.require_fields(&["secretName"], errors);
             check_files(&source, errors);
         }
         "configMap" => {
-            source.must_have(&["name"], errors);
+            source.require_fields(&["name"], errors);
             check_files(&source, errors);
         }
-        "persistentVolumeClaim" => source.must_have(&["claimName"], errors),
+        "persistentVolumeClaim" => source.require_fields(&["claimName"], errors),
         "downwardAPI" => {
             paths::mode(&source.get("defaultMode"), errors);
             // Kubernetes reports these errors at the source's path instead of the item's.
             source
                 .items("items")
-                .for_each(|item| check_downward_file(&item.shown_at(&source.path), errors));
+                .for_each(|item| check_downward_file(&item.with_path(&source.path), errors));
         }
         "projected" => check_projected(&source, errors),
         "ephemeral" => {
@@ -139,14 +139,14 @@ fn check_source(volume: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
         }
         "image" => {
             if holder.is_pod {
-                source.must_have(&["reference"], errors);
+                source.require_fields(&["reference"], errors);
             }
             check_pull_policy(&source.get("pullPolicy"), errors);
         }
         "gcePersistentDisk" => {
             sources::check(
                 kind,
-                &source.shown_at(volume.path.field("persistentDisk")),
+                &source.with_path(volume.path.field("persistentDisk")),
                 false,
                 errors,
             );
@@ -173,13 +173,13 @@ fn check_files(source: &At<'_>, errors: &mut Errors) {
 
 /// Validates a `KeyToPath` item.
 fn check_file(item: &At<'_>, errors: &mut Errors) {
-    item.must_have(&["key", "path"], errors);
+    item.require_fields(&["key", "path"], errors);
     paths::not_reserved(&item.get("path"), errors);
     paths::mode(&item.get("mode"), errors);
 }
 
 fn check_downward_file(item: &At<'_>, errors: &mut Errors) {
-    item.must_have(&["path"], errors);
+    item.require_fields(&["path"], errors);
     paths::not_reserved(&item.get("path"), errors);
     let field = item.get("fieldRef");
     let resource = item.get("resourceFieldRef");
@@ -217,7 +217,7 @@ fn check_projected(projected: &At<'_>, errors: &mut Errors) {
             .filter(|named| named.is_set())
         {
             given += 1;
-            named.must_have(&["name"], errors);
+            named.require_fields(&["name"], errors);
             for item in named.items("items") {
                 check_file(&item, errors);
                 take(&item.get("path"), named.get("name").text(), errors);
@@ -228,7 +228,7 @@ fn check_projected(projected: &At<'_>, errors: &mut Errors) {
         if downward.is_set() {
             given += 1;
             for item in downward.items("items") {
-                check_downward_file(&item.shown_at(&downward.path), errors);
+                check_downward_file(&item.with_path(&downward.path), errors);
                 take(&item.get("path"), item.get("path").text(), errors);
             }
         }
@@ -243,7 +243,7 @@ fn check_projected(projected: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_token(token: &At<'_>, projected: &At<'_>, errors: &mut Errors) {
-    let path = token.get("path").shown_at(projected.path.field("path"));
+    let path = token.get("path").with_path(projected.path.field("path"));
     service_account::check_token_life(&token.get("expirationSeconds"), errors);
     if path.must_be_set(errors) {
         paths::not_reserved(&path, errors);

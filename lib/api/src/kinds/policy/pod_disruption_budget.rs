@@ -36,8 +36,8 @@ pub static POD_DISRUPTION_BUDGET: Kind = Kind {
             ));
         }
         for count in [least, most] {
-            count.count_or_percent(errors);
-            count.at_most_all(errors);
+            count.int_or_percent(errors);
+            count.at_most_100_percent(errors);
         }
         spec.get("selector").label_selector(errors);
         spec.get("unhealthyPodEvictionPolicy").one_of(&["AlwaysAllow", "IfHealthyBudget"], errors);

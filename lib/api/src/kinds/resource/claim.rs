@@ -87,7 +87,7 @@ fn check_request(request: &At<'_>, errors: &mut Errors) {
 
 /// Validates the class, selectors, count and tolerations of an exact request or a subrequest.
 fn check_devices(request: &At<'_>, errors: &mut Errors) {
-    request.get("deviceClassName").must_be_named(names::dns_subdomain, errors);
+    request.get("deviceClassName").require_valid_name(names::dns_subdomain, errors);
     check_selectors(&request.get("selectors"), errors);
     let mode = request.get("allocationMode");
     let count = request.get("count");
@@ -148,7 +148,7 @@ pub(super) fn check_selectors(selectors: &At<'_>, errors: &mut Errors) {
         if selector.get("cel").is_absent() {
             selector.get("cel").required("", errors);
         } else if expression.len() > EXPRESSION_BYTES_MAX {
-            expression.at_most_bytes(EXPRESSION_BYTES_MAX, errors);
+            expression.max_bytes(EXPRESSION_BYTES_MAX, errors);
         } else {
             let compiled = Selector::new(expression.text());
             if let Some(error) = compiled.compile_error() {

@@ -73,7 +73,7 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
     let allocation = status.get("allocation");
     let users = status.get("reservedFor");
     each_once(&users, USERS_MAX, "uid", errors, |user, errors| {
-        user.must_have(&["resource", "name", "uid"], errors)
+        user.require_fields(&["resource", "name", "uid"], errors)
     });
     check_devices(&status.get("devices"), &allocation, errors);
     if !users.is_empty() && allocation.is_absent() {
@@ -162,8 +162,8 @@ fn check_share(share: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_network(network: &At<'_>, errors: &mut Errors) {
-    network.get("interfaceName").at_most_bytes(INTERFACE_BYTES_MAX, errors);
-    network.get("hardwareAddress").at_most_bytes(HARDWARE_ADDRESS_BYTES_MAX, errors);
+    network.get("interfaceName").max_bytes(INTERFACE_BYTES_MAX, errors);
+    network.get("hardwareAddress").max_bytes(HARDWARE_ADDRESS_BYTES_MAX, errors);
     each_once(&network.get("ips"), ADDRESSES_MAX, "", errors, |address, errors| {
         let parts =
             address.text().split_once('/').filter(|_| Cidr::parse(address.text()).is_some());

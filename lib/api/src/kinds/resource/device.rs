@@ -50,7 +50,7 @@ pub(super) fn each_once(
     for item in list.each() {
         let name = if key.is_empty() { item.clone() } else { item.get(key) };
         if !seen.insert(name.text()) {
-            name.shown_at(item.path).duplicate(errors);
+            name.with_path(item.path).duplicate(errors);
         }
     }
 }
@@ -58,7 +58,7 @@ pub(super) fn each_once(
 /// Validates a pool name: DNS subdomains separated by slashes.
 pub(super) fn check_pool(pool: &At<'_>, errors: &mut Errors) {
     if pool.must_be_set(errors) {
-        pool.at_most_bytes(POOL_BYTES_MAX, errors);
+        pool.max_bytes(POOL_BYTES_MAX, errors);
         for reason in pool.text().split('/').flat_map(names::dns_subdomain) {
             pool.invalid(reason, errors);
         }
@@ -99,7 +99,7 @@ pub(super) fn check_attribute_name(name: &str, at: &At<'_>, errors: &mut Errors)
 pub(super) fn check_full_name(at: &At<'_>, errors: &mut Errors) {
     check_attribute_name(at.text(), at, errors);
     if !at.text().contains('/') {
-        at.quote_text(
+        at.invalid_string(
             "a fully qualified name must be a domain and a name separated by a slash",
             errors,
         );

@@ -32,7 +32,7 @@ pub static DEVICE_CLASS: Kind = Kind {
 };
 
 pub static RESOURCE_CLAIM: Kind = Kind {
-    status_keeps: crate::strategy::USERS_METADATA,
+    status_keeps: crate::strategy::USER_METADATA,
     defaults: |object| {
         if let Some(spec) = object.get_mut("spec") {
             claim::set_defaults(spec);

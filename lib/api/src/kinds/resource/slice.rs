@@ -182,7 +182,7 @@ fn check_place_of_device(device: &At<'_>, per_device: bool, errors: &mut Errors)
 
 fn check_attribute(attribute: &At<'_>, errors: &mut Errors) {
     for text in [attribute.get("string")].into_iter().chain(attribute.items("strings")) {
-        text.at_most_bytes(VALUE_BYTES_MAX, errors);
+        text.max_bytes(VALUE_BYTES_MAX, errors);
     }
     for version in
         [attribute.get("version")].into_iter().filter(At::is_set).chain(attribute.items("versions"))
@@ -190,7 +190,7 @@ fn check_attribute(attribute: &At<'_>, errors: &mut Errors) {
         if !kontiki_cel::is_version(version.text()) {
             version.invalid("must be a string compatible with semver.org spec 2.0.0", errors);
         }
-        version.at_most_bytes(VALUE_BYTES_MAX, errors);
+        version.max_bytes(VALUE_BYTES_MAX, errors);
     }
     let given = ["bool", "int", "string", "version"]
         .into_iter()
@@ -206,7 +206,7 @@ fn check_attribute(attribute: &At<'_>, errors: &mut Errors) {
 /// Validates a counter set or a device's counter consumption. `name` is the field that holds the
 /// set's name.
 fn check_counters(set: &At<'_>, name: &str, errors: &mut Errors) {
-    set.get(name).must_be_named(names::dns_label, errors);
+    set.get(name).require_valid_name(names::dns_label, errors);
     let counters = set.get("counters");
     if counters.is_empty() {
         return counters.required("", errors);

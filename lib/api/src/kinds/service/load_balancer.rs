@@ -35,7 +35,7 @@ pub(super) fn set_defaults(service: &mut Value) {
 pub(super) fn check_ranges(service: &Value, errors: &mut Errors) {
     let ranges = At::root(service)
         .get("spec.loadBalancerSourceRanges")
-        .shown_at("spec.LoadBalancerSourceRanges");
+        .with_path("spec.LoadBalancerSourceRanges");
     let annotation = At::new(&Value::Null, format!("metadata.annotations[{RANGES}]"));
     let older = meta::annotation(service, RANGES).filter(|_| ranges.is_empty());
     let given = if older.is_some() { &annotation } else { &ranges };

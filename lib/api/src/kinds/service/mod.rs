@@ -291,7 +291,7 @@ fn check_policies(spec: &At<'_>, errors: &mut Errors) {
     }
     for address in spec.items("externalIPs") {
         match cidr::address_error(address.text()) {
-            Some(error) => address.quote_text(error, errors),
+            Some(error) => address.invalid_string(error, errors),
             None => check_endpoint_address(&address, errors),
         }
     }

@@ -24,7 +24,7 @@ pub static CSI_NODE: Kind = Kind {
             let name = driver.get("name");
             let id = driver.get("nodeID");
             // Driver names may contain uppercase letters.
-            name.must_be_named(|name| names::dns_subdomain(&name.to_lowercase()), errors);
+            name.require_valid_name(|name| names::dns_subdomain(&name.to_lowercase()), errors);
             if name.len() > DRIVER_NAME_MAX {
                 errors.push(FieldError::too_long(&name.path, DRIVER_NAME_MAX));
             }

@@ -18,7 +18,7 @@ const METADATA_BYTES_MAX: usize = 256 * 1024;
 const MESSAGE_BYTES_MAX: usize = 1024;
 
 pub static VOLUME_ATTACHMENT: Kind = Kind {
-    status_keeps: crate::strategy::USERS_METADATA,
+    status_keeps: crate::strategy::USER_METADATA,
     create: |object, _now| object["status"] = json!({"attached": false}),
     validate: |object, errors| {
         let spec = At::root(object).get("spec");
@@ -97,7 +97,7 @@ fn check_inline(volume: &At<'_>, errors: &mut Errors) {
         true => sources::check("csi", &csi, true, errors),
         false => csi.required(&format!("has to be specified {DETAIL}"), errors),
     }
-    volume.must_have(&["accessModes"], errors);
+    volume.require_fields(&["accessModes"], errors);
     claim::check_access_modes(&volume.get("accessModes"), errors);
     let policy = volume.get("persistentVolumeReclaimPolicy");
     let mode = volume.get("volumeMode");

@@ -40,7 +40,7 @@ pub fn check_spec(spec: &At<'_>, errors: &mut Errors) {
     check_access_modes(&spec.get("accessModes"), errors);
     let storage = spec
         .get("resources.requests.storage")
-        .shown_at(format!("{}[storage]", spec.get("resources").path));
+        .with_path(format!("{}[storage]", spec.get("resources").path));
     if storage.is_absent() {
         storage.required("", errors);
     } else {
@@ -60,11 +60,11 @@ fn check_source(source: &At<'_>, errors: &mut Errors) {
     if source.is_absent() {
         return;
     }
-    source.must_have(&["name", "kind"], errors);
+    source.require_fields(&["name", "kind"], errors);
     let group = source.get("apiGroup");
     let kind = source.get("kind");
     if group.text().is_empty() && kind.text() != "PersistentVolumeClaim" {
-        kind.shown_at(&source.path).invalid(
+        kind.with_path(&source.path).invalid(
             "must be 'PersistentVolumeClaim' when referencing the default apiGroup",
             errors,
         );
@@ -117,7 +117,7 @@ pub fn check_template_metadata(metadata: &At<'_>, errors: &mut Errors) {
 /// Validates the access modes of a PVC or PV.
 pub fn check_access_modes(modes: &At<'_>, errors: &mut Errors) {
     for mode in modes.each() {
-        mode.shown_at(&modes.path).one_of(ACCESS_MODES, errors);
+        mode.with_path(&modes.path).one_of(ACCESS_MODES, errors);
     }
     let single = modes.each().any(|mode| mode.text() == "ReadWriteOncePod");
     if single && modes.each().any(|mode| ACCESS_MODES[..3].contains(&mode.text())) {

@@ -61,36 +61,39 @@ pub fn check(kind: &str, source: &At<'_>, lasting: bool, errors: &mut Errors) {
     match kind {
         "hostPath" | "local" => check_path(source, errors),
         "nfs" => {
-            source.must_have(&["server", "path"], errors);
+            source.require_fields(&["server", "path"], errors);
             if !source.get("path").text().starts_with('/') {
-                source.get("path").quote_text("must be an absolute path", errors);
+                source.get("path").invalid_string("must be an absolute path", errors);
             }
         }
         "gitRepo" => {
-            source.must_have(&["repository"], errors);
+            source.require_fields(&["repository"], errors);
             paths::relative(&source.get("directory"), errors);
         }
         "gcePersistentDisk" | "awsElasticBlockStore" => {
-            source.must_have(&[if kind.starts_with('g') { "pdName" } else { "volumeID" }], errors);
+            source.require_fields(
+                &[if kind.starts_with('g') { "pdName" } else { "volumeID" }],
+                errors,
+            );
             check_unit(&source.get("partition"), 1, errors);
         }
         "glusterfs" => {
-            source.must_have(&["endpoints", "path"], errors);
+            source.require_fields(&["endpoints", "path"], errors);
             check_endpoints(&source.get("endpointsNamespace"), errors);
         }
         "flocker" => check_flocker(source, errors),
-        "rbd" => source.must_have(&["monitors", "image"], errors),
-        "cephfs" => source.must_have(&["monitors"], errors),
-        "scaleIO" => source.must_have(&["gateway", "system", "volumeName"], errors),
-        "vsphereVolume" => source.must_have(&["volumePath"], errors),
-        "photonPersistentDisk" => source.must_have(&["pdID"], errors),
-        "portworxVolume" => source.must_have(&["volumeID"], errors),
+        "rbd" => source.require_fields(&["monitors", "image"], errors),
+        "cephfs" => source.require_fields(&["monitors"], errors),
+        "scaleIO" => source.require_fields(&["gateway", "system", "volumeName"], errors),
+        "vsphereVolume" => source.require_fields(&["volumePath"], errors),
+        "photonPersistentDisk" => source.require_fields(&["pdID"], errors),
+        "portworxVolume" => source.require_fields(&["volumeID"], errors),
         "cinder" => {
-            source.must_have(&["volumeID"], errors);
+            source.require_fields(&["volumeID"], errors);
             check_secret(&source.get("secretRef"), lasting, errors);
         }
         "storageos" => {
-            source.get("volumeName").must_be_named(names::dns_label, errors);
+            source.get("volumeName").require_valid_name(names::dns_label, errors);
             source.get("volumeNamespace").named(names::dns_label, errors);
             check_secret(&source.get("secretRef"), lasting, errors);
         }
@@ -99,7 +102,7 @@ pub fn check(kind: &str, source: &At<'_>, lasting: bool, errors: &mut Errors) {
         "fc" => check_fibre_channel(source, errors),
         "flexVolume" => check_flex(source, errors),
         "azureFile" => {
-            source.must_have(&["secretName", "shareName"], errors);
+            source.require_fields(&["secretName", "shareName"], errors);
             if source.get("secretNamespace").value == "" {
                 source.get("secretNamespace").required("", errors);
             }
@@ -112,7 +115,7 @@ pub fn check(kind: &str, source: &At<'_>, lasting: bool, errors: &mut Errors) {
             if secret.is_set() && secret.get("name").must_be_set(errors) {
                 secret
                     .get("name")
-                    .shown_at(source.path.field("name"))
+                    .with_path(source.path.field("name"))
                     .named(names::dns_subdomain, errors);
             }
         }
@@ -147,7 +150,7 @@ fn check_endpoints(namespace: &At<'_>, errors: &mut Errors) {
 /// the namespace.
 fn check_secret(secret: &At<'_>, lasting: bool, errors: &mut Errors) {
     if secret.is_set() {
-        secret.must_have(if lasting { &["name", "namespace"] } else { &["name"] }, errors);
+        secret.require_fields(if lasting { &["name", "namespace"] } else { &["name"] }, errors);
     }
 }
 
@@ -188,11 +191,11 @@ fn check_quobyte(source: &At<'_>, errors: &mut Errors) {
             registry.invalid(PAIRS, errors);
         }
     }
-    source.must_have(&["volume"], errors);
+    source.require_fields(&["volume"], errors);
 }
 
 fn check_iscsi(source: &At<'_>, lasting: bool, errors: &mut Errors) {
-    source.must_have(&["targetPortal"], errors);
+    source.require_fields(&["targetPortal"], errors);
     let name = source.get("iqn");
     let initiator = source.get("initiatorName");
     if name.must_be_set(errors) {
@@ -207,10 +210,10 @@ fn check_iscsi(source: &At<'_>, lasting: bool, errors: &mut Errors) {
         secret.required("", errors);
     }
     if lasting && secret.is_set() {
-        secret.must_have(&["name"], errors);
+        secret.require_fields(&["name"], errors);
     }
     if initiator.is_set() {
-        check_iscsi_name(&initiator.shown_at(source.path.field("initiatorname")), lasting, errors);
+        check_iscsi_name(&initiator.with_path(source.path.field("initiatorname")), lasting, errors);
     }
 }
 
@@ -259,7 +262,7 @@ fn check_fibre_channel(source: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_flex(source: &At<'_>, errors: &mut Errors) {
-    source.must_have(&["driver"], errors);
+    source.require_fields(&["driver"], errors);
     for (key, option) in source.members("options") {
         let domain = format!(".{}", key.split('/').next().unwrap_or_default().to_lowercase());
         if domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io") {
@@ -269,7 +272,7 @@ fn check_flex(source: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_azure_disk(source: &At<'_>, errors: &mut Errors) {
-    source.must_have(&["diskName", "diskURI"], errors);
+    source.require_fields(&["diskName", "diskURI"], errors);
     let kind = source.get("kind");
     let address = source.get("diskURI");
     source.get("cachingMode").one_of(AZURE_CACHING, errors);
@@ -287,7 +290,7 @@ fn check_azure_disk(source: &At<'_>, errors: &mut Errors) {
 /// Validates a CSI or DRA driver name.
 pub fn check_driver(driver: &At<'_>, errors: &mut Errors) {
     if driver.must_be_set(errors) {
-        driver.at_most_bytes(DRIVER_BYTES_MAX, errors);
+        driver.max_bytes(DRIVER_BYTES_MAX, errors);
         names::dns_subdomain(&driver.text().to_lowercase())
             .into_iter()
             .for_each(|reason| driver.invalid(reason, errors));
@@ -296,7 +299,7 @@ pub fn check_driver(driver: &At<'_>, errors: &mut Errors) {
 
 fn check_persistent_csi(source: &At<'_>, errors: &mut Errors) {
     check_driver(&source.get("driver"), errors);
-    source.must_have(&["volumeHandle"], errors);
+    source.require_fields(&["volumeHandle"], errors);
     let secrets = [
         "controllerPublishSecretRef",
         "controllerExpandSecretRef",
@@ -304,8 +307,8 @@ fn check_persistent_csi(source: &At<'_>, errors: &mut Errors) {
         "nodeExpandSecretRef",
     ];
     for secret in secrets.map(|field| source.get(field)).iter().filter(|secret| secret.is_set()) {
-        secret.get("name").must_be_named(names::dns_subdomain, errors);
-        secret.get("namespace").must_be_named(names::dns_label, errors);
+        secret.get("name").require_valid_name(names::dns_subdomain, errors);
+        secret.get("namespace").require_valid_name(names::dns_label, errors);
     }
 }
 

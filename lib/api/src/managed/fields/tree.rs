@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use super::{SELF, Step, print};
+use super::{PathElement, SELF, print};
 
 pub(super) fn is_member(node: &Map<String, Value>) -> bool {
     node.is_empty() || node.contains_key(SELF)
@@ -12,6 +12,7 @@ pub(super) fn node(value: &Value) -> Option<&Map<String, Value>> {
     value.as_object()
 }
 
+#[deprecated(note = "below=>children")]
 pub(super) fn below(
     node: &Map<String, Value>,
 ) -> impl Iterator<Item = (&String, &Map<String, Value>)> {
@@ -22,7 +23,7 @@ pub(super) fn below(
 
 /// Builds a node from its membership and children. Returns `None` for a non-member without
 /// children.
-pub(super) fn assemble(member: bool, mut children: Map<String, Value>) -> Option<Value> {
+pub(super) fn build_node(member: bool, mut children: Map<String, Value>) -> Option<Value> {
     if children.is_empty() {
         return member.then_some(Value::Object(children));
     }
@@ -32,30 +33,30 @@ pub(super) fn assemble(member: bool, mut children: Map<String, Value>) -> Option
     Some(Value::Object(children))
 }
 
-pub(super) fn insert(set: &mut Map<String, Value>, path: &[Step<'_>]) {
+pub(super) fn insert(set: &mut Map<String, Value>, path: &[PathElement<'_>]) {
     let Some((first, rest)) = path.split_first() else { return };
     let entry = set.entry(first.element());
-    let fresh = matches!(entry, serde_json::map::Entry::Vacant(_));
+    let is_new = matches!(entry, serde_json::map::Entry::Vacant(_));
     let Value::Object(found) = entry.or_insert_with(|| Value::Object(Map::new())) else { return };
-    let leaf = found.is_empty();
+    let is_leaf = found.is_empty();
     if rest.is_empty() {
-        if !leaf {
+        if !is_leaf {
             found.insert(SELF.to_owned(), Value::Object(Map::new()));
         }
         return;
     }
-    if leaf && !fresh {
+    if is_leaf && !is_new {
         found.insert(SELF.to_owned(), Value::Object(Map::new()));
     }
     insert(found, rest);
 }
 
-pub(super) fn unite(set: &mut Map<String, Value>, other: &Map<String, Value>) {
+pub(super) fn union_into(set: &mut Map<String, Value>, other: &Map<String, Value>) {
     for (element, theirs) in below(other) {
         match set.get_mut(element) {
             Some(Value::Object(ours)) => {
                 let member = is_member(ours) || is_member(theirs);
-                unite(ours, theirs);
+                union_into(ours, theirs);
                 if member && !ours.is_empty() {
                     ours.insert(SELF.to_owned(), Value::Object(Map::new()));
                 }
@@ -71,14 +72,14 @@ pub(super) fn unite(set: &mut Map<String, Value>, other: &Map<String, Value>) {
 pub(super) fn subtract(set: &mut Map<String, Value>, other: &Map<String, Value>, recursive: bool) {
     for (element, theirs) in below(other) {
         let Some(ours) = set.get_mut(element).and_then(Value::as_object_mut) else { continue };
-        let stays = is_member(ours) && !is_member(theirs);
+        let stays_member = is_member(ours) && !is_member(theirs);
         if recursive && is_member(theirs) {
             set.remove(element);
             continue;
         }
         ours.remove(SELF);
         subtract(ours, theirs, recursive);
-        match (ours.is_empty(), stays) {
+        match (ours.is_empty(), stays_member) {
             (true, false) => {
                 set.remove(element);
             }
@@ -90,11 +91,11 @@ pub(super) fn subtract(set: &mut Map<String, Value>, other: &Map<String, Value>,
     }
 }
 
-pub(super) fn is_within(set: &Map<String, Value>, other: &Map<String, Value>) -> bool {
+pub(super) fn is_subset(set: &Map<String, Value>, other: &Map<String, Value>) -> bool {
     below(set).all(|(element, ours)| {
         let theirs = other.get(element).and_then(node);
         theirs.is_some_and(|theirs| {
-            (is_member(theirs) || !is_member(ours)) && is_within(ours, theirs)
+            (is_member(theirs) || !is_member(ours)) && is_subset(ours, theirs)
         })
     })
 }
@@ -107,7 +108,7 @@ pub(super) fn intersect(
     for (element, ours) in below(set) {
         if let Some(theirs) = other.get(element).and_then(node)
             && let Some(kept) =
-                assemble(is_member(ours) && is_member(theirs), intersect(ours, theirs))
+                build_node(is_member(ours) && is_member(theirs), intersect(ours, theirs))
         {
             common.insert(element.clone(), kept);
         }
@@ -124,37 +125,43 @@ pub(super) fn intersects(set: &Map<String, Value>, other: &Map<String, Value>) -
     })
 }
 
-pub(super) fn name_all<P: Copy>(
+pub(super) fn add_parent_fields<P: Copy>(
     set: &Map<String, Value>,
-    place: P,
-    step: &impl Fn(P, &str) -> (bool, P),
+    schema: P,
+    descend: &impl Fn(P, &str) -> (bool, P),
 ) -> Map<String, Value> {
-    let named = below(set).filter_map(|(element, ours)| {
-        let (is_named, inner) = step(place, element);
-        Some((element.clone(), assemble(is_member(ours) || is_named, name_all(ours, inner, step))?))
+    let nodes = below(set).filter_map(|(element, ours)| {
+        let (is_field, inner) = descend(schema, element);
+        Some((
+            element.clone(),
+            build_node(is_member(ours) || is_field, add_parent_fields(ours, inner, descend))?,
+        ))
     });
-    named.collect()
+    nodes.collect()
 }
 
-pub(super) fn close<P: Copy>(
+pub(super) fn collapse_atomic<P: Copy>(
     set: &mut Map<String, Value>,
-    place: P,
-    step: &impl Fn(P, &str) -> (bool, P),
+    schema: P,
+    descend: &impl Fn(P, &str) -> (bool, P),
 ) {
     for (element, value) in set.iter_mut() {
-        let Some(parts) = value.as_object_mut().filter(|parts| !parts.is_empty()) else { continue };
-        match step(place, element) {
-            (true, _) => parts.clear(),
-            (false, inner) => close(parts, inner, step),
+        let Some(descendants) = value.as_object_mut().filter(|descendants| !descendants.is_empty())
+        else {
+            continue;
+        };
+        match descend(schema, element) {
+            (true, _) => descendants.clear(),
+            (false, inner) => collapse_atomic(descendants, inner, descend),
         }
     }
 }
 
-pub(super) fn list(set: &Map<String, Value>, prefix: &str, found: &mut Vec<String>) {
+pub(super) fn collect_paths(set: &Map<String, Value>, prefix: &str, found: &mut Vec<String>) {
     for (element, _) in below(set).filter(|(_, node)| is_member(node)) {
         found.push(format!("{prefix}{}", print(element)));
     }
     for (element, node) in below(set) {
-        list(node, &format!("{prefix}{}", print(element)), found);
+        collect_paths(node, &format!("{prefix}{}", print(element)), found);
     }
 }

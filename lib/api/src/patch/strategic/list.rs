@@ -9,7 +9,7 @@ use ahash::{AHashMap as HashMap, AHashSet as HashSet};
 use serde_json::{Map, Value};
 
 use super::{
-    DIRECTIVE, Member, MergeError, Merged, SET_ELEMENT_ORDER, Schema, Work, go, merge_map,
+    Cost, DIRECTIVE, Member, MergeError, MergeResult, SET_ELEMENT_ORDER, Schema, go, merge_map,
     unknown_directive, without_directives,
 };
 
@@ -19,8 +19,8 @@ pub(super) fn merge_ordered_lists(
     original: &mut Map<String, Value>,
     patch: &mut Map<String, Value>,
     schema: Schema,
-    work: &mut Work,
-) -> Merged<()> {
+    cost: &mut Cost,
+) -> MergeResult<()> {
     let directives: Vec<String> =
         patch.keys().filter(|key| key.starts_with(SET_ELEMENT_ORDER)).cloned().collect();
     for directive in directives {
@@ -39,25 +39,25 @@ pub(super) fn merge_ordered_lists(
         let key = member.merge_key();
         check_order(changes.as_deref().unwrap_or_default(), &order, key)?;
         let items = server.as_deref().unwrap_or_default();
-        let types = same_type(items, changes.as_deref().unwrap_or_default());
+        let types = check_same_type(items, changes.as_deref().unwrap_or_default());
         let server_positions = positions(items, key);
         let merged = match (server, changes) {
             (None, None) => continue,
             (Some(server), None) => server,
             (None, Some(changes)) => changes.into_iter().filter_map(without_directives).collect(),
             (Some(server), Some(changes)) if member.merges_list() => {
-                merge_list(server, changes, member, work)?
+                merge_list(server, changes, member, cost)?
             }
             (Some(_), Some(changes)) => changes,
         };
         types?;
-        let sorted = arrange(merged, positions(&order, key), server_positions, key)?;
+        let sorted = sort_items(merged, positions(&order, key), server_positions, key)?;
         original.insert(name.to_owned(), Value::Array(sorted));
     }
     Ok(())
 }
 
-fn take_list(members: &mut Map<String, Value>, name: &str) -> Merged<Option<Vec<Value>>> {
+fn take_list(members: &mut Map<String, Value>, name: &str) -> MergeResult<Option<Vec<Value>>> {
     match members.remove(name) {
         None => Ok(None),
         Some(Value::Array(items)) => Ok(Some(items)),
@@ -70,15 +70,15 @@ pub(super) fn merge_list(
     server: Vec<Value>,
     patch: Vec<Value>,
     member: Member,
-    work: &mut Work,
-) -> Merged<Vec<Value>> {
+    cost: &mut Cost,
+) -> MergeResult<Vec<Value>> {
     if server.is_empty() && patch.is_empty() {
         return Ok(server);
     }
-    if !same_type(&server, &patch)? {
+    if !check_same_type(&server, &patch)? {
         let order = positions(&patch, "");
         let server_positions = positions(&server, "");
-        return arrange(
+        return sort_items(
             distinct(server.into_iter().chain(patch).collect()),
             order,
             server_positions,
@@ -94,13 +94,13 @@ pub(super) fn merge_list(
     let (server, patch) = apply_directives(server, patch, key)?;
     let order = positions(&patch, key);
     let server_positions = positions(&server, key);
-    arrange(merge_items(server, patch, key, member.items(), work)?, order, server_positions, key)
+    sort_items(merge_items(server, patch, key, member.items(), cost)?, order, server_positions, key)
 }
 
 /// Applies `$deleteFromPrimitiveList`: removes `deleted` from the server's list.
-pub(super) fn delete_from(server: Vec<Value>, deleted: &[Value]) -> Merged<Vec<Value>> {
+pub(super) fn delete_from(server: Vec<Value>, deleted: &[Value]) -> MergeResult<Vec<Value>> {
     if !server.is_empty() || !deleted.is_empty() {
-        same_type(&server, deleted)?;
+        check_same_type(&server, deleted)?;
     }
     let deleted: HashSet<&Value> = deleted.iter().collect();
     Ok(server.into_iter().filter(|item| !deleted.contains(item)).collect())
@@ -112,16 +112,16 @@ fn apply_directives(
     mut server: Vec<Value>,
     patch: Vec<Value>,
     key: &str,
-) -> Merged<(Vec<Value>, Vec<Value>)> {
-    let mut plain = Vec::with_capacity(patch.len());
+) -> MergeResult<(Vec<Value>, Vec<Value>)> {
+    let mut regular_items = Vec::with_capacity(patch.len());
     let mut deleted = HashSet::new();
     let mut replace = false;
     for item in patch {
         let members = members(&item)?;
         match members.get(DIRECTIVE) {
-            None => plain.push(item),
+            None => regular_items.push(item),
             Some(Value::String(directive)) if directive == "delete" => {
-                deleted.insert(key_of(members, key)?.clone());
+                deleted.insert(merge_key_value(members, key)?.clone());
             }
             Some(Value::String(directive)) if directive == "replace" => replace = true,
             Some(Value::String(directive)) if directive == "merge" => {
@@ -133,7 +133,7 @@ fn apply_directives(
         }
     }
     server.retain(|item| item.get(key).is_none_or(|value| !deleted.contains(value)));
-    Ok(if replace { (plain, Vec::new()) } else { (server, plain) })
+    Ok(if replace { (regular_items, Vec::new()) } else { (server, regular_items) })
 }
 
 /// Merges each item into the server's item with the same key, or appends it.
@@ -142,31 +142,31 @@ fn merge_items(
     patch: Vec<Value>,
     key: &str,
     schema: Schema,
-    work: &mut Work,
-) -> Merged<Vec<Value>> {
-    let mut places: HashMap<Option<Value>, usize> = server
+    cost: &mut Cost,
+) -> MergeResult<Vec<Value>> {
+    let mut indexes: HashMap<Option<Value>, usize> = server
         .iter()
         .enumerate()
         .rev()
-        .map(|(place, item)| (item.get(key).cloned(), place))
+        .map(|(index, item)| (item.get(key).cloned(), index))
         .collect();
-    let mut named = HashSet::new();
+    let mut seen = HashSet::new();
     for item in patch {
-        let value = key_of(members(&item)?, key)?;
-        let place = *places.entry(Some(value.clone())).or_insert(server.len());
-        if !named.insert(place) {
-            work.merge_again(&server[place])?;
+        let value = merge_key_value(members(&item)?, key)?;
+        let index = *indexes.entry(Some(value.clone())).or_insert(server.len());
+        if !seen.insert(index) {
+            cost.charge_remerge(&server[index])?;
         }
-        if place == server.len() {
+        if index == server.len() {
             server.push(item);
             continue;
         }
         let (Value::Object(original), Value::Object(item)) =
-            (std::mem::take(&mut server[place]), item)
+            (std::mem::take(&mut server[index]), item)
         else {
-            return Err(MergeError::Other(format!("value for key {place} is not a map")));
+            return Err(MergeError::Other(format!("value for key {index} is not a map")));
         };
-        server[place] = Value::Object(merge_map(original, item, schema, work)?);
+        server[index] = Value::Object(merge_map(original, item, schema, cost)?);
     }
     Ok(server)
 }
@@ -174,34 +174,37 @@ fn merge_items(
 /// Sorts the merged items. Items that are listed in `order` are sorted by their position there; the
 /// other items keep the server's order. An error in the merged items precedes those of `order` and
 /// `server`.
-fn arrange(
+fn sort_items(
     merged: Vec<Value>,
-    order: Merged<Positions>,
-    server: Merged<Positions>,
+    order: MergeResult<Positions>,
+    server: MergeResult<Positions>,
     key: &str,
-) -> Merged<Vec<Value>> {
+) -> MergeResult<Vec<Value>> {
     check_keys(&merged, key)?;
     let order = order?;
     let server = server?;
-    let place = |places: &Positions, item: &Value| places.get(identity(item, key)?).copied();
-    let (mut named, mut others): (Vec<Value>, Vec<Value>) =
-        merged.into_iter().partition(|item| place(&order, item).is_some());
-    named.sort_by_cached_key(|item| place(&order, item));
-    others.sort_by_cached_key(|item| place(&server, item));
-    let mut result = Vec::with_capacity(named.len() + others.len());
-    let mut named = named.into_iter().peekable();
+    let position =
+        |positions: &Positions, item: &Value| positions.get(identity(item, key)?).copied();
+    let (mut ordered, mut others): (Vec<Value>, Vec<Value>) =
+        merged.into_iter().partition(|item| position(&order, item).is_some());
+    ordered.sort_by_cached_key(|item| position(&order, item));
+    others.sort_by_cached_key(|item| position(&server, item));
+    let mut result = Vec::with_capacity(ordered.len() + others.len());
+    let mut ordered = ordered.into_iter().peekable();
     let mut others = others.into_iter().peekable();
     loop {
-        let other_first = match (others.peek(), named.peek()) {
+        let other_first = match (others.peek(), ordered.peek()) {
             (None, None) => return Ok(result),
             (Some(_), None) => true,
             (None, Some(_)) => false,
-            (Some(other), Some(named)) => match (place(&server, other), place(&server, named)) {
-                (Some(other), Some(named)) => other < named,
-                _ => false,
-            },
+            (Some(other), Some(ordered)) => {
+                match (position(&server, other), position(&server, ordered)) {
+                    (Some(other), Some(ordered)) => other < ordered,
+                    _ => false,
+                }
+            }
         };
-        result.extend(if other_first { others.next() } else { named.next() });
+        result.extend(if other_first { others.next() } else { ordered.next() });
     }
 }
 
@@ -213,27 +216,27 @@ fn identity<'a>(item: &'a Value, key: &str) -> Option<&'a Value> {
 /// Maps each item's identity to the index of its first occurrence.
 type Positions = HashMap<Value, usize>;
 
-fn positions(list: &[Value], key: &str) -> Merged<Positions> {
+fn positions(list: &[Value], key: &str) -> MergeResult<Positions> {
     check_keys(list, key)?;
     Ok(list
         .iter()
         .enumerate()
         .rev()
-        .filter_map(|(place, item)| Some((identity(item, key)?.clone(), place)))
+        .filter_map(|(index, item)| Some((identity(item, key)?.clone(), index)))
         .collect())
 }
 
 /// Checks that every item has the merge key, if there is one.
-fn check_keys(list: &[Value], key: &str) -> Merged<()> {
+fn check_keys(list: &[Value], key: &str) -> MergeResult<()> {
     if key.is_empty() {
         Ok(())
     } else {
-        list.iter().try_for_each(|item| key_of(members(item)?, key).map(drop))
+        list.iter().try_for_each(|item| merge_key_value(members(item)?, key).map(drop))
     }
 }
 
 /// Checks that the patch items are a subsequence of the `$setElementOrder` list.
-fn check_order(patch: &[Value], order: &[Value], key: &str) -> Merged<()> {
+fn check_order(patch: &[Value], order: &[Value], key: &str) -> MergeResult<()> {
     if order.is_empty() || patch.is_empty() {
         return Ok(());
     }
@@ -243,12 +246,12 @@ fn check_order(patch: &[Value], order: &[Value], key: &str) -> Merged<()> {
             continue;
         }
         if !key.is_empty() {
-            key_of(members(item)?, key)?;
+            merge_key_value(members(item)?, key)?;
         }
         let mut found = false;
         for candidate in remaining.by_ref() {
             if !key.is_empty() {
-                key_of(members(candidate)?, key)?;
+                merge_key_value(members(candidate)?, key)?;
             }
             if identity(candidate, key) == identity(item, key) {
                 found = true;
@@ -268,7 +271,7 @@ fn check_order(patch: &[Value], order: &[Value], key: &str) -> Merged<()> {
 }
 
 /// Rejects nested lists and mixed item types. Returns whether the items are maps.
-fn same_type(server: &[Value], patch: &[Value]) -> Merged<bool> {
+fn check_same_type(server: &[Value], patch: &[Value]) -> MergeResult<bool> {
     let mut items = server.iter().chain(patch);
     let Some(first) = items.next() else {
         return Err(MergeError::Other("no elements in any of the given slices".to_owned()));
@@ -293,16 +296,16 @@ fn distinct(items: Vec<Value>) -> Vec<Value> {
     items.into_iter().filter(|item| seen.insert(item.clone())).collect()
 }
 
-fn members(item: &Value) -> Merged<&Map<String, Value>> {
+fn members(item: &Value) -> MergeResult<&Map<String, Value>> {
     item.as_object().ok_or_else(|| {
         MergeError::Other(format!(
             "expected a map[string]interface {{}}, but received a {}",
-            received(item)
+            go_type_name(item)
         ))
     })
 }
 
-fn key_of<'a>(members: &'a Map<String, Value>, key: &str) -> Merged<&'a Value> {
+fn merge_key_value<'a>(members: &'a Map<String, Value>, key: &str) -> MergeResult<&'a Value> {
     members.get(key).ok_or_else(|| {
         let map = go::print(&Value::Object(members.clone()));
         MergeError::Other(format!("map: {map} does not contain declared merge key: {key}"))
@@ -310,10 +313,13 @@ fn key_of<'a>(members: &'a Map<String, Value>, key: &str) -> Merged<&'a Value> {
 }
 
 fn not_a_list(value: &Value) -> MergeError {
-    MergeError::Other(format!("expected a []interface {{}}, but received a {}", received(value)))
+    MergeError::Other(format!(
+        "expected a []interface {{}}, but received a {}",
+        go_type_name(value)
+    ))
 }
 
 /// The Go type name for error messages, including Go's output for a nil type.
-fn received(value: &Value) -> &'static str {
+fn go_type_name(value: &Value) -> &'static str {
     if value.is_null() { "%!s(<nil>)" } else { go::go_type(value) }
 }

@@ -24,7 +24,7 @@ fn apply_in(
     config["spec"] = spec.clone();
     let writer = Writer { manager, api_version: &api_version, subresource: "", now: at(1) };
     let ignored = FieldSet::of(&[&["status"]]);
-    let application = Application {
+    let request = Application {
         config: &config,
         writer,
         kind: "HorizontalPodAutoscaler",
@@ -32,8 +32,8 @@ fn apply_in(
         ignored: &ignored,
     };
     let live = live.map(|live| resource.to_served(live.clone()));
-    let owned = Owned::of(resource.type_().unwrap());
-    let applied = apply(&owned, &BuiltIn(resource), live.as_ref(), &application)?;
+    let object_schema = Owned::of(resource.type_().unwrap());
+    let applied = apply(&object_schema, &BuiltIn(resource), live.as_ref(), &request)?;
     Ok(resource.to_stored(applied))
 }
 
@@ -58,13 +58,9 @@ fn utilization(stored: &Value) -> &Value {
 fn apply_conflicts_with_owner_in_another_version() {
     let live = apply_in("v1", None, "one", &v1(50), false).unwrap();
     assert_eq!(utilization(&live), 50);
-    let refused = apply_in("v2", Some(&live), "two", &v2(60), false).unwrap_err();
-    assert_eq!(refused.code, 409);
-    assert!(
-        refused.message.contains(".spec.targetCPUUtilizationPercentage"),
-        "{}",
-        refused.message
-    );
+    let error = apply_in("v2", Some(&live), "two", &v2(60), false).unwrap_err();
+    assert_eq!(error.code, 409);
+    assert!(error.message.contains(".spec.targetCPUUtilizationPercentage"), "{}", error.message);
     let same = apply_in("v2", Some(&live), "two", &v2(50), false).unwrap();
     assert_eq!(owners(&same).len(), 2, "managers that apply the same value share ownership");
     let forced = apply_in("v2", Some(&live), "two", &v2(60), true).unwrap();
@@ -85,8 +81,15 @@ fn update_takes_ownership_from_manager_in_another_version() {
     new["spec"]["metrics"] = v2(70)["metrics"].clone();
     let writer =
         Writer { manager: "tool", api_version: "autoscaling/v2", subresource: "", now: at(2) };
-    let owned = Owned::of(resource("v2").type_().unwrap());
-    update(&owned, &BuiltIn(resource("v2")), &live, &mut new, &FieldSet::default(), &writer);
+    let object_schema = Owned::of(resource("v2").type_().unwrap());
+    update(
+        &object_schema,
+        &BuiltIn(resource("v2")),
+        &live,
+        &mut new,
+        &FieldSet::default(),
+        &writer,
+    );
     let owners = owners(&new);
     assert_eq!(
         owners[0],

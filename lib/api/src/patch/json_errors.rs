@@ -9,20 +9,23 @@ use crate::object::Pointer;
 const MISSING: &str = "missing value";
 
 /// Returns the error message for an operation that failed on `document`.
-pub(super) fn reason(document: &Value, operation: &PatchOperation) -> String {
-    let lies = |path: &str| parent(document, path).is_some();
+pub(super) fn failure_message(document: &Value, operation: &PatchOperation) -> String {
+    let has_parent = |path: &str| parent(document, path).is_some();
     match operation {
         PatchOperation::Add(add) => match add.path.as_str() {
-            path if lies(path) => {
-                format!("error in add for path: '{path}': {}", at_end(document, path))
+            path if has_parent(path) => {
+                format!("error in add for path: '{path}': {}", last_segment_error(document, path))
             }
             path => {
                 format!("add operation does not apply: doc is missing path: \"{path}\": {MISSING}")
             }
         },
         PatchOperation::Remove(remove) => match remove.path.as_str() {
-            path if lies(path) => {
-                format!("error in remove for path: '{path}': {}", at_end(document, path))
+            path if has_parent(path) => {
+                format!(
+                    "error in remove for path: '{path}': {}",
+                    last_segment_error(document, path)
+                )
             }
             path => format!(
                 "remove operation does not apply: doc is missing path: \"{path}\": {MISSING}"
@@ -30,24 +33,30 @@ pub(super) fn reason(document: &Value, operation: &PatchOperation) -> String {
         },
         PatchOperation::Replace(replace) => {
             let path = replace.path.as_str();
-            let what = if lies(replace.path.as_str()) { "key" } else { "path" };
-            format!("replace operation does not apply: doc is missing {what}: {path}: {MISSING}")
+            let missing_kind = if has_parent(replace.path.as_str()) { "key" } else { "path" };
+            format!(
+                "replace operation does not apply: doc is missing {missing_kind}: {path}: {MISSING}"
+            )
         }
         PatchOperation::Move(from) => match (from.from.as_str(), from.path.as_str()) {
-            (source, _) if !lies(source) => {
+            (source, _) if !has_parent(source) => {
                 format!(
                     "move operation does not apply: doc is missing from path: {source}: {MISSING}"
                 )
             }
             (source, _) if document.at(source).is_none() => {
-                format!("error in move for path: '{}': {}", last(source), at_end(document, source))
+                format!(
+                    "error in move for path: '{}': {}",
+                    last_segment(source),
+                    last_segment_error(document, source)
+                )
             }
             (_, path) => format!(
                 "move operation does not apply: doc is missing destination path: {path}: {MISSING}"
             ),
         },
         PatchOperation::Copy(copy) => match (copy.from.as_str(), copy.path.as_str()) {
-            (source, _) if !lies(source) => {
+            (source, _) if !has_parent(source) => {
                 format!(
                     "copy operation does not apply: doc is missing from path: {source}: {MISSING}"
                 )
@@ -57,7 +66,7 @@ pub(super) fn reason(document: &Value, operation: &PatchOperation) -> String {
             ),
         },
         PatchOperation::Test(test) => match test.path.as_str() {
-            path if lies(path) || path.is_empty() => {
+            path if has_parent(path) || path.is_empty() => {
                 format!("testing value {path} failed: test failed")
             }
             path => format!("test operation does not apply: is missing path: {path}: {MISSING}"),
@@ -70,22 +79,22 @@ fn parent<'d>(document: &'d Value, path: &str) -> Option<&'d Value> {
     document.at(path.rsplit_once('/')?.0).filter(|parent| parent.is_object() || parent.is_array())
 }
 
-fn last(path: &str) -> String {
+fn last_segment(path: &str) -> String {
     path.rsplit('/').next().unwrap_or_default().replace("~1", "/").replace("~0", "~")
 }
 
 /// The error message for a path whose last segment is invalid.
-fn at_end(document: &Value, path: &str) -> String {
-    let step = last(path);
+fn last_segment_error(document: &Value, path: &str) -> String {
+    let segment = last_segment(path);
     if parent(document, path).is_some_and(Value::is_object) {
-        return format!("Unable to remove nonexistent key: {step}: {MISSING}");
+        return format!("Unable to remove nonexistent key: {segment}: {MISSING}");
     }
-    match step.parse::<i64>() {
-        Ok(_) => format!("Unable to access invalid index: {step}: invalid index referenced"),
+    match segment.parse::<i64>() {
+        Ok(_) => format!("Unable to access invalid index: {segment}: invalid index referenced"),
         Err(_) => {
             format!(
-                "value was not a proper array index: '{step}': strconv.Atoi: parsing {step:?}: \
-                 invalid syntax"
+                "value was not a proper array index: '{segment}': strconv.Atoi: parsing \
+                 {segment:?}: invalid syntax"
             )
         }
     }
@@ -135,7 +144,7 @@ mod tests {
             ),
         ] {
             let operation: PatchOperation = serde_json::from_value(operation).unwrap();
-            assert_eq!(reason(&document, &operation), expected);
+            assert_eq!(failure_message(&document, &operation), expected);
         }
     }
 }

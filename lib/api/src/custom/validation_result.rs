@@ -11,11 +11,12 @@ use crate::{
 /// Limit on collected errors.
 pub(super) const ERRORS_MAX: usize = 100;
 
-pub(super) fn at_root(path: &Path<'_>) -> String {
+pub(super) fn error_path(path: &Path<'_>) -> String {
     if path.is_empty() { "<nil>".to_owned() } else { path.to_string() }
 }
 
 /// Prefixes the field path of a separately validated value with the value's own `path`.
+#[deprecated(note = "within=>prefix_path")]
 pub(super) fn within(path: &str, field: &str) -> String {
     match field {
         "" | "<nil>" => path.to_owned(),
@@ -25,29 +26,29 @@ pub(super) fn within(path: &str, field: &str) -> String {
 }
 
 pub(super) fn error(type_: ErrorType, path: &Path<'_>, value: Value, detail: String) -> FieldError {
-    let invalid = FieldError::invalid(at_root(path), &value, detail);
+    let invalid = FieldError::invalid(error_path(path), &value, detail);
     FieldError { type_, ..invalid }
 }
 
 /// An error without a field path.
-pub(super) fn general(detail: String) -> FieldError {
+pub(super) fn pathless_error(detail: String) -> FieldError {
     error(ErrorType::Invalid, &Path::ROOT, json!(""), detail)
 }
 
 /// The result of validating one value.
 #[derive(Debug, Default)]
-pub(super) struct Outcome {
+pub(super) struct ValidationResult {
     pub(super) errors: Vec<FieldError>,
     /// The match count, as in kube-openapi. If all alternatives fail, the one with the highest
     /// count was probably intended, and its errors are reported.
     pub(super) match_count: u32,
 }
 
-impl Outcome {
-    pub(super) fn of(errors: impl IntoIterator<Item = FieldError>) -> Self {
-        let mut outcome = Self::default();
-        outcome.add_all(errors);
-        outcome
+impl ValidationResult {
+    pub(super) fn from_errors(errors: impl IntoIterator<Item = FieldError>) -> Self {
+        let mut result = Self::default();
+        result.add_all(errors);
+        result
     }
 
     pub(super) fn add_all(&mut self, errors: impl IntoIterator<Item = FieldError>) {
@@ -68,6 +69,7 @@ impl Outcome {
     }
 
     /// Merges the result of a validator that applies to the value, and counts it as a match.
+    #[deprecated(note = "checked=>merge_applicable")]
     pub(super) fn checked(&mut self, other: Self) {
         self.merge(other);
         self.match_count += 1;

@@ -27,10 +27,10 @@ fn status_update_validates_only_status() {
     });
     let strategy = served(json!({"name": "v1", "schema": {"openAPIV3Schema": schema}}));
     let object = |n: i64| json!({"metadata": {"name": "x"}, "status": {"n": n}});
-    let refused = |new: i64| strategy.validate_status_update(&object(new), &object(0));
-    assert_eq!(refused(1), [], "what is missing beside it was missing before");
+    let errors = |new: i64| strategy.validate_status_update(&object(new), &object(0));
+    assert_eq!(errors(1), [], "what is missing beside it was missing before");
     let expected = "status.n: Invalid value: 2: n in body should be less than or equal to 1";
-    assert_eq!(refused(2).iter().map(ToString::to_string).collect::<Vec<_>>(), [expected]);
+    assert_eq!(errors(2).iter().map(ToString::to_string).collect::<Vec<_>>(), [expected]);
 }
 
 #[test]
@@ -45,11 +45,8 @@ fn api_version_is_not_ratcheted() {
             "metadata": {"name": "x", "generation": size},
         })
     };
-    let refused = strategy.validate_update(&object(2), &object(1));
-    assert_eq!(
-        refused.iter().map(|error| error.field.as_str()).collect::<Vec<_>>(),
-        ["apiVersion"]
-    );
+    let errors = strategy.validate_update(&object(2), &object(1));
+    assert_eq!(errors.iter().map(|error| error.field.as_str()).collect::<Vec<_>>(), ["apiVersion"]);
 }
 
 #[test]
@@ -73,11 +70,11 @@ fn reordered_map_list_over_max_items_is_ratcheted() {
             (field): keys.map(|key| json!({"k": key})),
         })
     };
-    let refused = |field: &str, new: [&str; 2]| {
+    let errors = |field: &str, new: [&str; 2]| {
         strategy.validate_update(&object(field, new), &object(field, ["a", "b"])).len()
     };
     assert_eq!(
-        (refused("map", ["b", "a"]), refused("map", ["b", "c"]), refused("whole", ["b", "a"])),
+        (errors("map", ["b", "a"]), errors("map", ["b", "c"]), errors("whole", ["b", "a"])),
         (0, 1, 1)
     );
 }

@@ -3,7 +3,7 @@
 
 use serde_json::{Map, Value};
 
-use super::{FieldReader, ProtobufError, Wire, message, transcode, wire};
+use super::{FieldReader, ProtobufError, WireValue, decode_message, transcode, wire};
 use crate::schema::{self, Type};
 
 const SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
@@ -14,44 +14,46 @@ const SECOND: u32 = 2;
 
 /// The non-schema alternative of a union type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Alternative {
+pub(super) enum Union {
     /// `JSONSchemaPropsOrBool`.
     Bool,
     /// `JSONSchemaPropsOrArray`.
     Schemas,
     /// `JSONSchemaPropsOrStringArray`.
-    Texts,
+    Strings,
 }
 
-impl Alternative {
+impl Union {
     /// Identifies a union by the name of a type that the schema table treats as opaque.
-    pub(super) fn of(any: &str) -> Option<Self> {
-        match any.rsplit('.').next()? {
+    pub(super) fn from_type_name(type_name: &str) -> Option<Self> {
+        match type_name.rsplit('.').next()? {
             "JSONSchemaPropsOrBool" => Some(Self::Bool),
             "JSONSchemaPropsOrArray" => Some(Self::Schemas),
-            "JSONSchemaPropsOrStringArray" => Some(Self::Texts),
+            "JSONSchemaPropsOrStringArray" => Some(Self::Strings),
             _ => None,
         }
     }
 
     pub(super) fn decode(self, bytes: &[u8], depth: usize) -> Result<Value, ProtobufError> {
-        let mut parts = FieldReader(bytes);
+        let mut reader = FieldReader(bytes);
         let mut schema = None;
         let mut flag = false;
         let mut list = Vec::new();
-        while let Some((number, wire)) = parts.next()? {
+        while let Some((number, wire)) = reader.next()? {
             match (self, number, wire) {
-                (Self::Bool, FIRST, Wire::Number(number)) => flag = number != 0,
-                (Self::Bool, SECOND, Wire::Bytes(bytes)) => {
+                (Self::Bool, FIRST, WireValue::Number(number)) => flag = number != 0,
+                (Self::Bool, SECOND, WireValue::Bytes(bytes)) => {
                     schema = Some(decode_schema(bytes, depth)?)
                 }
-                (Self::Schemas | Self::Texts, FIRST, Wire::Bytes(bytes)) => {
+                (Self::Schemas | Self::Strings, FIRST, WireValue::Bytes(bytes)) => {
                     schema = Some(decode_schema(bytes, depth)?)
                 }
-                (Self::Schemas, SECOND, Wire::Bytes(bytes)) => {
+                (Self::Schemas, SECOND, WireValue::Bytes(bytes)) => {
                     list.push(decode_schema(bytes, depth)?)
                 }
-                (Self::Texts, SECOND, Wire::Bytes(bytes)) => list.push(super::text(bytes)?.into()),
+                (Self::Strings, SECOND, WireValue::Bytes(bytes)) => {
+                    list.push(super::text(bytes)?.into())
+                }
                 _ => {}
             }
         }
@@ -70,7 +72,7 @@ impl Alternative {
             (Self::Schemas, list) => {
                 items(list).iter().try_for_each(|schema| encode_schema(bytes, SECOND, schema))?
             }
-            (Self::Texts, list) => {
+            (Self::Strings, list) => {
                 items(list).iter().for_each(|text| {
                     wire::put_bytes(bytes, SECOND, text.as_str().unwrap_or_default().as_bytes())
                 });
@@ -91,7 +93,7 @@ fn schema_type() -> Option<&'static Type> {
 fn decode_schema(bytes: &[u8], depth: usize) -> Result<Value, ProtobufError> {
     let type_ = schema_type().ok_or_else(|| ProtobufError::Illegal("a schema".to_owned()))?;
     let mut object = Map::new();
-    message(type_, &[], bytes, &mut object, depth + 1)?;
+    decode_message(type_, &[], bytes, &mut object, depth + 1)?;
     Ok(object.into())
 }
 
@@ -124,7 +126,7 @@ mod tests {
             },
             "dependencies": {"d": ["e", "f"], "g": {"type": "integer"}},
         });
-        let definition = json!({
+        let crd = json!({
             "apiVersion": "apiextensions.k8s.io/v1",
             "kind": "CustomResourceDefinition",
             "metadata": {"name": "x"},
@@ -138,10 +140,7 @@ mod tests {
                 }],
             },
         });
-        let read = decode(&encode::encode_any(&definition).unwrap()).unwrap();
-        assert_eq!(
-            read["spec"]["versions"][0]["schema"],
-            definition["spec"]["versions"][0]["schema"]
-        );
+        let read = decode(&encode::encode_any(&crd).unwrap()).unwrap();
+        assert_eq!(read["spec"]["versions"][0]["schema"], crd["spec"]["versions"][0]["schema"]);
     }
 }

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::refuse;
+use super::invalid_patch_error;
 use crate::{
     field::FieldError,
     object::{keep, meta},
@@ -13,7 +13,7 @@ use crate::{
 /// The scheme name that appears in kube-apiserver's error messages.
 const SCHEME: &str = "pkg/api/legacyscheme/scheme.go:30";
 
-fn type_of(object: &Value) -> [&str; 2] {
+fn type_meta(object: &Value) -> [&str; 2] {
     ["apiVersion", "kind"].map(|field| object[field].as_str().unwrap_or_default())
 }
 
@@ -35,32 +35,32 @@ pub(super) fn check(patched: &mut Value, object: &Value) -> Result<(), Status> {
     if patched["kind"].as_str().unwrap_or_default().is_empty() {
         keep(patched, object, "kind");
     }
-    let [version, kind] = type_of(patched);
-    let [own_version, own_kind] = type_of(object);
-    if version.is_empty() && !own_version.is_empty() {
+    let [version, kind] = type_meta(patched);
+    let [old_version, old_kind] = type_meta(object);
+    if version.is_empty() && !old_version.is_empty() {
         // If `apiVersion` is missing, Kubernetes decodes an object without a name, so its error is
         // about the name rather than the version.
         return Err(nameless(meta::name(object)));
     }
-    if (version, kind) == (own_version, own_kind) {
+    if (version, kind) == (old_version, old_kind) {
         return Ok(());
     }
     let package = |version: &str| match version.split_once('/') {
         Some((group, _)) => group.split('.').next().unwrap_or(group).to_owned(),
         None => "core".to_owned(),
     };
-    let is_known = |key: &&ResourceKey| key.kind == kind && key.api_version() == version;
-    let why = match resources::ALL.iter().find(is_known) {
+    let is_match = |key: &&ResourceKey| key.kind == kind && key.api_version() == version;
+    let reason = match resources::ALL.iter().find(is_match) {
         Some(key) => format!(
-            "converting ({}.{kind}) to ({}.{own_kind}): unknown conversion",
+            "converting ({}.{kind}) to ({}.{old_kind}): unknown conversion",
             key.version,
-            package(own_version)
+            package(old_version)
         ),
         None => {
             format!("no kind {kind:?} is registered for version {version:?} in scheme {SCHEME:?}")
         }
     };
-    Err(refuse(&patched.to_string(), why))
+    Err(invalid_patch_error(&patched.to_string(), reason))
 }
 
 /// Like `check`, for a custom resource.
@@ -69,18 +69,21 @@ pub(super) fn check(patched: &mut Value, object: &Value) -> Result<(), Status> {
 /// 422 if the kind or version is missing or changed.
 pub(crate) fn check_custom(patched: &Value, object: &Value) -> Result<(), Status> {
     check_shape(patched)?;
-    for (field, shown) in [("apiVersion", "apiVersion"), ("kind", "Kind")] {
+    for (field, display_name) in [("apiVersion", "apiVersion"), ("kind", "Kind")] {
         if patched[field].as_str().unwrap_or_default().is_empty() {
             let patched = patched.to_string();
-            return Err(refuse(&patched, format!("Object '{shown}' is missing in '{patched}'")));
+            return Err(invalid_patch_error(
+                &patched,
+                format!("Object '{display_name}' is missing in '{patched}'"),
+            ));
         }
     }
-    let [version, kind] = type_of(patched);
-    let [own_version, own_kind] = type_of(object);
+    let [version, kind] = type_meta(patched);
+    let [old_version, old_kind] = type_meta(object);
     let mut errors = Vec::new();
-    for (field, found, own) in [("kind", kind, own_kind), ("apiVersion", version, own_version)] {
-        if found != own {
-            errors.push(FieldError::invalid(field, &found.into(), format!("must be {own}")));
+    for (field, found, old) in [("kind", kind, old_kind), ("apiVersion", version, old_version)] {
+        if found != old {
+            errors.push(FieldError::invalid(field, &found.into(), format!("must be {old}")));
         }
     }
     let group = version.split_once('/').map_or("", |(group, _)| group);
@@ -100,11 +103,11 @@ fn check_shape(patched: &Value) -> Result<(), Status> {
             Value::Array(_) => "array",
             Value::Object(_) => "object",
         };
-        let why =
+        let reason =
             format!("json: cannot unmarshal {found} into Go struct field .{field} of type string");
-        return Err(refuse(
+        return Err(invalid_patch_error(
             &patched.to_string(),
-            format!("couldn't get version/kind; json parse error: {why}"),
+            format!("couldn't get version/kind; json parse error: {reason}"),
         ));
     }
     Ok(())
@@ -112,6 +115,7 @@ fn check_shape(patched: &Value) -> Result<(), Status> {
 
 /// The 400 error for an object without a name, where `name` comes from the request URL.
 #[must_use]
+#[deprecated(note = "nameless=>missing_name_error")]
 pub fn nameless(name: &str) -> Status {
     Status::bad_request(format!(
         "the name of the object ({name} based on URL) was undeterminable: name must be provided"

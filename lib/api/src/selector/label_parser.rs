@@ -7,22 +7,22 @@ use std::collections::BTreeSet;
 use super::{ParseError, Requirement};
 use crate::names;
 
-const SPACES: [char; 4] = [' ', '\t', '\r', '\n'];
+const WHITESPACE: [char; 4] = [' ', '\t', '\r', '\n'];
 /// Operators and punctuation, longest first so that `==` is matched before `=`.
-const SIGNS: [&str; 9] = ["==", "!=", "=", "!", "(", ")", ",", ">", "<"];
+const SYMBOLS: [&str; 9] = ["==", "!=", "=", "!", "(", ")", ",", ">", "<"];
 
-/// A lexical token. `Sign` holds one of `SIGNS`.
+/// A lexical token. `Symbol` holds one of `SYMBOLS`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Token<'a> {
-    Word(&'a str),
-    Sign(&'a str),
+    Identifier(&'a str),
+    Symbol(&'a str),
     End,
 }
 
 impl<'a> Token<'a> {
     fn text(self) -> &'a str {
         match self {
-            Self::Word(text) | Self::Sign(text) => text,
+            Self::Identifier(text) | Self::Symbol(text) => text,
             Self::End => "",
         }
     }
@@ -33,9 +33,9 @@ impl<'a> Token<'a> {
 }
 
 /// A lexer over the remaining input.
-struct Tokens<'a>(&'a str);
+struct Lexer<'a>(&'a str);
 
-impl<'a> Tokens<'a> {
+impl<'a> Lexer<'a> {
     fn next(&mut self) -> Token<'a> {
         let (token, rest) = self.split();
         self.0 = rest;
@@ -47,65 +47,66 @@ impl<'a> Tokens<'a> {
     }
 
     fn split(&self) -> (Token<'a>, &'a str) {
-        let text = self.0.trim_start_matches(SPACES);
+        let text = self.0.trim_start_matches(WHITESPACE);
         if text.is_empty() {
             return (Token::End, text);
         }
-        if let Some(sign) = SIGNS.iter().find(|sign| text.starts_with(**sign)) {
-            let (sign, rest) = text.split_at(sign.len());
-            return (Token::Sign(sign), rest);
+        if let Some(symbol) = SYMBOLS.iter().find(|symbol| text.starts_with(**symbol)) {
+            let (symbol, rest) = text.split_at(symbol.len());
+            return (Token::Symbol(symbol), rest);
         }
-        let is_end = |letter: char| SPACES.contains(&letter) || "=!(),<>".contains(letter);
-        let (word, rest) = text.split_at(text.find(is_end).unwrap_or(text.len()));
-        (Token::Word(word), rest)
+        let is_end =
+            |character: char| WHITESPACE.contains(&character) || "=!(),<>".contains(character);
+        let (identifier, rest) = text.split_at(text.find(is_end).unwrap_or(text.len()));
+        (Token::Identifier(identifier), rest)
     }
 }
 
 /// Parses a selector into its requirements.
 pub(super) fn parse(text: &str) -> Result<Vec<Requirement>, ParseError> {
-    let mut tokens = Tokens(text);
+    let mut lexer = Lexer(text);
     let mut requirements = Vec::new();
-    let begins = |token| matches!(token, Token::Word(_) | Token::Sign("!"));
-    match tokens.peek() {
+    let starts_requirement = |token| matches!(token, Token::Identifier(_) | Token::Symbol("!"));
+    match lexer.peek() {
         Token::End => return Ok(requirements),
-        token if begins(token) => {}
+        token if starts_requirement(token) => {}
         other => return Err(other.unexpected("!, identifier, or 'end of string'")),
     }
     loop {
         requirements.push(
-            requirement(&mut tokens)
+            requirement(&mut lexer)
                 .map_err(|error| ParseError::InvalidRequirement(Box::new(error)))?,
         );
-        match tokens.next() {
+        match lexer.next() {
             Token::End => return Ok(requirements),
-            Token::Sign(",") if begins(tokens.peek()) => {}
-            Token::Sign(",") => return Err(tokens.peek().unexpected("identifier after ','")),
+            Token::Symbol(",") if starts_requirement(lexer.peek()) => {}
+            Token::Symbol(",") => return Err(lexer.peek().unexpected("identifier after ','")),
             other => return Err(other.unexpected("',' or 'end of string'")),
         }
     }
 }
 
-fn requirement(tokens: &mut Tokens<'_>) -> Result<Requirement, ParseError> {
-    let is_absent = tokens.peek() == Token::Sign("!");
-    if is_absent {
-        tokens.next();
+fn requirement(lexer: &mut Lexer<'_>) -> Result<Requirement, ParseError> {
+    let is_negated = lexer.peek() == Token::Symbol("!");
+    if is_negated {
+        lexer.next();
     }
-    let key = match tokens.next() {
-        Token::Word(key) => key,
+    let key = match lexer.next() {
+        Token::Identifier(key) => key,
         other => return Err(other.unexpected("identifier")),
     };
     check("<nil>", key, &names::qualified_name(key))?;
     let owned = key.to_owned();
-    if is_absent {
+    if is_negated {
         return Ok(Requirement::DoesNotExist(owned));
     }
-    if matches!(tokens.peek(), Token::End | Token::Sign(",")) {
+    if matches!(lexer.peek(), Token::End | Token::Symbol(",")) {
         return Ok(Requirement::Exists(owned));
     }
-    let operator = tokens.next();
+    let operator = lexer.next();
     let values = match operator {
-        Token::Word("in" | "notin") => several(tokens)?,
-        Token::Sign("=" | "==" | "!=" | ">" | "<") => [one(tokens)?].into(),
+        Token::Identifier("in" | "notin") => parse_value_list(lexer)?,
+        Token::Symbol("=" | "==" | "!=" | ">" | "<") => [parse_value(lexer)?].into(),
         other => return Err(other.unexpected("in, notin, =, ==, !=, gt, lt")),
     };
     for (index, value) in values.iter().enumerate() {
@@ -114,44 +115,46 @@ fn requirement(tokens: &mut Tokens<'_>) -> Result<Requirement, ParseError> {
     let bound = || parse_bound(values.first().copied().unwrap_or_default());
     let owned_values = || values.iter().map(|value| (*value).to_owned()).collect();
     Ok(match operator {
-        Token::Sign(">") => Requirement::GreaterThan(owned, bound()?),
-        Token::Sign("<") => Requirement::LessThan(owned, bound()?),
-        Token::Sign("!=") | Token::Word("notin") => Requirement::NotIn(owned, owned_values()),
+        Token::Symbol(">") => Requirement::GreaterThan(owned, bound()?),
+        Token::Symbol("<") => Requirement::LessThan(owned, bound()?),
+        Token::Symbol("!=") | Token::Identifier("notin") => {
+            Requirement::NotIn(owned, owned_values())
+        }
         _ => Requirement::In(owned, owned_values()),
     })
 }
 
 /// Parses a single value, which may be empty.
-fn one<'a>(tokens: &mut Tokens<'a>) -> Result<&'a str, ParseError> {
-    if matches!(tokens.peek(), Token::End | Token::Sign(",")) {
+fn parse_value<'a>(lexer: &mut Lexer<'a>) -> Result<&'a str, ParseError> {
+    if matches!(lexer.peek(), Token::End | Token::Symbol(",")) {
         return Ok("");
     }
-    match tokens.next() {
-        Token::Word(value) => Ok(value),
+    match lexer.next() {
+        Token::Identifier(value) => Ok(value),
         other => Err(other.unexpected("identifier")),
     }
 }
 
 /// Parses a parenthesized list of values, each of which may be empty.
-fn several<'a>(tokens: &mut Tokens<'a>) -> Result<BTreeSet<&'a str>, ParseError> {
-    match tokens.next() {
-        Token::Sign("(") => {}
+fn parse_value_list<'a>(lexer: &mut Lexer<'a>) -> Result<BTreeSet<&'a str>, ParseError> {
+    match lexer.next() {
+        Token::Symbol("(") => {}
         other => return Err(ParseError::MissingValueList { token: other.text().to_owned() }),
     }
     let mut values = BTreeSet::new();
     loop {
-        values.insert(match tokens.peek() {
-            Token::Word(value) => {
-                tokens.next();
+        values.insert(match lexer.peek() {
+            Token::Identifier(value) => {
+                lexer.next();
                 value
             }
-            Token::Sign("," | ")") => "",
+            Token::Symbol("," | ")") => "",
             other if values.is_empty() => return Err(other.unexpected("',', ')' or identifier")),
             other => return Err(other.unexpected("',', or identifier")),
         });
-        match tokens.next() {
-            Token::Sign(")") => return Ok(values),
-            Token::Sign(",") => {}
+        match lexer.next() {
+            Token::Symbol(")") => return Ok(values),
+            Token::Symbol(",") => {}
             other => return Err(other.unexpected("',' or ')'")),
         }
     }
@@ -212,7 +215,9 @@ mod tests {
 
     #[test]
     fn values_may_be_empty() {
-        let values = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
+        let values = |keywords: &[&str]| {
+            keywords.iter().map(|identifier| (*identifier).to_owned()).collect()
+        };
         assert_eq!(
             parse("x in (in,,a)").unwrap(),
             [Requirement::In("x".into(), values(&["", "a", "in"]))]

@@ -4,7 +4,7 @@
 use super::Resource;
 
 /// Kinds that allow create on update.
-const CREATED: [&str; 10] = [
+const CREATE_ON_UPDATE_KINDS: [&str; 10] = [
     "ClusterRole",
     "ClusterRoleBinding",
     "Endpoints",
@@ -17,7 +17,7 @@ const CREATED: [&str; 10] = [
     "Service",
 ];
 /// Kinds whose updates require a `resourceVersion`.
-const VERSIONED: [&str; 15] = [
+const RESOURCE_VERSION_REQUIRED_KINDS: [&str; 15] = [
     "APIService",
     "CSIDriver",
     "CSINode",
@@ -36,7 +36,7 @@ const VERSIONED: [&str; 15] = [
 ];
 
 /// Kinds for which a delete returns the deleted object instead of a Status.
-const SHOWN_DELETED: [&str; 17] = [
+const RETURN_DELETED_OBJECT_KINDS: [&str; 17] = [
     "CSIDriver",
     "CSINode",
     "DeviceClass",
@@ -59,19 +59,22 @@ const SHOWN_DELETED: [&str; 17] = [
 impl Resource {
     /// Whether a delete returns the deleted object.
     #[must_use]
+    #[deprecated(note = "shows_deleted=>returns_deleted_object")]
     pub fn shows_deleted(&self) -> bool {
-        SHOWN_DELETED.contains(&self.key.kind)
+        RETURN_DELETED_OBJECT_KINDS.contains(&self.key.kind)
     }
 
     /// Whether an update of an object that does not exist creates it.
     #[must_use]
+    #[deprecated(note = "is_created_by_update=>allows_create_on_update")]
     pub fn is_created_by_update(&self) -> bool {
-        CREATED.contains(&self.key.kind)
+        CREATE_ON_UPDATE_KINDS.contains(&self.key.kind)
     }
 
     /// Whether an update requires a `resourceVersion`.
     #[must_use]
+    #[deprecated(note = "needs_version=>requires_resource_version")]
     pub fn needs_version(&self) -> bool {
-        self.strategy.custom().is_some() || VERSIONED.contains(&self.key.kind)
+        self.strategy.custom().is_some() || RESOURCE_VERSION_REQUIRED_KINDS.contains(&self.key.kind)
     }
 }

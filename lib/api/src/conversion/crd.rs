@@ -9,23 +9,23 @@ use serde_json::{Map, Value, json};
 use super::rename;
 
 /// Top-level spec fields in v1beta1, with their per-version names in v1.
-const SHARED: [(&str, &str); 4] = [
+const SHARED_FIELDS: [(&str, &str); 4] = [
     ("validation", "schema"),
     ("subresources", "subresources"),
     ("additionalPrinterColumns", "additionalPrinterColumns"),
     ("selectableFields", "selectableFields"),
 ];
 /// Conversion webhook fields in v1beta1, with their names under `webhook` in v1.
-const WEBHOOK: [(&str, &str); 2] = [
+const WEBHOOK_FIELDS: [(&str, &str); 2] = [
     ("webhookClientConfig", "clientConfig"),
     ("conversionReviewVersions", "conversionReviewVersions"),
 ];
 
 /// Converts a v1beta1 CRD to v1.
-pub fn from_v1beta1(mut definition: Value) -> Value {
-    definition["apiVersion"] = "apiextensions.k8s.io/v1".into();
-    let Some(spec) = definition.get_mut("spec").and_then(Value::as_object_mut) else {
-        return definition;
+pub fn from_v1beta1(mut crd: Value) -> Value {
+    crd["apiVersion"] = "apiextensions.k8s.io/v1".into();
+    let Some(spec) = crd.get_mut("spec").and_then(Value::as_object_mut) else {
+        return crd;
     };
     // `preserveUnknownFields` defaults to true in v1beta1 but false in v1. Set it explicitly, or
     // the objects' unknown fields would be pruned.
@@ -34,36 +34,36 @@ pub fn from_v1beta1(mut definition: Value) -> Value {
         Some(_) => {}
         None => drop(spec.insert("preserveUnknownFields".to_owned(), true.into())),
     }
-    let first = spec.remove("version");
-    let shared = SHARED.map(|(beside, within)| (within, spec.remove(beside)));
-    let has_none = members(spec, "versions").next().is_none();
-    if has_none && let Some(name) = first {
+    let legacy_version = spec.remove("version");
+    let shared = SHARED_FIELDS.map(|(v1beta1_name, v1_name)| (v1_name, spec.remove(v1beta1_name)));
+    let has_no_versions = objects_in(spec, "versions").next().is_none();
+    if has_no_versions && let Some(name) = legacy_version {
         spec.insert(
             "versions".to_owned(),
             json!([{ "name": name, "served": true, "storage": true }]),
         );
     }
-    for version in members(spec, "versions") {
-        let given =
+    for version in objects_in(spec, "versions") {
+        let shared_fields =
             shared.iter().filter_map(|(field, value)| Some(((*field).to_owned(), value.clone()?)));
-        version.extend(given);
-        members(version, "additionalPrinterColumns")
+        version.extend(shared_fields);
+        objects_in(version, "additionalPrinterColumns")
             .for_each(|column| rename(column, "JSONPath", "jsonPath"));
     }
     if let Some(conversion) = spec.get_mut("conversion").and_then(Value::as_object_mut) {
-        let moved = WEBHOOK
-            .into_iter()
-            .filter_map(|(beside, within)| Some((within.to_owned(), conversion.remove(beside)?)));
+        let moved = WEBHOOK_FIELDS.into_iter().filter_map(|(v1beta1_name, v1_name)| {
+            Some((v1_name.to_owned(), conversion.remove(v1beta1_name)?))
+        });
         let webhook: Map<String, Value> = moved.collect();
         if !webhook.is_empty() {
             conversion.insert("webhook".to_owned(), Value::Object(webhook));
         }
     }
-    definition
+    crd
 }
 
 /// The objects in the array field `list`.
-fn members<'v>(
+fn objects_in<'v>(
     object: &'v mut Map<String, Value>,
     list: &str,
 ) -> impl Iterator<Item = &'v mut Map<String, Value>> {
