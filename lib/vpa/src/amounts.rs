@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn numeric_and_string_quantities_serialize_in_canonical_form() {
-        for (list, written) in [
+        for (list, expected) in [
             (
                 json!({"cpu": 2, "memory": "1024Mi", "pods": 1}),
                 json!({"cpu": "2", "memory": "1Gi"}),
@@ -122,7 +122,7 @@ mod tests {
             (json!({"memory": "1e99"}), json!({"memory": "1Pi"})),
             (Value::Null, json!({})),
         ] {
-            assert_eq!(json!(Amounts::deserialize(&list).unwrap()), written);
+            assert_eq!(json!(Amounts::deserialize(&list).unwrap()), expected);
         }
     }
 }

@@ -119,16 +119,14 @@ pub struct ResourcePolicy {
 pub struct ContainerPolicy {
     /// A container's name, or `*`.
     pub container_name: String,
-    /// `Off` excludes the container from autoscaling.
-    pub mode: String,
+    pub mode: ContainerScalingMode,
     /// Lower limits of the recommendation.
     pub min_allowed: Amounts,
     /// Upper limits of the recommendation; zero sets no limit.
     pub max_allowed: Amounts,
     /// The resources to autoscale. Defaults to CPU and memory.
     pub controlled_resources: Option<Vec<String>>,
-    /// `RequestsAndLimits` by default, or `RequestsOnly`.
-    pub controlled_values: String,
+    pub controlled_values: ControlledValues,
     /// A quantity that overrides the factor by which memory grows after an OOM kill.
     pub oom_bump_up_ratio: Value,
     /// A quantity that overrides the minimum increase after an OOM kill.
@@ -140,6 +138,26 @@ pub struct ContainerPolicy {
     pub memory_aggregation_interval_count: Option<u64>,
     /// Not supported; decoded so that validation can reject it.
     pub startup_boost: Option<Value>,
+}
+
+/// Whether a container is autoscaled.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum ContainerScalingMode {
+    Off,
+    /// Also used for an unknown value.
+    #[default]
+    #[serde(other)]
+    Auto,
+}
+
+/// Whether a container's limits are scaled with its requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum ControlledValues {
+    RequestsOnly,
+    /// Also used for an unknown value.
+    #[default]
+    #[serde(other)]
+    RequestsAndLimits,
 }
 
 /// The recommended requests of one container.
@@ -169,13 +187,13 @@ impl Spec {
     /// The policy that applies to a container.
     pub fn policy(&self, container: &str) -> &ContainerPolicy {
         static DEFAULT: LazyLock<ContainerPolicy> = LazyLock::new(ContainerPolicy::default);
-        let named = |name: &str| {
+        let find_by_name = |name: &str| {
             self.resource_policy
                 .container_policies
                 .iter()
                 .find(|policy| policy.container_name == name)
         };
-        named(container).or_else(|| named("*")).unwrap_or_else(|| &*DEFAULT)
+        find_by_name(container).or_else(|| find_by_name("*")).unwrap_or_else(|| &*DEFAULT)
     }
 
     /// Whether the built-in recommender is responsible for the status.
@@ -188,12 +206,13 @@ impl ContainerPolicy {
     /// Whether the resource of the container is autoscaled.
     pub fn controls(&self, resource: Resource) -> bool {
         let is_listed = |names: &Vec<String>| names.iter().any(|name| name == resource.name());
-        self.mode != "Off" && self.controlled_resources.as_ref().is_none_or(is_listed)
+        self.mode != ContainerScalingMode::Off
+            && self.controlled_resources.as_ref().is_none_or(is_listed)
     }
 
     /// Whether limits are scaled in proportion to the requests.
     pub fn scales_limits(&self) -> bool {
-        self.controlled_values != "RequestsOnly"
+        self.controlled_values == ControlledValues::RequestsAndLimits
     }
 
     /// Limits an amount to `minAllowed` and `maxAllowed`.

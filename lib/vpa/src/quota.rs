@@ -3,13 +3,13 @@
 use jiff::Timestamp;
 use kontiki_api::{
     object::Pointer,
-    quota::{Change, Evaluator, List, admit},
+    quota::{AdmitError, Change, Evaluator, List, admit},
 };
 use serde_json::Value;
 
 /// Adds a new pod's usage to `status.used` of each quota. If any quota rejects the pod, returns the
 /// reason and leaves all quotas unchanged.
-pub fn charge(quotas: &mut [Value], pod: &Value, now: Timestamp) -> Result<(), String> {
+pub fn charge(quotas: &mut [Value], pod: &Value, now: Timestamp) -> Result<(), AdmitError> {
     let change = Change {
         evaluator: Evaluator::new("", "pods"),
         object: pod,
@@ -44,6 +44,7 @@ mod tests {
         assert!(
             charge(&mut quotas, &pod, Timestamp::UNIX_EPOCH)
                 .unwrap_err()
+                .to_string()
                 .starts_with("exceeded quota: team")
         );
         assert_eq!(quotas[0]["status"]["used"]["requests.cpu"], "600m");

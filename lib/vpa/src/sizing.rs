@@ -32,10 +32,35 @@ pub struct Container {
     pub name: String,
     /// The current requests and limits.
     pub resources: Requirements,
-    /// `Always` for a sidecar.
-    pub restart_policy: String,
-    /// Entries with `resourceName` and `restartPolicy`.
-    pub resize_policy: Vec<Value>,
+    pub restart_policy: ContainerRestartPolicy,
+    pub resize_policy: Vec<ContainerResizePolicy>,
+}
+
+/// Whether resizing one resource restarts the container.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ContainerResizePolicy {
+    pub resource_name: String,
+    pub restart_policy: ResizeRestartPolicy,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum ResizeRestartPolicy {
+    RestartContainer,
+    /// Also used for an unknown value.
+    #[default]
+    #[serde(other)]
+    NotRequired,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum ContainerRestartPolicy {
+    /// Makes an init container a sidecar.
+    Always,
+    /// Unset, or any other policy.
+    #[default]
+    #[serde(other)]
+    Other,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -56,14 +81,14 @@ struct LimitRangeItem {
 
 /// The combined (strictest) constraints on one resource from all LimitRange items of one type,
 /// `Container` or `Pod`.
-struct Range {
+struct LimitRangeBounds {
     min: i64,
     max: i64,
     /// Maximum ratio of the limit to the request, in thousandths.
     ratio: Option<i64>,
 }
 
-impl Range {
+impl LimitRangeBounds {
     fn new(limit_ranges: &[Value], kind: &str, resource: Resource) -> Self {
         let items =
             limit_ranges.iter().filter_map(|range| range["spec"]["limits"].as_array()).flatten();
@@ -87,10 +112,24 @@ impl Range {
     }
 }
 
+/// A factor by which all targets of a pod are multiplied to fit the pod-level LimitRange.
+#[derive(Clone, Copy)]
+struct Fraction {
+    numerator: i64,
+    denominator: i64,
+}
+
+/// A pod's aggregate request and limit of one resource.
+struct Totals {
+    requests: i64,
+    limits: i64,
+}
+
 /// The recommended size of one resource of one container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Size {
     /// Index in the pod's `containers`.
+    #[deprecated(note = "container=>container_index")]
     pub container: usize,
     /// The resource, which determines the unit of the amounts.
     pub resource: Resource,
@@ -132,17 +171,16 @@ pub fn sizes(autoscaler: &Autoscaler, pod: &PodSpec, limit_ranges: &[Value]) -> 
         return Vec::new();
     }
     let recommendations = autoscaler.recommendations();
-    let mut all = Vec::new();
+    let mut all_sizes = Vec::new();
     for resource in Resource::ALL {
         let [container_range, pod_range] =
-            ["Container", "Pod"].map(|kind| Range::new(limit_ranges, kind, resource));
-        // All targets are multiplied by `factor`, a (numerator, denominator) pair, to fit the
-        // pod-level LimitRange.
-        let size = |(index, container): (usize, &Container), factor: (i64, i64)| {
+            ["Container", "Pod"].map(|kind| LimitRangeBounds::new(limit_ranges, kind, resource));
+        let size = |(index, container): (usize, &Container), factor: Fraction| {
             let policy = Some(autoscaler.spec.policy(&container.name))
                 .filter(|policy| policy.controls(resource))?;
-            let recommendation =
-                recommendations.iter().find(|one| one.container_name == container.name)?;
+            let recommendation = recommendations
+                .iter()
+                .find(|recommendation| recommendation.container_name == container.name)?;
             let current = container.resources.requests[resource];
             let limit = container.resources.limits[resource];
             let limit = limit.filter(|limit| *limit > 0);
@@ -159,7 +197,11 @@ pub fn sizes(autoscaler: &Autoscaler, pod: &PodSpec, limit_ranges: &[Value]) -> 
                 );
             }
             let cap = |amount: i64| policy.cap(resource, amount).max(min).min(max);
-            let request = cap(scale(cap(recommendation.target[resource]?), factor.0, factor.1));
+            let request = cap(scale(
+                cap(recommendation.target[resource]?),
+                factor.numerator,
+                factor.denominator,
+            ));
             let lower = recommendation.lower_bound[resource].map_or(0, cap).min(request);
             let upper = recommendation.upper_bound[resource].map_or(AMOUNT_MAX, cap).max(request);
             let limit = scaled_limit.map(|limit| scale(request, limit, base).max(request));
@@ -180,58 +222,61 @@ pub fn sizes(autoscaler: &Autoscaler, pod: &PodSpec, limit_ranges: &[Value]) -> 
             pod.containers
                 .iter()
                 .enumerate()
-                .filter_map(|one| size(one, factor))
+                .filter_map(|entry| size(entry, factor))
                 .collect::<Vec<_>>()
         };
-        let mut sizes = with_factor((1, 1));
-        let (requests, limits) = totals(pod, resource, &sizes);
+        let mut sizes = with_factor(Fraction { numerator: 1, denominator: 1 });
+        let Totals { requests, limits } = totals(pod, resource, &sizes);
         if limits.max(requests) > pod_range.max {
             let scaled: i64 = sizes.iter().map(|size| size.limit.unwrap_or(size.request)).sum();
-            sizes = with_factor((scaled - (limits.max(requests) - pod_range.max), scaled));
+            let excess = limits.max(requests) - pod_range.max;
+            sizes = with_factor(Fraction { numerator: scaled - excess, denominator: scaled });
         } else if requests < pod_range.min {
             let scaled: i64 = sizes.iter().map(|size| size.request).sum();
             // Each container can lose one unit to rounding.
             let rounding = i64::try_from(sizes.len()).unwrap_or(1) - 1;
-            sizes = with_factor((scaled + pod_range.min - requests + rounding, scaled));
+            let numerator = scaled + pod_range.min - requests + rounding;
+            sizes = with_factor(Fraction { numerator, denominator: scaled });
         }
-        let (requests, limits) = totals(pod, resource, &sizes);
+        let Totals { requests, limits } = totals(pod, resource, &sizes);
         if pod_range.allows(requests, limits) {
-            all.extend(sizes);
+            all_sizes.extend(sizes);
         }
     }
-    all
+    all_sizes
 }
 
-/// Returns the sizes for which `is_wanted` is true. If applying only these sizes would violate the
+/// Returns the sizes for which `predicate` is true. If applying only these sizes would violate the
 /// pod-level LimitRange of a resource, returns the sizes of all containers for that resource.
 pub fn select(
     pod: &PodSpec,
     sizes: &[Size],
     limit_ranges: &[Value],
-    is_wanted: impl Fn(&Size) -> bool,
+    predicate: impl Fn(&Size) -> bool,
 ) -> Vec<Size> {
-    let of_resource = |resource: Resource| {
-        let all = sizes.iter().filter(|size| size.resource == resource);
-        let wanted: Vec<Size> = all.clone().filter(|size| is_wanted(size)).cloned().collect();
-        let (requests, limits) = totals(pod, resource, &wanted);
-        if Range::new(limit_ranges, "Pod", resource).allows(requests, limits) {
-            wanted
+    let select_for_resource = |resource: Resource| {
+        let candidates = sizes.iter().filter(|size| size.resource == resource);
+        let selected: Vec<Size> =
+            candidates.clone().filter(|size| predicate(size)).cloned().collect();
+        let Totals { requests, limits } = totals(pod, resource, &selected);
+        if LimitRangeBounds::new(limit_ranges, "Pod", resource).allows(requests, limits) {
+            selected
         } else {
-            all.cloned().collect()
+            candidates.cloned().collect()
         }
     };
-    Resource::ALL.into_iter().flat_map(of_resource).collect()
+    Resource::ALL.into_iter().flat_map(select_for_resource).collect()
 }
 
 /// The pod's total request and limit of a resource once `sizes` are applied.
-fn totals(pod: &PodSpec, resource: Resource, sizes: &[Size]) -> (i64, i64) {
+fn totals(pod: &PodSpec, resource: Resource, sizes: &[Size]) -> Totals {
     let total = |current: fn(&Requirements) -> Amounts, new: fn(&Size) -> Option<i64>| {
         let amount = |container: &Container| current(&container.resources)[resource].unwrap_or(0);
         let mut sidecars = 0_i64;
         let mut peak = 0;
         for container in &pod.init_containers {
             peak = peak.max(sidecars.saturating_add(amount(container)));
-            if container.restart_policy == "Always" {
+            if container.restart_policy == ContainerRestartPolicy::Always {
                 sidecars = sidecars.saturating_add(amount(container));
             }
         }
@@ -241,13 +286,13 @@ fn totals(pod: &PodSpec, resource: Resource, sizes: &[Size]) -> (i64, i64) {
             .containers
             .iter()
             .enumerate()
-            .map(|(index, one)| resized(index).unwrap_or_else(|| amount(one)));
+            .map(|(index, container)| resized(index).unwrap_or_else(|| amount(container)));
         running.fold(sidecars, i64::saturating_add).max(peak)
     };
-    (
-        total(|resources| resources.requests, |size| Some(size.request)),
-        total(|resources| resources.limits, |size| size.limit),
-    )
+    Totals {
+        requests: total(|resources| resources.requests, |size| Some(size.request)),
+        limits: total(|resources| resources.limits, |size| size.limit),
+    }
 }
 
 /// Writes sizes into `spec.containers` of a pod, or of a patch that lists the pod's containers.

@@ -38,6 +38,7 @@ impl Reference {
 
 /// Returns the autoscaler that sets the resources of a pod whose controllers are `owners`: the
 /// oldest autoscaler that targets one of the owners and whose update mode is not `Off`.
+#[deprecated(note = "controlling=>find_controlling_autoscaler")]
 pub fn controlling<'a>(
     autoscalers: impl Iterator<Item = &'a Autoscaler>,
     owners: &[Reference],
@@ -67,18 +68,18 @@ mod tests {
             });
             from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
         };
-        let all = [
+        let autoscalers = [
             ("a", 2004, "web", "Auto"),
             ("b", 2003, "web", "Initial"),
             ("c", 2002, "web", "Off"),
             ("d", 2001, "db", "Auto"),
         ];
-        let all = all.map(autoscaler);
+        let autoscalers = autoscalers.map(autoscaler);
         let owners: Vec<Reference> = from_value(
             json!([{"kind": "ReplicaSet", "name": "web-1"}, {"kind": "Deployment", "name": "web"}]),
         )
         .unwrap();
-        assert_eq!(controlling(all.iter(), &owners).unwrap().metadata.name, "b");
-        assert!(controlling(all.iter(), &owners[..1]).is_none());
+        assert_eq!(controlling(autoscalers.iter(), &owners).unwrap().metadata.name, "b");
+        assert!(controlling(autoscalers.iter(), &owners[..1]).is_none());
     }
 }
