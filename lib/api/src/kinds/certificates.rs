@@ -45,62 +45,61 @@ const USAGES: &[&str] = &[
     "timestamping",
 ];
 /// Minimum `expirationSeconds`.
-const SECONDS_MIN: i64 = 600;
+const EXPIRATION_SECONDS_MIN: i64 = 600;
 const LEGACY_SIGNER: &str = "kubernetes.io/legacy-unknown";
 const DOMAIN_BYTES_MAX: usize = 253;
 /// The maximum length of a domain, a slash, and a path that consists of a DNS label and a DNS
 /// subdomain.
 const SIGNER_BYTES_MAX: usize = DOMAIN_BYTES_MAX + 1 + 253 + 63 + 1;
 /// Conditions that can be set only through the `approval` subresource.
-const DECISIONS: [&str; 2] = ["Approved", "Denied"];
+const APPROVAL_CONDITIONS: [&str; 2] = ["Approved", "Denied"];
 
 pub static CERTIFICATE_SIGNING_REQUEST: Kind = Kind {
     name: names::path_segment,
     update: |new, old| keep(new, old, "spec"),
     validate: |object, errors| {
         let spec = At::root(object).get("spec");
-        if !is_request(spec.get("request").text()) {
+        if !is_single_csr_pem(spec.get("request").text()) {
             spec.get("request").invalid("PEM block type must be CERTIFICATE REQUEST", errors);
         }
         check_usages(&spec.get("usages"), errors);
         check_signer(&spec.get("signerName"), errors);
         let seconds = spec.get("expirationSeconds");
-        if seconds.number().is_some_and(|number| number < SECONDS_MIN) {
+        if seconds.number().is_some_and(|number| number < EXPIRATION_SECONDS_MIN) {
             seconds
                 .invalid("may not specify a duration less than 600 seconds (10 minutes)", errors);
         }
         check_conditions(object, errors);
     },
     complete_status: |new, old, now| {
-        keep_decision(new, old);
+        restore_approval_conditions(new, old);
         set_condition_timestamps(new, old, now);
     },
     validate_status: |new, old, errors| {
         check_conditions(new, errors);
-        check_changes(new, old, errors);
+        check_no_conditions_removed(new, old, errors);
         // Signers must not approve or deny through `/status`: that requires a separate permission.
-        for type_ in DECISIONS
-            .into_iter()
-            .filter(|type_| of_type(new, type_).count() > of_type(old, type_).count())
-        {
+        for type_ in APPROVAL_CONDITIONS.into_iter().filter(|type_| {
+            conditions_of_type(new, type_).count() > conditions_of_type(old, type_).count()
+        }) {
             let detail = format!("updates may not add a condition of type {type_:?}");
             At::root(new).get("status.conditions").forbidden(detail, errors);
         }
         let certificate = At::root(new).get("status.certificate");
-        let before = text(old, "/status/certificate");
-        if !before.is_empty() && before != certificate.text() {
+        let previous = text(old, "/status/certificate");
+        if !previous.is_empty() && previous != certificate.text() {
             certificate.forbidden("updates may not modify existing certificate content", errors);
         }
     },
-    part: approve,
-    complete_update: |part, new, old, now| {
-        if part == "approval" {
+    part: prepare_approval_update,
+    complete_update: |subresource, new, old, now| {
+        if subresource == "approval" {
             set_condition_timestamps(new, old, now);
         }
     },
-    validate_part: |_part, new, old, errors| {
+    validate_subresource: |_subresource, new, old, errors| {
         check_conditions(new, errors);
-        check_changes(new, old, errors);
+        check_no_conditions_removed(new, old, errors);
     },
     fields: &["spec.signerName"],
     columns: &[
@@ -112,15 +111,15 @@ pub static CERTIFICATE_SIGNING_REQUEST: Kind = Kind {
         column("Condition", "string", 0, "Approval and issuance status of the request."),
     ],
     cells: |object, now| {
-        let none = |value: &str| json!(if value.is_empty() { "<none>" } else { value });
+        let or_none = |value: &str| json!(if value.is_empty() { "<none>" } else { value });
         let seconds = object["spec"]["expirationSeconds"].as_i64();
         vec![
             name(object),
             age(object, now),
-            none(text(object, "/spec/signerName")),
+            or_none(text(object, "/spec/signerName")),
             json!(text(object, "/spec/username")),
-            none(&seconds.map(duration::human_seconds).unwrap_or_default()),
-            json!(state(object)),
+            or_none(&seconds.map(duration::human_seconds).unwrap_or_default()),
+            json!(format_state(object)),
         ]
     },
     ..Kind::WITH_STATUS
@@ -129,12 +128,12 @@ pub static CERTIFICATE_SIGNING_REQUEST: Kind = Kind {
 /// Whether base64 `text` holds exactly one PEM block, a CSR. Surrounding text, such as from
 /// `openssl req -text`, is ignored. PEM parsers differ in which of several blocks they pick, and
 /// the approver must see the one that gets signed.
-fn is_request(text: &str) -> bool {
+fn is_single_csr_pem(text: &str) -> bool {
     const BEGIN: &str = "-----BEGIN ";
     let pem = BASE64_STANDARD.decode(text).unwrap_or_default();
     let pem = String::from_utf8_lossy(&pem);
-    pem.split_once(BEGIN).is_some_and(|(before, block)| {
-        (before.is_empty() || before.ends_with('\n'))
+    pem.split_once(BEGIN).is_some_and(|(previous, block)| {
+        (previous.is_empty() || previous.ends_with('\n'))
             && block.starts_with("CERTIFICATE REQUEST-----")
             && block.contains("\n-----END CERTIFICATE REQUEST-----")
             && !block.contains(BEGIN)
@@ -143,7 +142,7 @@ fn is_request(text: &str) -> bool {
 
 /// Prepares an update through `/approval`: restores the spec and every status field except the
 /// conditions.
-fn approve(_part: &str, new: &mut Value, old: &Value) {
+fn prepare_approval_update(_subresource: &str, new: &mut Value, old: &Value) {
     let conditions = new.at("/status/conditions").cloned();
     keep(new, old, "spec");
     keep(new, old, "status");
@@ -156,18 +155,20 @@ fn approve(_part: &str, new: &mut Value, old: &Value) {
     }
 }
 
-fn of_type<'a>(object: &'a Value, type_: &str) -> impl Iterator<Item = &'a Value> {
+fn conditions_of_type<'a>(object: &'a Value, type_: &str) -> impl Iterator<Item = &'a Value> {
     items(object, "/status/conditions").filter(move |condition| condition["type"] == *type_)
 }
 
 /// Restores the stored `Approved` and `Denied` conditions, so that a status update cannot modify
 /// them.
-fn keep_decision(new: &mut Value, old: &Value) {
-    for type_ in DECISIONS {
-        if of_type(new, type_).count() == of_type(old, type_).count() {
-            let sent =
+fn restore_approval_conditions(new: &mut Value, old: &Value) {
+    for type_ in APPROVAL_CONDITIONS {
+        if conditions_of_type(new, type_).count() == conditions_of_type(old, type_).count() {
+            let submitted =
                 items_mut(new, "/status/conditions").filter(|condition| condition["type"] == type_);
-            sent.zip(of_type(old, type_)).for_each(|(sent, made)| sent.clone_from(made));
+            submitted
+                .zip(conditions_of_type(old, type_))
+                .for_each(|(submitted, stored)| submitted.clone_from(stored));
         }
     }
 }
@@ -181,11 +182,11 @@ fn set_condition_timestamps(new: &mut Value, old: &Value, now: Timestamp) {
             condition["lastUpdateTime"] = now.clone();
         }
         if condition["lastTransitionTime"].is_null() {
-            let since = of_type(old, text(condition, "/type"))
-                .filter(|before| before["status"] == condition["status"])
-                .map(|before| before["lastTransitionTime"].clone())
+            let transition_time = conditions_of_type(old, text(condition, "/type"))
+                .filter(|previous| previous["status"] == condition["status"])
+                .map(|previous| previous["lastTransitionTime"].clone())
                 .find(|time| !time.is_null());
-            condition["lastTransitionTime"] = since.unwrap_or_else(|| now.clone());
+            condition["lastTransitionTime"] = transition_time.unwrap_or_else(|| now.clone());
         }
     }
 }
@@ -222,7 +223,7 @@ fn check_signer(at: &At<'_>, errors: &mut Errors) {
     if domain.len() > DOMAIN_BYTES_MAX {
         errors.push(FieldError::too_long(&at.path, DOMAIN_BYTES_MAX));
     }
-    check_labels(at, domain, names::dns_label, errors);
+    check_dns_labels(at, domain, names::dns_label, errors);
     if !domain.contains('.') {
         at.quote(
             &json!(domain),
@@ -230,24 +231,24 @@ fn check_signer(at: &At<'_>, errors: &mut Errors) {
             errors,
         );
     }
-    check_labels(at, path, names::dns_subdomain, errors);
+    check_dns_labels(at, path, names::dns_subdomain, errors);
     if signer.len() > SIGNER_BYTES_MAX {
         errors.push(FieldError::too_long(&at.path, SIGNER_BYTES_MAX));
     }
 }
 
-fn check_labels(at: &At<'_>, part: &str, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
+fn check_dns_labels(at: &At<'_>, part: &str, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
     let mut labels = part.split('.').map(|label| (label, rule(label)));
     let Some((label, reasons)) = labels.find(|(_, reasons)| !reasons.is_empty()) else { return };
-    let tell =
+    let report =
         |reason| at.quote(&json!(part), format!("validating label {label:?}: {reason}"), errors);
-    reasons.into_iter().for_each(tell);
+    reasons.into_iter().for_each(report);
 }
 
 fn check_conditions(object: &Value, errors: &mut Errors) {
     let at = At::root(object).get("status.conditions");
     check_condition_types(&at, errors);
-    let mut decided = None;
+    let mut decision = None;
     for condition in at.each() {
         let type_ = condition.get("type");
         let status = condition.get("status");
@@ -256,7 +257,8 @@ fn check_conditions(object: &Value, errors: &mut Errors) {
         } else {
             status.required_one_of(&["False", "True", "Unknown"], errors);
         }
-        if DECISIONS.contains(&type_.text()) && *decided.get_or_insert(type_.text()) != type_.text()
+        if APPROVAL_CONDITIONS.contains(&type_.text())
+            && *decision.get_or_insert(type_.text()) != type_.text()
         {
             at.quote(type_.value, "Approved and Denied conditions are mutually exclusive", errors);
         }
@@ -264,15 +266,17 @@ fn check_conditions(object: &Value, errors: &mut Errors) {
 }
 
 /// Rejects the removal of `Approved`, `Denied` and `Failed` conditions.
-fn check_changes(new: &Value, old: &Value, errors: &mut Errors) {
-    let is_fewer = |type_: &&str| of_type(new, type_).count() < of_type(old, type_).count();
-    for type_ in ["Approved", "Denied", "Failed"].into_iter().filter(is_fewer) {
+fn check_no_conditions_removed(new: &Value, old: &Value, errors: &mut Errors) {
+    let is_removed = |type_: &&str| {
+        conditions_of_type(new, type_).count() < conditions_of_type(old, type_).count()
+    };
+    for type_ in ["Approved", "Denied", "Failed"].into_iter().filter(is_removed) {
         let detail = format!("updates may not remove a condition of type {type_:?}");
         At::root(new).get("status.conditions").forbidden(detail, errors);
     }
 }
 
-fn state(object: &Value) -> String {
+fn format_state(object: &Value) -> String {
     let has = |type_: &str| {
         items(object, "/status/conditions").any(|condition| condition["type"] == type_)
     };
@@ -301,18 +305,18 @@ mod tests {
     #[test]
     fn request_must_contain_exactly_one_pem_block() {
         let block = |name: &str| format!("-----BEGIN {name}-----\nMIIB\n-----END {name}-----\n");
-        let good = block("CERTIFICATE REQUEST");
+        let valid = block("CERTIFICATE REQUEST");
         for (pem, expected) in [
-            (good.clone(), true),
-            (format!("\r\n{good}\n"), true),
+            (valid.clone(), true),
+            (format!("\r\n{valid}\n"), true),
             (block("CERTIFICATE"), false),
-            (format!("x{good}{good}"), false),
-            (format!("{good}{good}"), false),
-            (format!("Subject: CN=jane\n{good}"), true),
-            (format!("x{good}"), false),
+            (format!("x{valid}{valid}"), false),
+            (format!("{valid}{valid}"), false),
+            (format!("Subject: CN=jane\n{valid}"), true),
+            (format!("x{valid}"), false),
             (String::new(), false),
         ] {
-            assert_eq!(is_request(&BASE64_STANDARD.encode(&pem)), expected, "{pem}");
+            assert_eq!(is_single_csr_pem(&BASE64_STANDARD.encode(&pem)), expected, "{pem}");
         }
     }
 
@@ -329,7 +333,7 @@ mod tests {
             CERTIFICATE_SIGNING_REQUEST.validate_part_update("approval", &new, &old),
             vec![]
         );
-        assert_eq!(state(&new), "Approved,Issued");
+        assert_eq!(format_state(&new), "Approved,Issued");
         assert_eq!(
             CERTIFICATE_SIGNING_REQUEST.validate_part_update("approval", &old, &new).len(),
             1
@@ -350,9 +354,9 @@ mod tests {
             )
         };
         let approved = json!({"type": "Approved", "status": "True", "reason": "Mine"});
-        let refused =
+        let rejected =
             "status.conditions: Forbidden: updates may not add a condition of type \"Approved\"";
-        assert_eq!(update(json!([approved]), &with(json!([]))).1, [refused]);
+        assert_eq!(update(json!([approved]), &with(json!([]))).1, [rejected]);
         let old = with(json!([{
             "type": "Approved",
             "status": "True",

@@ -44,27 +44,27 @@ pub fn default(object: &mut Map<String, Value>, field: &str, value: impl Into<Va
 
 /// Sets a string field if it is absent or empty. Some fields are serialized even when they are
 /// empty.
-pub fn default_text(object: &mut Map<String, Value>, field: &str, value: &str) {
+pub fn default_if_empty(object: &mut Map<String, Value>, field: &str, value: &str) {
     if object.get(field).is_none_or(|text| text == "") {
         object.insert(field.to_owned(), value.into());
     }
 }
 
 /// Returns the map in `field`, creating it if it is absent.
-pub fn map_of<'a>(object: &'a mut Value, field: &str) -> Option<&'a mut Map<String, Value>> {
+pub fn ensure_map<'a>(object: &'a mut Value, field: &str) -> Option<&'a mut Map<String, Value>> {
     let object = object.as_object_mut()?;
     object.entry(field).or_insert_with(|| Value::Object(Map::new())).as_object_mut()
 }
 
 /// Joins `parts` with commas, or returns `<none>` if the result is empty.
-pub fn joined(parts: impl IntoIterator<Item = String>) -> String {
+pub fn join_or_none(parts: impl IntoIterator<Item = String>) -> String {
     let text = parts.into_iter().collect::<Vec<_>>().join(",");
     if text.is_empty() { "<none>".into() } else { text }
 }
 
 /// Formats a map as `a=b,c=d`, or as `<none>` if it is empty.
-pub fn map_text(value: Option<&Value>) -> String {
+pub fn format_map(value: Option<&Value>) -> String {
     let pair =
         |(key, value): (&String, &Value)| format!("{key}={}", value.as_str().unwrap_or_default());
-    joined(value.and_then(Value::as_object).into_iter().flatten().map(pair))
+    join_or_none(value.and_then(Value::as_object).into_iter().flatten().map(pair))
 }

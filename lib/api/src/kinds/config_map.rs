@@ -23,12 +23,12 @@ impl Strategy for ConfigMapStrategy {
         for field in ["data", "binaryData"] {
             validate_keys(object, field, &mut errors);
         }
-        let both = object["data"]
+        let duplicate_keys = object["data"]
             .as_object()
             .into_iter()
             .flatten()
             .filter(|(key, _)| object["binaryData"].get(key).is_some());
-        errors.extend(both.map(|(key, _)| {
+        errors.extend(duplicate_keys.map(|(key, _)| {
             FieldError::invalid(
                 format!("data[{key}]"),
                 &json!(key),
@@ -40,7 +40,7 @@ impl Strategy for ConfigMapStrategy {
             .into_iter()
             .flatten()
             .filter_map(|(_, value)| value.as_str());
-        if data.map(str::len).sum::<usize>() + bytes_of(object, "binaryData") > BYTES_MAX {
+        if data.map(str::len).sum::<usize>() + decoded_bytes(object, "binaryData") > BYTES_MAX {
             // The error applies to the whole object, so Kubernetes reports an empty field path.
             errors.push(FieldError::too_long("[]", BYTES_MAX));
         }
@@ -84,7 +84,7 @@ pub(super) fn count_keys(object: &Value, fields: &[&str]) -> usize {
 }
 
 /// Total decoded size of the base64 values in a map.
-pub(super) fn bytes_of(object: &Value, field: &str) -> usize {
+pub(super) fn decoded_bytes(object: &Value, field: &str) -> usize {
     let values =
         object[field].as_object().into_iter().flatten().filter_map(|(_, value)| value.as_str());
     values
@@ -113,14 +113,14 @@ mod tests {
     #[test]
     fn total_size_is_limited_to_one_mebibyte() {
         // Four base64 characters encode three bytes.
-        let map = |text: usize, letters: usize| {
+        let map = |text: usize, base64_chars: usize| {
             json!({
                 "data": {"a": "x".repeat(text)},
-                "binaryData": {"b": "A".repeat(letters)},
+                "binaryData": {"b": "A".repeat(base64_chars)},
             })
         };
         assert_eq!(ConfigMapStrategy.validate(&map(BYTES_MAX - 3000, 4000)), vec![]);
-        let found = ConfigMapStrategy.validate(&map(BYTES_MAX - 2999, 4000));
-        assert_eq!(found[0].to_string(), "[]: Too long: may not be more than 1048576 bytes");
+        let actual = ConfigMapStrategy.validate(&map(BYTES_MAX - 2999, 4000));
+        assert_eq!(actual[0].to_string(), "[]: Too long: may not be more than 1048576 bytes");
     }
 }

@@ -4,8 +4,8 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    common::{AGE, NAME, age, column, default, items, joined, keep, map_of, name},
-    pod::{set_template_defaults, validate_lasting_template, warnings},
+    common::{AGE, NAME, age, column, default, ensure_map, items, join_or_none, keep, name},
+    pod::{set_template_defaults, validate_long_running_template, warnings},
     status,
 };
 use crate::{
@@ -34,7 +34,7 @@ impl Strategy for DeploymentStrategy {
     }
 
     fn set_defaults(&self, object: &mut Value) {
-        if let Some(spec) = map_of(object, "spec") {
+        if let Some(spec) = ensure_map(object, "spec") {
             default(spec, "replicas", 1);
             default(spec, "revisionHistoryLimit", 10);
             default(spec, "progressDeadlineSeconds", 600);
@@ -43,7 +43,7 @@ impl Strategy for DeploymentStrategy {
                 default(strategy, "type", "RollingUpdate");
             }
             if strategy["type"] == "RollingUpdate"
-                && let Some(rolling) = map_of(strategy, "rollingUpdate")
+                && let Some(rolling) = ensure_map(strategy, "rollingUpdate")
             {
                 default(rolling, "maxUnavailable", "25%");
                 default(rolling, "maxSurge", "25%");
@@ -62,7 +62,7 @@ impl Strategy for DeploymentStrategy {
         let mut errors = Vec::new();
         validate::not_negative(object, "/spec/replicas", &mut errors);
         if validate::workload_selector(object, &mut errors) {
-            errors.extend(validate_lasting_template(
+            errors.extend(validate_long_running_template(
                 &object["spec"]["template"],
                 "spec.template",
                 "ReplicaSet",
@@ -74,8 +74,8 @@ impl Strategy for DeploymentStrategy {
         }
         let spec = &object["spec"];
         let deadline = spec["progressDeadlineSeconds"].as_i64();
-        let ready = spec["minReadySeconds"].as_i64().unwrap_or(0);
-        if deadline.is_some_and(|deadline| deadline <= ready) {
+        let min_ready_seconds = spec["minReadySeconds"].as_i64().unwrap_or(0);
+        if deadline.is_some_and(|deadline| deadline <= min_ready_seconds) {
             let detail = "must be greater than minReadySeconds";
             errors.push(FieldError::invalid(
                 "spec.progressDeadlineSeconds",
@@ -115,7 +115,7 @@ impl Strategy for DeploymentStrategy {
             &["updatedReplicas", "readyReplicas", "availableReplicas"],
             &mut errors,
         );
-        status::check_collisions(new, old, &mut errors);
+        status::check_collision_count(new, old, &mut errors);
         errors
     }
 
@@ -130,7 +130,7 @@ impl Strategy for DeploymentStrategy {
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {
-        warnings::of_workload(object, old, "spec.template")
+        warnings::for_workload(object, old, "spec.template")
     }
 
     fn columns(&self) -> &'static [Column] {
@@ -156,13 +156,13 @@ pub(super) fn template_cells(object: &Value) -> [Value; 3] {
     let containers = |field: &str| {
         let text = items(object, "/spec/template/spec/containers")
             .map(|container| text(container, field).to_owned());
-        json!(joined(text))
+        json!(join_or_none(text))
     };
-    [containers("/name"), containers("/image"), json!(selector_text(&object["spec"]["selector"]))]
+    [containers("/name"), containers("/image"), json!(format_selector(&object["spec"]["selector"]))]
 }
 
 /// Formats a label selector, sorted by key.
-pub(super) fn selector_text(selector: &Value) -> String {
+pub(super) fn format_selector(selector: &Value) -> String {
     let pairs = selector["matchLabels"].as_object().into_iter().flatten();
     let pairs = pairs.map(|(key, value)| {
         (key.as_str(), format!("{key}={}", value.as_str().unwrap_or_default()))
@@ -181,10 +181,10 @@ pub(super) fn selector_text(selector: &Value) -> String {
         };
         (key, text)
     };
-    let mut all: Vec<_> =
+    let mut requirements: Vec<_> =
         pairs.chain(items(selector, "/matchExpressions").map(expression)).collect();
-    all.sort_by_key(|(key, _)| *key);
-    joined(all.into_iter().map(|(_, text)| text))
+    requirements.sort_by_key(|(key, _)| *key);
+    join_or_none(requirements.into_iter().map(|(_, text)| text))
 }
 
 fn validate_strategy(strategy: &Value, errors: &mut Vec<FieldError>) {
@@ -289,7 +289,7 @@ mod tests {
                 {"key": "old", "operator": "DoesNotExist"},
             ],
         });
-        assert_eq!(selector_text(&selector), "a,app=web,!old,tier in (back,front)");
-        assert_eq!(selector_text(&json!({})), "<none>");
+        assert_eq!(format_selector(&selector), "a,app=web,!old,tier in (back,front)");
+        assert_eq!(format_selector(&json!({})), "<none>");
     }
 }

@@ -27,9 +27,9 @@ const COLUMNS: &[Column] = &[
     AGE,
 ];
 /// Valid values of `addressType`.
-const KINDS: [&str; 3] = ["FQDN", "IPv4", "IPv6"];
+const ADDRESS_TYPES: [&str; 3] = ["FQDN", "IPv4", "IPv6"];
 /// Maximum number of addresses or ports listed in a table cell.
-const SHOWN_MAX: usize = 3;
+const CELL_ITEMS_MAX: usize = 3;
 
 /// Maximum number of endpoints per slice.
 const ENDPOINTS_MAX: usize = 1000;
@@ -56,7 +56,7 @@ fn check_ports(ports: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn check_endpoint(endpoint: &At<'_>, kind: &str, errors: &mut Errors) {
+fn check_endpoint(endpoint: &At<'_>, address_type: &str, errors: &mut Errors) {
     let addresses = endpoint.get("addresses");
     if addresses.is_empty() {
         addresses.required("must contain at least 1 address", errors);
@@ -64,7 +64,7 @@ fn check_endpoint(endpoint: &At<'_>, kind: &str, errors: &mut Errors) {
     addresses.too_many(ADDRESSES_MAX, errors);
     for address in addresses.each() {
         // IPv4 addresses use the legacy IP validation. IPv6 addresses must be in canonical form.
-        let error = match kind {
+        let error = match address_type {
             "IPv4" => cidr::address_error(address.text()).map(str::to_owned),
             "IPv6" => cidr::canonical_address_error(address.text()),
             "FQDN" => {
@@ -77,10 +77,10 @@ fn check_endpoint(endpoint: &At<'_>, kind: &str, errors: &mut Errors) {
             address.invalid_string(error, errors);
             continue;
         }
-        if address.text().contains(':') != (kind == "IPv6") {
+        if address.text().contains(':') != (address_type == "IPv6") {
             address
                 .with_path(&addresses.path)
-                .invalid(format!("must be an {kind} address"), errors);
+                .invalid(format!("must be an {address_type} address"), errors);
         }
         check_endpoint_address(&address, errors);
     }
@@ -100,18 +100,18 @@ fn check_domain(domain: &At<'_>, errors: &mut Errors) {
         return;
     }
     let name = domain.text().strip_suffix('.').unwrap_or(domain.text());
-    let whole = names::dns_subdomain(name);
-    let mut parts = name.split('.').map(|part| (part, names::dns_label(part)));
-    if !whole.is_empty() {
-        domain.quote(&json!(name), whole.join(","), errors);
+    let subdomain_errors = names::dns_subdomain(name);
+    let mut labels = name.split('.').map(|label| (label, names::dns_label(label)));
+    if !subdomain_errors.is_empty() {
+        domain.quote(&json!(name), subdomain_errors.join(","), errors);
     } else if !name.contains('.') {
         domain.quote(
             &json!(name),
             "should be a domain with at least two segments separated by dots",
             errors,
         );
-    } else if let Some((part, reasons)) = parts.find(|(_, reasons)| !reasons.is_empty()) {
-        domain.quote(&json!(part), reasons.join(","), errors);
+    } else if let Some((label, reasons)) = labels.find(|(_, reasons)| !reasons.is_empty()) {
+        domain.quote(&json!(label), reasons.join(","), errors);
     }
 }
 
@@ -127,13 +127,13 @@ fn check_hints(hints: &At<'_>, rule: fn(&str) -> Vec<String>, errors: &mut Error
     }
 }
 
-/// Joins the first `SHOWN_MAX` items and appends a count of the rest.
-fn first_few(mut words: impl Iterator<Item = String>) -> String {
-    let shown = words.by_ref().take(SHOWN_MAX).collect::<Vec<_>>().join(",");
-    match words.count() {
-        0 if shown.is_empty() => "<unset>".into(),
-        0 => shown,
-        more => format!("{shown} + {more} more..."),
+/// Joins the first `CELL_ITEMS_MAX` items and appends a count of the rest.
+fn join_truncated(mut values: impl Iterator<Item = String>) -> String {
+    let joined_values = values.by_ref().take(CELL_ITEMS_MAX).collect::<Vec<_>>().join(",");
+    match values.count() {
+        0 if joined_values.is_empty() => "<unset>".into(),
+        0 => joined_values,
+        more => format!("{joined_values} + {more} more..."),
     }
 }
 
@@ -167,7 +167,7 @@ impl Strategy for EndpointSliceStrategy {
     fn validate(&self, object: &Value) -> Vec<FieldError> {
         let slice = At::root(object);
         let mut errors = Vec::new();
-        slice.get("addressType").required_one_of(&KINDS, &mut errors);
+        slice.get("addressType").required_one_of(&ADDRESS_TYPES, &mut errors);
         check_ports(&slice.get("ports"), &mut errors);
         let endpoints = slice.get("endpoints");
         endpoints.too_many(ENDPOINTS_MAX, &mut errors);
@@ -196,7 +196,7 @@ impl Strategy for EndpointSliceStrategy {
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {
-        warnings::of_endpoint_slice(object, old)
+        warnings::for_endpoint_slice(object, old)
     }
 
     fn columns(&self) -> &'static [Column] {
@@ -211,11 +211,11 @@ impl Strategy for EndpointSliceStrategy {
         let addresses = items(object, "/endpoints")
             .flat_map(|endpoint| items(endpoint, "/addresses"))
             .filter_map(Value::as_str);
-        let addresses = first_few(addresses.map(str::to_owned));
+        let addresses = join_truncated(addresses.map(str::to_owned));
         vec![
             name(object),
             json!(text(object, "/addressType")),
-            json!(first_few(ports)),
+            json!(join_truncated(ports)),
             json!(addresses),
             age(object, now),
         ]
@@ -228,13 +228,13 @@ mod tests {
 
     #[test]
     fn addresses_must_match_address_type() {
-        let slice = |kind: &str, address: &str| {
+        let slice = |address_type: &str, address: &str| {
             json!({
-                "addressType": kind,
+                "addressType": address_type,
                 "endpoints": [{"addresses": [address]}],
             })
         };
-        for (kind, address, wanted) in [
+        for (address_type, address, expected) in [
             ("IPv4", "10.0.0.1", None),
             (
                 "IPv4",
@@ -265,14 +265,14 @@ mod tests {
                 ),
             ),
         ] {
-            let slice = slice(kind, address);
+            let slice = slice(address_type, address);
             let errors: Vec<_> =
                 EndpointSliceStrategy.validate(&slice).iter().map(ToString::to_string).collect();
-            let wanted: Vec<_> = wanted
-                .map(|wanted| format!("endpoints[0].addresses{wanted}"))
+            let expected: Vec<_> = expected
+                .map(|expected| format!("endpoints[0].addresses{expected}"))
                 .into_iter()
                 .collect();
-            assert_eq!(errors, wanted);
+            assert_eq!(errors, expected);
             assert_eq!(
                 EndpointSliceStrategy.validate_update(&slice, &slice),
                 vec![],
@@ -286,14 +286,15 @@ mod tests {
         let endpoint =
             |address: &str| json!({"addresses": [address], "deprecatedTopology": {"zone": "a"}});
         let slice = |address: &str| json!({"endpoints": [endpoint(address)]});
-        let is_there = |slice: &Value| slice["endpoints"][0].get("deprecatedTopology").is_some();
+        let has_topology =
+            |slice: &Value| slice["endpoints"][0].get("deprecatedTopology").is_some();
         let mut new = slice("10.0.0.1");
         EndpointSliceStrategy.prepare_for_update(&mut new, &slice("10.0.0.1"));
-        assert!(is_there(&new));
+        assert!(has_topology(&new));
         EndpointSliceStrategy.prepare_for_update(&mut new, &slice("10.0.0.2"));
-        assert!(!is_there(&new));
+        assert!(!has_topology(&new));
         new = slice("10.0.0.1");
         EndpointSliceStrategy.prepare_for_create(&mut new, Timestamp::UNIX_EPOCH);
-        assert!(!is_there(&new));
+        assert!(!has_topology(&new));
     }
 }

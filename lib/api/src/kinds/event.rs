@@ -30,44 +30,48 @@ const COLUMNS: &[Column] = &[
 ];
 
 /// Maximum length in bytes of `reportingInstance`, `action` and `reason`.
-const SHORT_MAX: usize = 128;
-const MESSAGE_MAX: usize = 1024;
+const SHORT_FIELD_BYTES_MAX: usize = 128;
+const MESSAGE_BYTES_MAX: usize = 1024;
 
 /// The strategy for core/v1 Events.
 pub struct EventStrategy;
 
 /// Additional validation for events with `eventTime`, which require a reporter, an action and a
 /// reason.
-fn check_new_form(event: &At<'_>, errors: &mut Errors) {
+fn check_reporting_fields(event: &At<'_>, errors: &mut Errors) {
     event.require_fields(&["reportingComponent"], errors);
     event.get("reportingComponent").validate_with(names::qualified_name, errors);
     for field in ["reportingInstance", "action", "reason"].map(|field| event.get(field)) {
         if field.is_empty() {
             field.required("", errors);
         }
-        if field.len() > SHORT_MAX {
-            field.quote(&json!(""), format!("can have at most {SHORT_MAX} characters"), errors);
+        if field.len() > SHORT_FIELD_BYTES_MAX {
+            field.quote(
+                &json!(""),
+                format!("can have at most {SHORT_FIELD_BYTES_MAX} characters"),
+                errors,
+            );
         }
     }
-    if event.get("message").len() > MESSAGE_MAX {
+    if event.get("message").len() > MESSAGE_BYTES_MAX {
         event.get("message").quote(
             &json!(""),
-            format!("can have at most {MESSAGE_MAX} characters"),
+            format!("can have at most {MESSAGE_BYTES_MAX} characters"),
             errors,
         );
     }
 }
 
 /// The strategy for `events.k8s.io` Events, which are validated more strictly than core/v1 Events.
-pub static NEW_EVENT: Kind = Kind {
+pub static EVENTS_V1_EVENT: Kind = Kind {
     validate_version: |new, old, errors| match old {
-        None => check_created(&At::root(new), errors),
-        Some(old) => check_changed(&At::root(new), &At::root(old), errors),
+        None => check_create(&At::root(new), errors),
+        Some(old) => check_update(&At::root(new), &At::root(old), errors),
     },
     ..Kind::NEW
 };
 
-fn check_created(event: &At<'_>, errors: &mut Errors) {
+fn check_create(event: &At<'_>, errors: &mut Errors) {
     event.get("metadata.name").validate_with(names::dns_subdomain, errors);
     check_series(event, errors);
     event.require_fields(&["eventTime"], errors);
@@ -85,7 +89,7 @@ fn check_created(event: &At<'_>, errors: &mut Errors) {
 }
 
 /// Validates an update. Apart from metadata, only `series` is mutable.
-fn check_changed(event: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+fn check_update(event: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     const IMMUTABLE_FIELDS: [(&str, &str); 13] = [
         ("involvedObject", "involvedObject"),
         ("reason", "reason"),
@@ -104,8 +108,8 @@ fn check_changed(event: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     if event.get("series").value != old.get("series").value {
         check_series(event, errors);
     }
-    for (field, shown) in IMMUTABLE_FIELDS {
-        let new = event.get(field).with_path(shown);
+    for (field, reported_field) in IMMUTABLE_FIELDS {
+        let new = event.get(field).with_path(reported_field);
         let old = old.get(field);
         match old.value {
             Value::String(_) if new.text() == old.text() => {}
@@ -138,16 +142,16 @@ impl Strategy for EventStrategy {
         let mut errors = Vec::new();
         let namespace = text(object, "/metadata/namespace");
         let involved = event.get("involvedObject.namespace");
-        let is_new = event.get("eventTime").is_set();
-        let is_there = match involved.text() {
-            "" => namespace == "default" || is_new && namespace == "kube-system",
-            own => is_new || own == namespace,
+        let has_event_time = event.get("eventTime").is_set();
+        let namespace_matches = match involved.text() {
+            "" => namespace == "default" || has_event_time && namespace == "kube-system",
+            involved_namespace => has_event_time || involved_namespace == namespace,
         };
-        if !is_there {
+        if !namespace_matches {
             involved.invalid_string("does not match event.namespace", &mut errors);
         }
-        if is_new {
-            check_new_form(&event, &mut errors);
+        if has_event_time {
+            check_reporting_fields(&event, &mut errors);
         }
         errors
     }
@@ -192,13 +196,13 @@ impl Strategy for EventStrategy {
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         // `events.k8s.io` events use different fields for time and source, and record repetitions
         // in `series`.
-        let either = |fields: [&str; 2]| {
+        let first_non_empty = |fields: [&str; 2]| {
             fields.map(|field| text(object, field)).into_iter().find(|text| !text.is_empty())
         };
-        let first = either(["/firstTimestamp", "/eventTime"]).unwrap_or_default();
+        let first = first_non_empty(["/firstTimestamp", "/eventTime"]).unwrap_or_default();
         let (last, count) = match object.get("series") {
             Some(series) => (text(series, "/lastObservedTime"), &series["count"]),
-            None => (either(["/lastTimestamp"; 2]).unwrap_or(first), &object["count"]),
+            None => (first_non_empty(["/lastTimestamp"; 2]).unwrap_or(first), &object["count"]),
         };
         let count = count
             .as_i64()
@@ -209,9 +213,10 @@ impl Strategy for EventStrategy {
             text(object, "/involvedObject/name"),
         ]
         .join("/");
-        let component =
-            either(["/source/component", "/reportingComponent"]).unwrap_or_default().to_owned();
-        let source = either(["/source/host", "/reportingInstance"])
+        let component = first_non_empty(["/source/component", "/reportingComponent"])
+            .unwrap_or_default()
+            .to_owned();
+        let source = first_non_empty(["/source/host", "/reportingInstance"])
             .map_or_else(|| component.clone(), |host| format!("{component}, {host}"));
         vec![
             json!(duration::since(last, now)),
@@ -258,17 +263,17 @@ mod tests {
             "type": "Normal",
             "reason": "x",
         });
-        assert_eq!(NEW_EVENT.validate_version(&event, None), vec![]);
-        let mut counted = event.clone();
-        counted["series"] = json!({"count": 1, "lastObservedTime": "2026-01-01T00:00:01.000000Z"});
+        assert_eq!(EVENTS_V1_EVENT.validate_version(&event, None), vec![]);
+        let mut repeated = event.clone();
+        repeated["series"] = json!({"count": 1, "lastObservedTime": "2026-01-01T00:00:01.000000Z"});
         let fields = |new: &Value| {
-            let errors = NEW_EVENT.validate_version(new, Some(&event));
+            let errors = EVENTS_V1_EVENT.validate_version(new, Some(&event));
             errors.into_iter().map(|error| error.field).collect::<Vec<_>>()
         };
-        assert_eq!(fields(&counted), ["series.count"]);
-        counted["series"]["count"] = json!(2);
-        assert_eq!(fields(&counted), Vec::<String>::new());
-        counted["reason"] = json!("y");
-        assert_eq!(fields(&counted), ["reason"]);
+        assert_eq!(fields(&repeated), ["series.count"]);
+        repeated["series"]["count"] = json!(2);
+        assert_eq!(fields(&repeated), Vec::<String>::new());
+        repeated["reason"] = json!("y");
+        assert_eq!(fields(&repeated), ["reason"]);
     }
 }

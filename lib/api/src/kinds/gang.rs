@@ -71,11 +71,11 @@ pub(super) static WORKLOAD: Kind = Kind {
             templates.required("must have at least one item", errors);
         }
         templates.too_many(TEMPLATES_MAX, errors);
-        let mut known = std::collections::BTreeSet::new();
+        let mut seen = std::collections::BTreeSet::new();
         for template in templates.each() {
             let name = template.get("name");
             name.require_valid_name(names::dns_label, errors);
-            if !known.insert(name.text()) {
+            if !seen.insert(name.text()) {
                 name.duplicate(errors);
             }
             check_policy(&template, errors);
@@ -117,6 +117,7 @@ fn check_policy(spec: &At<'_>, errors: &mut Errors) {
 /// Parses [`JOB_ANNOTATION`] into an upper bound of the gang's minimum. `None` for `false` and for
 /// an invalid value.
 #[must_use]
+#[deprecated(note = "job_minimum=>parse_job_min_count")]
 pub fn job_minimum(annotation: &str) -> Option<i64> {
     if annotation == "true" {
         Some(i64::MAX)
@@ -132,21 +133,25 @@ fn annotation<'a>(job: &At<'a>) -> At<'a> {
 
 /// Validates [`JOB_ANNOTATION`] of a Job or a Job template, unless `old` has the same value.
 pub(super) fn check_job(job: &At<'_>, old: &Value, errors: &mut Errors) {
-    let own = annotation(job);
-    if own.is_absent() || own.text() == "false" || own.value == annotation(&At::root(old)).value {
+    let gang_annotation = annotation(job);
+    if gang_annotation.is_absent()
+        || gang_annotation.text() == "false"
+        || gang_annotation.value == annotation(&At::root(old)).value
+    {
         return;
     }
     let parallelism = job.get("spec.parallelism").number().unwrap_or(1);
-    match job_minimum(own.text()) {
-        None => own.invalid("must be true, false or a positive number of pods", errors),
-        Some(minimum) if minimum > parallelism && own.text() != "true" => {
-            own.invalid("must not exceed parallelism", errors)
+    match job_minimum(gang_annotation.text()) {
+        None => gang_annotation.invalid("must be true, false or a positive number of pods", errors),
+        Some(minimum) if minimum > parallelism && gang_annotation.text() != "true" => {
+            gang_annotation.invalid("must not exceed parallelism", errors)
         }
         _ if !gates::gang_scheduling() => {
-            own.forbidden("requires servers with --enable-gang-scheduling", errors)
+            gang_annotation.forbidden("requires servers with --enable-gang-scheduling", errors)
         }
         _ if job.get("spec.template.spec.schedulingGroup").is_set() => {
-            own.forbidden("may not be set if the pod template has a schedulingGroup", errors);
+            gang_annotation
+                .forbidden("may not be set if the pod template has a schedulingGroup", errors);
         }
         _ => {}
     }
@@ -154,7 +159,7 @@ pub(super) fn check_job(job: &At<'_>, old: &Value, errors: &mut Errors) {
 
 /// Validates [`JOB_ANNOTATION`] on a write of a Job. It is immutable, because existing pods cannot
 /// join or leave a group.
-pub(super) fn check_job_write(new: &Value, old: Option<&Value>, errors: &mut Errors) {
+pub(super) fn check_job_annotation(new: &Value, old: Option<&Value>, errors: &mut Errors) {
     match old {
         Some(old) => annotation(&At::root(new)).immutable(&annotation(&At::root(old)), errors),
         None => check_job(&At::root(new), &Value::Null, errors),
@@ -163,7 +168,7 @@ pub(super) fn check_job_write(new: &Value, old: Option<&Value>, errors: &mut Err
 
 /// Restores the immutable `schedulingGroup` of the pod spec at `pointer`. With the gate off the
 /// decoder drops it, which would make every update of an object that has it invalid.
-pub(super) fn keep_scheduling_group(new: &mut Value, old: &Value, pointer: &str) {
+pub(super) fn restore_scheduling_group(new: &mut Value, old: &Value, pointer: &str) {
     if !gates::gang_scheduling()
         && let Some(old) = old.pointer(pointer).filter(|spec| spec.get("schedulingGroup").is_some())
         && let Some(new) = new.pointer_mut(pointer)

@@ -19,23 +19,28 @@ use crate::{
 /// one first, then the old one.
 pub struct Kind {
     /// Whether the object has a status that only `/status` changes.
+    #[deprecated(note = "status=>has_status")]
     pub status: bool,
     /// Metadata that a status update may not change.
-    pub status_keeps: &'static [&'static str],
+    pub metadata_kept_by_status: &'static [&'static str],
     /// Whether `metadata.generation` is incremented when the object changes.
+    #[deprecated(note = "generation=>has_generation")]
     pub generation: bool,
     /// Validates an object name and returns the error messages.
+    #[deprecated(note = "name=>validate_name")]
     pub name: fn(&str) -> Vec<String>,
     pub defaults: fn(&mut Value),
     /// Prepares an object for creation, after its status has been reset.
+    #[deprecated(note = "create=>prepare_for_create")]
     pub create: fn(&mut Value, Timestamp),
     /// Prepares an update, such as by restoring read-only fields. Runs after the old status has
     /// been restored.
+    #[deprecated(note = "update=>prepare_for_update")]
     pub update: fn(&mut Value, &Value),
-    /// Validation on create and, unless `validated_once` is set, on update.
+    /// Validation on create and, unless `validate_on_create_only` is set, on update.
     pub validate: fn(&Value, &mut Errors),
     /// Whether `validate` runs only on create, so that updates run only `validate_update`.
-    pub validated_once: bool,
+    pub validate_on_create_only: bool,
     /// Additional validation on update. Can also remove errors that `validate` reported.
     pub validate_update: fn(&Value, &Value, &mut Errors),
     /// Fills in fields omitted from a status update.
@@ -43,22 +48,26 @@ pub struct Kind {
     pub validate_status: fn(&Value, &Value, &mut Errors),
     /// Restores the fields that an update through the named subresource (other than status) may not
     /// change.
+    #[deprecated(note = "part=>prepare_subresource")]
     pub part: fn(&str, &mut Value, &Value),
     /// Fills in fields omitted from a non-status update. The first argument is the subresource
     /// name.
     pub complete_update: fn(&str, &mut Value, &Value, Timestamp),
     /// Validates an update through the named subresource (other than status).
-    pub validate_part: fn(&str, &Value, &Value, &mut Errors),
+    pub validate_subresource: fn(&str, &Value, &Value, &mut Errors),
     /// Kind-specific fields supported in field selectors.
+    #[deprecated(note = "fields=>selectable_fields")]
     pub fields: &'static [&'static str],
-    /// The object paths that `field_value` reads, if they differ from `fields`.
+    /// The object paths that `field_value` reads, if they differ from `selectable_fields`.
+    #[deprecated(note = "selected_parts=>selector_paths")]
     pub selected_parts: Option<&'static [&'static str]>,
-    /// Value of one of `fields`.
+    /// Value of one of `selectable_fields`.
     pub field_value: fn(&Value, &str) -> String,
     pub columns: &'static [Column],
     /// Returns an object's table row, with one cell per column.
     pub cells: fn(&Value, Timestamp) -> Vec<Value>,
     /// Primary sort key of table rows. The name is the secondary key.
+    #[deprecated(note = "rank=>row_rank")]
     pub rank: fn(&Value) -> i64,
     /// Returns the warnings for a write. The old object is `None` on create.
     pub warnings: fn(&Value, Option<&Value>) -> Vec<String>,
@@ -71,20 +80,20 @@ impl Kind {
     /// The base strategy: Name and Age columns, no status and no generation.
     pub const NEW: Self = Self {
         status: false,
-        status_keeps: &[],
+        metadata_kept_by_status: &[],
         generation: false,
         name: names::dns_subdomain,
         defaults: |_| {},
         create: |_, _| {},
         update: |_, _| {},
         validate: |_, _| {},
-        validated_once: false,
+        validate_on_create_only: false,
         validate_update: |_, _, _| {},
         complete_status: |_, _, _| {},
         validate_status: |_, _, _| {},
         part: |_, new, old| new.clone_from(old),
         complete_update: |_, _, _, _| {},
-        validate_part: |_, _, _, _| {},
+        validate_subresource: |_, _, _, _| {},
         fields: &[],
         selected_parts: None,
         field_value: selector_value,
@@ -95,11 +104,11 @@ impl Kind {
         validate_version: |_, _, _| {},
     };
     /// As [`Kind::NEW`], with a generation.
-    pub const COUNTED: Self = Self { generation: true, ..Self::NEW };
+    pub const WITH_GENERATION: Self = Self { generation: true, ..Self::NEW };
     /// As [`Kind::NEW`], with a status.
     pub const WITH_STATUS: Self = Self { status: true, ..Self::NEW };
     /// As [`Kind::NEW`], with a status and a generation.
-    pub const COUNTED_WITH_STATUS: Self = Self { status: true, ..Self::COUNTED };
+    pub const WITH_GENERATION_AND_STATUS: Self = Self { status: true, ..Self::WITH_GENERATION };
 }
 
 impl Strategy for Kind {
@@ -134,13 +143,13 @@ impl Strategy for Kind {
     }
 
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
-        let mut errors = if self.validated_once { Vec::new() } else { self.validate(new) };
+        let mut errors = if self.validate_on_create_only { Vec::new() } else { self.validate(new) };
         (self.validate_update)(new, old, &mut errors);
         errors
     }
 
     fn metadata_kept_by_status(&self) -> &'static [&'static str] {
-        self.status_keeps
+        self.metadata_kept_by_status
     }
 
     fn complete_status(&self, new: &mut Value, old: &Value, now: Timestamp) {
@@ -153,17 +162,17 @@ impl Strategy for Kind {
         errors
     }
 
-    fn prepare_for_part_update(&self, part: &str, new: &mut Value, old: &Value) {
-        (self.part)(part, new, old);
+    fn prepare_for_part_update(&self, subresource: &str, new: &mut Value, old: &Value) {
+        (self.part)(subresource, new, old);
     }
 
-    fn complete_update(&self, part: &str, new: &mut Value, old: &Value, now: Timestamp) {
-        (self.complete_update)(part, new, old, now);
+    fn complete_update(&self, subresource: &str, new: &mut Value, old: &Value, now: Timestamp) {
+        (self.complete_update)(subresource, new, old, now);
     }
 
-    fn validate_part_update(&self, part: &str, new: &Value, old: &Value) -> Vec<FieldError> {
+    fn validate_part_update(&self, subresource: &str, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = Vec::new();
-        (self.validate_part)(part, new, old, &mut errors);
+        (self.validate_subresource)(subresource, new, old, &mut errors);
         errors
     }
 
@@ -210,7 +219,7 @@ mod tests {
 
     #[test]
     fn create_and_update_ignore_submitted_status() {
-        let kind: &dyn Strategy = &Kind::COUNTED_WITH_STATUS;
+        let kind: &dyn Strategy = &Kind::WITH_GENERATION_AND_STATUS;
         let mut object = json!({"metadata": {"name": "a"}, "status": {"phase": "Forged"}});
         kind.prepare_for_create(&mut object, Timestamp::UNIX_EPOCH);
         assert_eq!(object["status"], json!({}));

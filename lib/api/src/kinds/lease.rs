@@ -18,10 +18,10 @@ pub struct LeaseStrategy;
 impl Strategy for LeaseStrategy {
     fn validate(&self, object: &Value) -> Vec<FieldError> {
         let mut errors = Vec::new();
-        for (field, rule) in [("leaseDurationSeconds", 1), ("leaseTransitions", 0)] {
+        for (field, minimum) in [("leaseDurationSeconds", 1), ("leaseTransitions", 0)] {
             let value = &object["spec"][field];
-            if value.as_i64().is_some_and(|number| number < rule) {
-                let detail = if rule == 1 {
+            if value.as_i64().is_some_and(|number| number < minimum) {
+                let detail = if minimum == 1 {
                     "must be greater than 0"
                 } else {
                     "must be greater than or equal to 0"

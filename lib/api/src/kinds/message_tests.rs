@@ -23,7 +23,8 @@ fn validation_messages_match_kube_apiserver() {
             "name": name,
         })
     };
-    let account = |name: &str| json!([{"kind": "ServiceAccount", "namespace": "n", "name": name}]);
+    let service_account =
+        |name: &str| json!([{"kind": "ServiceAccount", "namespace": "n", "name": name}]);
     let subdomain = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric \
                      characters, '-' or '.', and must start and end with an alphanumeric character \
                      (e.g. 'example.com', regex used for validation is \
@@ -58,7 +59,7 @@ fn validation_messages_match_kube_apiserver() {
         (
             rbac,
             "RoleBinding",
-            json!({"roleRef": role("view"), "subjects": account("A")}),
+            json!({"roleRef": role("view"), "subjects": service_account("A")}),
             vec![format!("subjects[0].name: Invalid value: \"A\": {subdomain}")],
         ),
         (
@@ -126,7 +127,7 @@ fn validation_messages_match_kube_apiserver() {
             ],
         ),
     ];
-    for (version, kind, object, wanted) in cases {
-        assert_eq!(create_errors(version, kind, object), wanted, "{kind}");
+    for (version, kind, object, expected) in cases {
+        assert_eq!(create_errors(version, kind, object), expected, "{kind}");
     }
 }

@@ -57,7 +57,7 @@ pub fn strategy(key: &ResourceKey) -> &'static dyn Strategy {
         "ConfigMap" => &config_map::ConfigMapStrategy,
         "Secret" => &secret::SecretStrategy,
         "ServiceAccount" => &service_account::ServiceAccountStrategy,
-        "Event" if key.group == "events.k8s.io" => &event::NEW_EVENT,
+        "Event" if key.group == "events.k8s.io" => &event::EVENTS_V1_EVENT,
         "Event" => &event::EventStrategy,
         "EndpointSlice" => &endpoint_slice::EndpointSliceStrategy,
         "Lease" => &lease::LeaseStrategy,

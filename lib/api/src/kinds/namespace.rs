@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::common::{AGE, NAME, age, column, default_text, items, keep, name};
+use super::common::{AGE, NAME, age, column, default_if_empty, items, keep, name};
 use crate::{
     check::At,
     field::FieldError,
@@ -18,9 +18,11 @@ const COLUMNS: &[Column] =
 /// Sets the `kubernetes.io/metadata.name` label, so that label selectors can match a namespace by
 /// name.
 fn set_name_label(object: &mut Value) {
-    let own = json!(text(object, "/metadata/name"));
-    if own != "" && object["metadata"]["labels"]["kubernetes.io/metadata.name"] != own {
-        object["metadata"]["labels"]["kubernetes.io/metadata.name"] = own;
+    let namespace_name = json!(text(object, "/metadata/name"));
+    if namespace_name != ""
+        && object["metadata"]["labels"]["kubernetes.io/metadata.name"] != namespace_name
+    {
+        object["metadata"]["labels"]["kubernetes.io/metadata.name"] = namespace_name;
     }
 }
 
@@ -43,7 +45,7 @@ pub struct NamespaceStrategy;
 impl Strategy for NamespaceStrategy {
     fn set_defaults(&self, object: &mut Value) {
         if let Some(status) = object.get_mut("status").and_then(Value::as_object_mut) {
-            default_text(status, "phase", "Active");
+            default_if_empty(status, "phase", "Active");
         }
         set_name_label(object);
     }
@@ -92,7 +94,12 @@ impl Strategy for NamespaceStrategy {
         vec![FieldError::invalid("status.Phase", &json!(phase), detail)]
     }
 
-    fn validate_part_update(&self, _part: &str, new: &Value, _old: &Value) -> Vec<FieldError> {
+    fn validate_part_update(
+        &self,
+        _subresource: &str,
+        new: &Value,
+        _old: &Value,
+    ) -> Vec<FieldError> {
         check_finalizers(At::root(new).items("spec.finalizers"))
     }
 

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use super::{
-    common::{AGE, NAME, age, column, default, items, joined, keep, name},
+    common::{AGE, NAME, age, column, default, items, join_or_none, keep, name},
     pod::is_extended,
     warnings,
 };
@@ -55,8 +55,8 @@ impl Strategy for NodeStrategy {
             // annotation.
             let path = format!("metadata.taints[{index}]");
             let key = text(taint, "/key");
-            let wrong = |reason| FieldError::invalid(format!("{path}.key"), &json!(key), reason);
-            errors.extend(crate::names::qualified_name(key).into_iter().map(wrong));
+            let to_error = |reason| FieldError::invalid(format!("{path}.key"), &json!(key), reason);
+            errors.extend(crate::names::qualified_name(key).into_iter().map(to_error));
             let reasons = crate::names::label_value(text(taint, "/value"));
             if !reasons.is_empty() {
                 errors.push(FieldError::invalid(
@@ -88,7 +88,7 @@ impl Strategy for NodeStrategy {
         }
         check_resources(object, &mut errors);
         check_features(object, &mut errors);
-        check_networks(&At::root(object).get("spec.podCIDRs"), &mut errors);
+        check_pod_cidrs(&At::root(object).get("spec.podCIDRs"), &mut errors);
         errors
     }
 
@@ -98,7 +98,7 @@ impl Strategy for NodeStrategy {
         check_features(new, &mut errors);
         let addresses: Vec<_> = At::root(new).items("status.addresses").collect();
         for (index, address) in addresses.iter().enumerate() {
-            if addresses[..index].iter().any(|before| before.value == address.value) {
+            if addresses[..index].iter().any(|previous| previous.value == address.value) {
                 address.duplicate_as("core.NodeAddress", &mut errors);
             }
         }
@@ -106,7 +106,7 @@ impl Strategy for NodeStrategy {
     }
 
     fn warnings(&self, object: &Value, _old: Option<&Value>) -> Vec<String> {
-        warnings::of_node(object)
+        warnings::for_node(object)
     }
 
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
@@ -120,18 +120,19 @@ impl Strategy for NodeStrategy {
             errors.retain(|error| !error.field.starts_with("spec.podCIDRs["));
         }
         // `podCIDR` mirrors `podCIDRs[0]`, so the two share one error.
-        for (fields, shown, named) in [
+        for (fields, reported_field, field_in_message) in [
             (&["podCIDR", "podCIDRs"][..], "podCIDRs", "podCIDR"),
             (&["providerID"], "providerID", "providerID"),
         ] {
-            let changes = |field: &&str| {
-                let before = &old["spec"][*field];
-                !before.is_null() && before != "" && *before != new["spec"][*field]
+            let is_changed = |field: &&str| {
+                let previous = &old["spec"][*field];
+                !previous.is_null() && previous != "" && *previous != new["spec"][*field]
             };
-            if fields.iter().any(changes) {
-                let detail =
-                    format!("node updates may not change {named} except from \"\" to valid");
-                errors.push(FieldError::forbidden(format!("spec.{shown}"), detail));
+            if fields.iter().any(is_changed) {
+                let detail = format!(
+                    "node updates may not change {field_in_message} except from \"\" to valid"
+                );
+                errors.push(FieldError::forbidden(format!("spec.{reported_field}"), detail));
             }
         }
         errors
@@ -150,49 +151,49 @@ impl Strategy for NodeStrategy {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let none = |value: &str| json!(if value.is_empty() { "<none>" } else { value });
-        let unknown = |value: &str| json!(if value.is_empty() { "<unknown>" } else { value });
+        let or_none = |value: &str| json!(if value.is_empty() { "<none>" } else { value });
+        let or_unknown = |value: &str| json!(if value.is_empty() { "<unknown>" } else { value });
         let address = |kind: &str| {
-            let found = items(object, "/status/addresses").find(|address| address["type"] == kind);
-            none(found.map(|address| text(address, "/address")).unwrap_or_default())
+            let entry = items(object, "/status/addresses").find(|address| address["type"] == kind);
+            or_none(entry.map(|address| text(address, "/address")).unwrap_or_default())
         };
         vec![
             name(object),
-            json!(status(object)),
-            json!(roles(object)),
+            json!(format_status(object)),
+            json!(format_roles(object)),
             age(object, now),
             json!(text(object, "/status/nodeInfo/kubeletVersion")),
             address("InternalIP"),
             address("ExternalIP"),
-            unknown(text(object, "/status/nodeInfo/osImage")),
-            json!(kernel(object)),
-            unknown(text(object, "/status/nodeInfo/containerRuntimeVersion")),
+            or_unknown(text(object, "/status/nodeInfo/osImage")),
+            json!(format_kernel(object)),
+            or_unknown(text(object, "/status/nodeInfo/containerRuntimeVersion")),
         ]
     }
 }
 
 /// Keeps `podCIDR` equal to `podCIDRs[0]`. If both are set and differ, `podCIDR` replaces the list.
 fn sync_pod_cidrs(spec: &mut Map<String, Value>) {
-    let single = spec.get("podCIDR").filter(|single| *single != "").cloned();
-    let first = spec.get("podCIDRs").and_then(|all| all.get(0)).cloned();
-    match (single, first) {
-        (Some(single), first) if first.as_ref() != Some(&single) => {
-            spec.insert("podCIDRs".into(), json!([single]));
+    let pod_cidr = spec.get("podCIDR").filter(|pod_cidr| *pod_cidr != "").cloned();
+    let first = spec.get("podCIDRs").and_then(|pod_cidrs| pod_cidrs.get(0)).cloned();
+    match (pod_cidr, first) {
+        (Some(pod_cidr), first) if first.as_ref() != Some(&pod_cidr) => {
+            spec.insert("podCIDRs".into(), json!([pod_cidr]));
         }
         (None, Some(first)) => drop(spec.insert("podCIDR".into(), first)),
         _ => {}
     }
 }
 
-fn check_networks(networks: &At<'_>, errors: &mut Errors) {
-    for network in networks.each() {
-        cidr::cidr_error(network.text())
+fn check_pod_cidrs(pod_cidrs: &At<'_>, errors: &mut Errors) {
+    for pod_cidr in pod_cidrs.each() {
+        cidr::cidr_error(pod_cidr.text())
             .into_iter()
-            .for_each(|error| network.invalid(error, errors));
+            .for_each(|error| pod_cidr.invalid(error, errors));
     }
-    let newer = networks.each().filter(|network| network.text().contains(':')).count();
-    if networks.len() > 2 || networks.len() == 2 && newer != 1 {
-        networks.invalid("may specify no more than one CIDR for each IP family", errors);
+    let ipv6_count = pod_cidrs.each().filter(|pod_cidr| pod_cidr.text().contains(':')).count();
+    if pod_cidrs.len() > 2 || pod_cidrs.len() == 2 && ipv6_count != 1 {
+        pod_cidrs.invalid("may specify no more than one CIDR for each IP family", errors);
     }
 }
 
@@ -222,7 +223,7 @@ fn check_features(object: &Value, errors: &mut Errors) {
                  characters"
             );
             feature.invalid(detail, errors);
-        } else if !is_feature(name) {
+        } else if !is_valid_feature_name(name) {
             let detail = format!(
                 "invalid feature name {name:?}: must start with an UpperCamelCase segment, with \
                  subsequent segments separated by '/' (e.g., MyFeature or MyFeature/mySubFeature), \
@@ -240,15 +241,16 @@ fn check_features(object: &Value, errors: &mut Errors) {
     }
 }
 
-fn is_feature(name: &str) -> bool {
-    let is_word = |word: &str| {
-        word.starts_with(|letter: char| letter.is_ascii_alphabetic())
-            && word.bytes().all(|byte| byte.is_ascii_alphanumeric())
+fn is_valid_feature_name(name: &str) -> bool {
+    let is_valid_segment = |segment: &str| {
+        segment.starts_with(|first: char| first.is_ascii_alphabetic())
+            && segment.bytes().all(|byte| byte.is_ascii_alphanumeric())
     };
-    name.starts_with(|letter: char| letter.is_ascii_uppercase()) && name.split('/').all(is_word)
+    name.starts_with(|first: char| first.is_ascii_uppercase())
+        && name.split('/').all(is_valid_segment)
 }
 
-fn status(object: &Value) -> String {
+fn format_status(object: &Value) -> String {
     let ready = items(object, "/status/conditions").find(|condition| condition["type"] == "Ready");
     let mut status = match ready.map(|condition| text(condition, "/status")) {
         Some("True") => "Ready",
@@ -263,21 +265,21 @@ fn status(object: &Value) -> String {
 }
 
 /// Formats the kernel version and CPU architecture.
-fn kernel(object: &Value) -> String {
+fn format_kernel(object: &Value) -> String {
     let [version, architecture] = ["kernelVersion", "architecture"]
         .map(|field| text(&object["status"]["nodeInfo"], &format!("/{field}")));
     let version = if version.is_empty() { "<unknown>" } else { version };
     if architecture.is_empty() { version.to_owned() } else { format!("{version} ({architecture})") }
 }
 
-fn roles(object: &Value) -> String {
+fn format_roles(object: &Value) -> String {
     let labels = object.at("/metadata/labels").and_then(Value::as_object).into_iter().flatten();
     let roles = labels.filter_map(|(key, value)| match key.strip_prefix(ROLE_PREFIX) {
         Some(role) => Some(role),
         None if key == "kubernetes.io/role" => value.as_str(),
         None => None,
     });
-    joined(
+    join_or_none(
         roles
             .filter(|role| !role.is_empty())
             .collect::<BTreeSet<_>>()
@@ -297,8 +299,8 @@ mod tests {
             "spec": {"unschedulable": true},
             "status": {"conditions": [{"type": "Ready", "status": "True"}]},
         });
-        assert_eq!(status(&node), "Ready,SchedulingDisabled");
-        assert_eq!(roles(&node), "control-plane");
+        assert_eq!(format_status(&node), "Ready,SchedulingDisabled");
+        assert_eq!(format_roles(&node), "control-plane");
     }
 
     #[test]
@@ -329,14 +331,14 @@ mod tests {
         let address = json!({"type": "InternalIP", "address": "10.0.0.1"});
         let capacity = json!({"cpu": "1500m", "pods": "1500m", "memory": "-1"});
         let node = json!({"status": {"addresses": [address, address], "capacity": capacity}});
-        let mut found: Vec<_> = NodeStrategy
+        let mut actual: Vec<_> = NodeStrategy
             .validate_status_update(&node, &node)
             .iter()
             .map(ToString::to_string)
             .collect();
-        found.sort();
+        actual.sort();
         assert_eq!(
-            found,
+            actual,
             [
                 "status.addresses[1]: Duplicate value: \
                  {\"Type\":\"InternalIP\",\"Address\":\"10.0.0.1\"}",
@@ -348,25 +350,25 @@ mod tests {
 
     #[test]
     fn pod_cidr_is_synced_with_first_of_pod_cidrs() {
-        let agreed = |spec: Value| {
+        let synced = |spec: Value| {
             let mut node = json!({ "spec": spec });
             NodeStrategy.set_defaults(&mut node);
             node["spec"].clone()
         };
         let both = |range: &str| json!({"podCIDR": range, "podCIDRs": [range]});
-        assert_eq!(agreed(json!({"podCIDR": "10.0.1.0/24"})), both("10.0.1.0/24"));
-        assert_eq!(agreed(json!({"podCIDRs": ["10.0.1.0/24"]})), both("10.0.1.0/24"));
+        assert_eq!(synced(json!({"podCIDR": "10.0.1.0/24"})), both("10.0.1.0/24"));
+        assert_eq!(synced(json!({"podCIDRs": ["10.0.1.0/24"]})), both("10.0.1.0/24"));
         assert_eq!(
-            agreed(json!({"podCIDR": "10.0.1.0/24", "podCIDRs": ["10.0.2.0/24"]})),
+            synced(json!({"podCIDR": "10.0.1.0/24", "podCIDRs": ["10.0.2.0/24"]})),
             both("10.0.1.0/24")
         );
-        assert_eq!(agreed(json!({})), json!({}));
-        let odd = json!({"metadata": {"name": "a"}, "spec": both("10.0.0.1/24")});
-        let wanted = "spec.podCIDRs[0]: Invalid value: \"10.0.0.1/24\": must not have bits set \
+        assert_eq!(synced(json!({})), json!({}));
+        let non_canonical = json!({"metadata": {"name": "a"}, "spec": both("10.0.0.1/24")});
+        let expected = "spec.podCIDRs[0]: Invalid value: \"10.0.0.1/24\": must not have bits set \
                       beyond the prefix length";
-        assert_eq!(NodeStrategy.validate(&odd)[0].to_string(), wanted);
+        assert_eq!(NodeStrategy.validate(&non_canonical)[0].to_string(), expected);
         assert_eq!(
-            NodeStrategy.validate_update(&odd, &odd),
+            NodeStrategy.validate_update(&non_canonical, &non_canonical),
             vec![],
             "an unchanged invalid pod CIDR is tolerated"
         );

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::common::{AGE, NAME, age, column, default_text, items, items_mut, map_of, name};
+use super::common::{AGE, NAME, age, column, default_if_empty, ensure_map, items, items_mut, name};
 use crate::{
     check::At,
     field::FieldError,
@@ -24,14 +24,14 @@ const BINDING_COLUMNS: &[Column] = &[
     column("ServiceAccounts", "string", 1, "ServiceAccounts it is granted to."),
 ];
 
-pub static ROLE: RoleStrategy = RoleStrategy { cluster: false };
-pub static CLUSTER_ROLE: RoleStrategy = RoleStrategy { cluster: true };
-pub static ROLE_BINDING: BindingStrategy = BindingStrategy { kinds: &["Role", "ClusterRole"] };
-pub static CLUSTER_ROLE_BINDING: BindingStrategy = BindingStrategy { kinds: &["ClusterRole"] };
+pub static ROLE: RoleStrategy = RoleStrategy { is_cluster_scoped: false };
+pub static CLUSTER_ROLE: RoleStrategy = RoleStrategy { is_cluster_scoped: true };
+pub static ROLE_BINDING: BindingStrategy = BindingStrategy { role_kinds: &["Role", "ClusterRole"] };
+pub static CLUSTER_ROLE_BINDING: BindingStrategy = BindingStrategy { role_kinds: &["ClusterRole"] };
 
 /// The strategy for Role and ClusterRole.
 pub struct RoleStrategy {
-    cluster: bool,
+    is_cluster_scoped: bool,
 }
 
 impl Strategy for RoleStrategy {
@@ -45,15 +45,15 @@ impl Strategy for RoleStrategy {
         let mut errors = Vec::new();
         for (index, rule) in items(object, "/rules").enumerate() {
             let path = format!("rules[{index}]");
-            let some = |field: &str| items(rule, field).next().is_some();
-            if !some("/verbs") {
+            let has_items = |field: &str| items(rule, field).next().is_some();
+            if !has_items("/verbs") {
                 errors.push(FieldError::required(
                     format!("{path}.verbs"),
                     "verbs must contain at least one value",
                 ));
             }
-            if some("/nonResourceURLs") {
-                if !self.cluster {
+            if has_items("/nonResourceURLs") {
+                if !self.is_cluster_scoped {
                     let detail = "namespaced rules cannot apply to non-resource URLs";
                     errors.push(FieldError::invalid(
                         format!("{path}.nonResourceURLs"),
@@ -61,7 +61,8 @@ impl Strategy for RoleStrategy {
                         detail,
                     ));
                 }
-                if some("/apiGroups") || some("/resources") || some("/resourceNames") {
+                if has_items("/apiGroups") || has_items("/resources") || has_items("/resourceNames")
+                {
                     let detail =
                         "rules cannot apply to both regular resources and non-resource URLs";
                     errors.push(FieldError::invalid(
@@ -72,13 +73,13 @@ impl Strategy for RoleStrategy {
                 }
                 continue;
             }
-            if !some("/apiGroups") {
+            if !has_items("/apiGroups") {
                 errors.push(FieldError::required(
                     format!("{path}.apiGroups"),
                     "resource rules must supply at least one api group",
                 ));
             }
-            if !some("/resources") {
+            if !has_items("/resources") {
                 errors.push(FieldError::required(
                     format!("{path}.resources"),
                     "resource rules must supply at least one resource",
@@ -119,9 +120,9 @@ fn check_aggregation(rule: &At<'_>, errors: &mut Vec<FieldError>) {
         );
     }
     for selector in selectors.each() {
-        let before = errors.len();
+        let errors_before = errors.len();
         selector.label_selector(errors);
-        if errors.len() > before {
+        if errors.len() > errors_before {
             selector.quote(&Value::Null, "invalid label selector.", errors);
         }
     }
@@ -129,18 +130,18 @@ fn check_aggregation(rule: &At<'_>, errors: &mut Vec<FieldError>) {
 
 /// The strategy for RoleBinding and ClusterRoleBinding.
 pub struct BindingStrategy {
-    kinds: &'static [&'static str],
+    role_kinds: &'static [&'static str],
 }
 
 impl Strategy for BindingStrategy {
     fn set_defaults(&self, object: &mut Value) {
-        if let Some(role) = map_of(object, "roleRef") {
-            default_text(role, "apiGroup", GROUP);
+        if let Some(role) = ensure_map(object, "roleRef") {
+            default_if_empty(role, "apiGroup", GROUP);
         }
         for subject in items_mut(object, "/subjects") {
             let group = matches!(text(subject, "/kind"), "User" | "Group");
-            if let (true, Some(subject)) = (group, subject.as_object_mut()) {
-                default_text(subject, "apiGroup", GROUP);
+            if group && let Some(subject) = subject.as_object_mut() {
+                default_if_empty(subject, "apiGroup", GROUP);
             }
         }
     }
@@ -152,8 +153,8 @@ impl Strategy for BindingStrategy {
             errors.push(FieldError::not_supported("roleRef.apiGroup", &json!(group), &[GROUP]));
         }
         let kind = text(object, "/roleRef/kind");
-        if !self.kinds.contains(&kind) {
-            errors.push(FieldError::not_supported("roleRef.kind", &json!(kind), self.kinds));
+        if !self.role_kinds.contains(&kind) {
+            errors.push(FieldError::not_supported("roleRef.kind", &json!(kind), self.role_kinds));
         }
         At::root(object).get("roleRef.name").require_valid_name(names::path_segment, &mut errors);
         for (index, subject) in items(object, "/subjects").enumerate() {
@@ -181,7 +182,7 @@ impl Strategy for BindingStrategy {
                             &[""],
                         ));
                     }
-                    if text(subject, "/namespace").is_empty() && self.kinds.len() == 1 {
+                    if text(subject, "/namespace").is_empty() && self.role_kinds.len() == 1 {
                         errors.push(FieldError::required(format!("{path}.namespace"), ""));
                     }
                 }
@@ -221,13 +222,13 @@ impl Strategy for BindingStrategy {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let subjects = |kind: &str| {
-            let of_kind = items(object, "/subjects").filter(|subject| subject["kind"] == kind);
+            let matching = items(object, "/subjects").filter(|subject| subject["kind"] == kind);
             let name = |subject| match text(subject, "/name") {
                 // Users and groups are not namespaced.
                 name if kind != "ServiceAccount" => name.to_owned(),
                 name => format!("{}/{name}", text(subject, "/namespace")),
             };
-            json!(of_kind.map(name).collect::<Vec<_>>().join(", "))
+            json!(matching.map(name).collect::<Vec<_>>().join(", "))
         };
         let role = format!("{}/{}", text(object, "/roleRef/kind"), text(object, "/roleRef/name"));
         vec![

@@ -4,9 +4,9 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    common::{AGE, NAME, age, column, default, keep, map_of, name},
+    common::{AGE, NAME, age, column, default, ensure_map, keep, name},
     deployment::template_cells,
-    pod::{set_template_defaults, validate_lasting_template, warnings},
+    pod::{set_template_defaults, validate_long_running_template, warnings},
     status,
 };
 use crate::{
@@ -39,13 +39,13 @@ pub(super) fn check_status(object: &Value, errors: &mut Errors) {
         "observedGeneration",
         "terminatingReplicas",
     ];
-    let parts = &["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
-    status::check_replicas(&At::root(object).get("status"), COUNTS, parts, errors);
+    let subset_counts = &["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
+    status::check_replicas(&At::root(object).get("status"), COUNTS, subset_counts, errors);
 }
 
 impl Strategy for ReplicaSetStrategy {
     fn set_defaults(&self, object: &mut Value) {
-        if let Some(spec) = map_of(object, "spec") {
+        if let Some(spec) = ensure_map(object, "spec") {
             default(spec, "replicas", 1);
         }
         if let Some(template) = object.at_mut("/spec/template") {
@@ -62,7 +62,7 @@ impl Strategy for ReplicaSetStrategy {
         validate::not_negative(object, "/spec/replicas", &mut errors);
         validate::not_negative(object, "/spec/minReadySeconds", &mut errors);
         if validate::workload_selector(object, &mut errors) {
-            errors.extend(validate_lasting_template(
+            errors.extend(validate_long_running_template(
                 &object["spec"]["template"],
                 "spec.template",
                 "ReplicaSet",
@@ -92,7 +92,7 @@ impl Strategy for ReplicaSetStrategy {
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {
-        warnings::of_workload(object, old, "spec.template")
+        warnings::for_workload(object, old, "spec.template")
     }
 
     fn columns(&self) -> &'static [Column] {

@@ -48,6 +48,6 @@ pub static RUNTIME_CLASS: Kind = Kind {
         AGE,
     ],
     cells: |object, now| vec![name(object), json!(text(object, "/handler")), age(object, now)],
-    warnings: warnings::of_runtime_class,
+    warnings: warnings::for_runtime_class,
     ..Kind::NEW
 };

@@ -13,13 +13,13 @@ use crate::object::{meta, text};
 const USER_VALUE_MAX: i64 = 1_000_000_000;
 const SYSTEM_PREFIX: &str = "system-";
 /// The built-in system PriorityClasses and their values.
-const SYSTEM: [(&str, i64); 2] =
+const SYSTEM_CLASSES: [(&str, i64); 2] =
     [("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)];
 
 /// Whether `name` is one of the built-in system PriorityClasses.
 #[must_use]
 pub fn is_system(name: &str) -> bool {
-    SYSTEM.iter().any(|(known, _)| *known == name)
+    SYSTEM_CLASSES.iter().any(|(system_name, _)| *system_name == name)
 }
 
 pub static PRIORITY_CLASS: Kind = Kind {
@@ -33,21 +33,21 @@ pub static PRIORITY_CLASS: Kind = Kind {
         let name = meta::name(object);
         let value = root.get("value");
         if name.starts_with(SYSTEM_PREFIX) {
-            let known = SYSTEM.iter().find(|(known, _)| *known == name);
-            let problem = match known {
+            let system_class = SYSTEM_CLASSES.iter().find(|(system_name, _)| *system_name == name);
+            let violation = match system_class {
                 None => Some(format!("{name} is not a known system priority class")),
-                Some((_, wanted)) if value.number() != Some(*wanted) => {
-                    Some(format!("value of {name} PriorityClass must be {wanted}"))
+                Some((_, expected)) if value.number() != Some(*expected) => {
+                    Some(format!("value of {name} PriorityClass must be {expected}"))
                 }
                 Some(_) if object["globalDefault"] == true => {
                     Some(format!("globalDefault of {name} PriorityClass must be false"))
                 }
                 Some(_) => None,
             };
-            if let Some(problem) = problem {
+            if let Some(violation) = violation {
                 let detail = format!(
                     "priority class names with '{SYSTEM_PREFIX}' prefix are reserved for system \
-                     use only. error: {problem}"
+                     use only. error: {violation}"
                 );
                 root.get("metadata.name").forbidden(detail, errors);
             }
@@ -61,7 +61,7 @@ pub static PRIORITY_CLASS: Kind = Kind {
     },
     // The generation is set on create and never incremented.
     create: |object, _now| meta::set(object, "generation", 1),
-    validated_once: true,
+    validate_on_create_only: true,
     validate_update: |new, old, errors| {
         let new = At::root(new);
         let old = At::root(old);

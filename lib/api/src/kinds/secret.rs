@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::{
     common::{AGE, NAME, age, column, default, name},
-    config_map::{BYTES_MAX, bytes_of, count_keys, validate_keys},
+    config_map::{BYTES_MAX, count_keys, decoded_bytes, validate_keys},
 };
 use crate::{
     check::validate::{IMMUTABLE, immutable},
@@ -23,14 +23,14 @@ const COLUMNS: &[Column] = &[
     AGE,
 ];
 
-const TLS: &str = "kubernetes.io/tls";
+const TLS_TYPE: &str = "kubernetes.io/tls";
 /// The start marker of a PEM block.
-const PEM: &[u8] = b"-----BEGIN ";
+const PEM_BEGIN: &[u8] = b"-----BEGIN ";
 /// Annotation with the name of the ServiceAccount that a token belongs to.
-const ACCOUNT: &str = "kubernetes.io/service-account.name";
+const SERVICE_ACCOUNT_NAME_ANNOTATION: &str = "kubernetes.io/service-account.name";
 
 /// The decoded value of `data[key]`, or `None` if it is missing or invalid base64.
-fn contents(secret: &Value, key: &str) -> Option<Vec<u8>> {
+fn decode_value(secret: &Value, key: &str) -> Option<Vec<u8>> {
     BASE64_STANDARD.decode(secret["data"].get(key)?.as_str()?).ok()
 }
 
@@ -40,12 +40,12 @@ fn check_type(secret: &Value, errors: &mut Vec<FieldError>) {
     let mut require = |key: &str| errors.push(FieldError::required(format!("data[{key}]"), ""));
     let lacks = |key: &str| secret["data"].get(key).is_none();
     match text(secret, "/type") {
-        TLS => ["tls.crt", "tls.key"].into_iter().filter(|key| lacks(key)).for_each(require),
+        TLS_TYPE => ["tls.crt", "tls.key"].into_iter().filter(|key| lacks(key)).for_each(require),
         "kubernetes.io/basic-auth" if lacks("username") && lacks("password") => {
             ["username", "password"].into_iter().for_each(require);
         }
         "kubernetes.io/ssh-auth"
-            if contents(secret, "ssh-privatekey").is_none_or(|key| key.is_empty()) =>
+            if decode_value(secret, "ssh-privatekey").is_none_or(|key| key.is_empty()) =>
         {
             require("ssh-privatekey");
         }
@@ -56,22 +56,26 @@ fn check_type(secret: &Value, errors: &mut Vec<FieldError>) {
         "kubernetes.io/dockercfg" => check_json(secret, ".dockercfg", errors),
         "kubernetes.io/dockerconfigjson" => check_json(secret, ".dockerconfigjson", errors),
         "kubernetes.io/service-account-token"
-            if meta::annotation(secret, ACCOUNT).is_none_or(str::is_empty) =>
+            if meta::annotation(secret, SERVICE_ACCOUNT_NAME_ANNOTATION)
+                .is_none_or(str::is_empty) =>
         {
-            errors.push(FieldError::required(format!("metadata.annotations[{ACCOUNT}]"), ""));
+            errors.push(FieldError::required(
+                format!("metadata.annotations[{SERVICE_ACCOUNT_NAME_ANNOTATION}]"),
+                "",
+            ));
         }
         _ => {}
     }
 }
 
 fn check_json(secret: &Value, key: &str, errors: &mut Vec<FieldError>) {
-    let bytes = contents(secret, key).unwrap_or_default();
+    let bytes = decode_value(secret, key).unwrap_or_default();
     if let Err(error) = serde_json::from_slice::<Map<String, Value>>(&bytes) {
-        let why = go_syntax_error(&error, &bytes);
+        let detail = go_syntax_error(&error, &bytes);
         errors.push(FieldError::invalid(
             format!("data[{key}]"),
             &json!("<secret contents redacted>"),
-            why,
+            detail,
         ));
     }
 }
@@ -83,9 +87,9 @@ impl Strategy for SecretStrategy {
         let Some(map) = object.as_object_mut() else { return };
         default(map, "type", "Opaque");
         // Merge `stringData` into `data`, overwriting existing keys.
-        if let Some(Value::Object(plain)) = map.remove("stringData") {
+        if let Some(Value::Object(string_data)) = map.remove("stringData") {
             let data = map.entry("data").or_insert_with(|| Value::Object(Map::new()));
-            for (key, value) in plain {
+            for (key, value) in string_data {
                 data[key] = json!(BASE64_STANDARD.encode(value.as_str().unwrap_or_default()));
             }
         }
@@ -94,7 +98,7 @@ impl Strategy for SecretStrategy {
     fn validate(&self, object: &Value) -> Vec<FieldError> {
         let mut errors = Vec::new();
         validate_keys(object, "data", &mut errors);
-        if bytes_of(object, "data") > BYTES_MAX {
+        if decoded_bytes(object, "data") > BYTES_MAX {
             errors.push(FieldError::too_long("data", BYTES_MAX));
         }
         for (key, value) in object["data"].as_object().into_iter().flatten() {
@@ -126,14 +130,18 @@ impl Strategy for SecretStrategy {
     }
 
     fn warnings(&self, object: &Value, _old: Option<&Value>) -> Vec<String> {
-        let is_tls = text(object, "/type") == TLS;
-        let input = |key: &str, what: &str| {
-            let has_pem = contents(object, key)
-                .is_some_and(|bytes| bytes.windows(PEM.len()).any(|start| start == PEM));
+        let is_tls = text(object, "/type") == TLS_TYPE;
+        let missing_pem_warning = |key: &str, description: &str| {
+            let has_pem = decode_value(object, key).is_some_and(|bytes| {
+                bytes.windows(PEM_BEGIN.len()).any(|start| start == PEM_BEGIN)
+            });
             (is_tls && !has_pem)
-                .then(|| format!("tls: failed to find any PEM data in {what} input"))
+                .then(|| format!("tls: failed to find any PEM data in {description} input"))
         };
-        input("tls.crt", "certificate").or_else(|| input("tls.key", "key")).into_iter().collect()
+        missing_pem_warning("tls.crt", "certificate")
+            .or_else(|| missing_pem_warning("tls.key", "key"))
+            .into_iter()
+            .collect()
     }
 
     fn selectable_fields(&self) -> &'static [&'static str] {
@@ -169,8 +177,8 @@ mod tests {
 
     #[test]
     fn built_in_secret_types_require_their_keys() {
-        let none: [&str; 0] = [];
-        assert_eq!(errors("basic-auth", &[("password", "")]), none);
+        let no_errors: [&str; 0] = [];
+        assert_eq!(errors("basic-auth", &[("password", "")]), no_errors);
         assert_eq!(
             errors("basic-auth", &[]),
             ["data[username]: Required value", "data[password]: Required value"]
@@ -180,10 +188,10 @@ mod tests {
             ["data[ssh-privatekey]: Required value"]
         );
         assert_eq!(errors("tls", &[("tls.crt", "")]), ["data[tls.key]: Required value"]);
-        assert_eq!(errors("dockerconfigjson", &[(".dockerconfigjson", "{}")]), none);
-        let wrong = errors("dockerconfigjson", &[(".dockerconfigjson", "{")]);
+        assert_eq!(errors("dockerconfigjson", &[(".dockerconfigjson", "{}")]), no_errors);
+        let invalid = errors("dockerconfigjson", &[(".dockerconfigjson", "{")]);
         assert_eq!(
-            wrong,
+            invalid,
             ["data[.dockerconfigjson]: Invalid value: \"<secret contents redacted>\": unexpected \
               end of JSON input"]
         );
@@ -196,15 +204,15 @@ mod tests {
         let secret =
             |bytes: usize| json!({"data": {"release": BASE64_STANDARD.encode("x".repeat(bytes))}});
         assert_eq!(SecretStrategy.validate(&secret(BYTES_MAX)), vec![]);
-        let found = SecretStrategy.validate(&secret(BYTES_MAX + 1));
-        assert_eq!(found[0].to_string(), "data: Too long: may not be more than 1048576 bytes");
+        let actual = SecretStrategy.validate(&secret(BYTES_MAX + 1));
+        assert_eq!(actual[0].to_string(), "data: Too long: may not be more than 1048576 bytes");
     }
 
     #[test]
     fn tls_secret_without_pem_data_produces_warning() {
         let warnings = |certificate: &str| {
             let data = json!({ "tls.crt": BASE64_STANDARD.encode(certificate), "tls.key": "" });
-            SecretStrategy.warnings(&json!({ "type": TLS, "data": data }), None)
+            SecretStrategy.warnings(&json!({ "type": TLS_TYPE, "data": data }), None)
         };
         assert_eq!(
             warnings("a certificate"),

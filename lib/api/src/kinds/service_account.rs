@@ -15,16 +15,17 @@ use crate::{
 
 const COLUMNS: &[Column] = &[NAME, AGE];
 
-/// Minimum and maximum lifetime of a token requested by a projected volume or a CSI driver.
-const TOKEN_SECONDS: (i64, i64) = (600, 1 << 32);
+/// Minimum lifetime of a token requested by a projected volume or a CSI driver.
+const TOKEN_SECONDS_MIN: i64 = 600;
+const TOKEN_SECONDS_MAX: i64 = 1 << 32;
 
 /// Validates a token's `expirationSeconds`.
-pub(super) fn check_token_life(seconds: &At<'_>, errors: &mut Errors) {
+pub(super) fn check_token_expiration(seconds: &At<'_>, errors: &mut Errors) {
     match seconds.number() {
-        Some(number) if number < TOKEN_SECONDS.0 => {
+        Some(number) if number < TOKEN_SECONDS_MIN => {
             seconds.invalid("may not specify a duration less than 10 minutes", errors);
         }
-        Some(number) if number > TOKEN_SECONDS.1 => {
+        Some(number) if number > TOKEN_SECONDS_MAX => {
             seconds.invalid("may not specify a duration larger than 2^32 seconds", errors);
         }
         _ => {}
@@ -34,7 +35,7 @@ pub(super) fn check_token_life(seconds: &At<'_>, errors: &mut Errors) {
 pub struct ServiceAccountStrategy;
 
 /// Drops every field except `name` from the Secret references.
-fn keep_names(object: &mut Value) {
+fn clean_secret_references(object: &mut Value) {
     for secret in items_mut(object, "/secrets").filter_map(Value::as_object_mut) {
         secret.retain(|field, _| field == "name");
     }
@@ -42,11 +43,11 @@ fn keep_names(object: &mut Value) {
 
 impl Strategy for ServiceAccountStrategy {
     fn prepare_for_create(&self, object: &mut Value, _now: Timestamp) {
-        keep_names(object);
+        clean_secret_references(object);
     }
 
     fn prepare_for_update(&self, new: &mut Value, _old: &Value) {
-        keep_names(new);
+        clean_secret_references(new);
     }
 
     fn validate(&self, _object: &Value) -> Vec<FieldError> {
@@ -58,7 +59,7 @@ impl Strategy for ServiceAccountStrategy {
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {
-        warnings::of_service_account(object, old)
+        warnings::for_service_account(object, old)
     }
 
     fn columns(&self) -> &'static [Column] {

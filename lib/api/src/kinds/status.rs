@@ -11,22 +11,24 @@ use crate::{
 
 const REASON_BYTES_MAX: usize = 1024;
 const MESSAGE_BYTES_MAX: usize = 32 * 1024;
-const REASON: &str = "a condition reason must start with alphabetic character, optionally \
-                      followed by a string of alphanumeric characters or '_,:', and must end with \
-                      an alphanumeric character or '_' (e.g. 'my_name',  or 'MY_NAME',  or \
-                      'MyName',  or 'ReasonA,ReasonB',  or 'ReasonA:ReasonB', regex used for \
-                      validation is '[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?')";
+const INVALID_REASON_DETAIL: &str = "a condition reason must start with alphabetic character, \
+                                     optionally followed by a string of alphanumeric characters or \
+                                     '_,:', and must end with an alphanumeric character or '_' \
+                                     (e.g. 'my_name',  or 'MY_NAME',  or 'MyName',  or \
+                                     'ReasonA,ReasonB',  or 'ReasonA:ReasonB', regex used for \
+                                     validation is '[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?')";
 
-/// Validates replica counts: `counts` must be non-negative, and `parts` must not exceed `replicas`.
+/// Validates replica counts: `counts` must be non-negative, and `subset_counts` must not exceed
+/// `replicas`.
 pub(super) fn check_replicas(
     status: &At<'_>,
     counts: &[&str],
-    parts: &[&str],
+    subset_counts: &[&str],
     errors: &mut Errors,
 ) {
     counts.iter().for_each(|field| status.get(field).not_negative(errors));
     let number = |field: &str| status.get(field).number().unwrap_or(0);
-    for field in parts.iter().filter(|field| number(field) > number("replicas")) {
+    for field in subset_counts.iter().filter(|field| number(field) > number("replicas")) {
         status.get(field).quote(
             &json!(number(field)),
             "cannot be greater than status.replicas",
@@ -44,11 +46,15 @@ pub(super) fn check_replicas(
 }
 
 /// Rejects a decrease of `status.collisionCount`.
-pub(super) fn check_collisions(new: &Value, old: &Value, errors: &mut Errors) {
+pub(super) fn check_collision_count(new: &Value, old: &Value, errors: &mut Errors) {
     let count = |object: &Value| object["status"]["collisionCount"].as_i64();
     if count(new) < count(old) {
-        let left = json!(count(new).unwrap_or(0));
-        At::root(new).get("status.collisionCount").quote(&left, "cannot be decremented", errors);
+        let new_count = json!(count(new).unwrap_or(0));
+        At::root(new).get("status.collisionCount").quote(
+            &new_count,
+            "cannot be decremented",
+            errors,
+        );
     }
 }
 
@@ -86,18 +92,18 @@ pub(super) fn check_conditions(conditions: &At<'_>, errors: &mut Errors) {
         }
         if reason.is_empty() {
             reason.required("", errors);
-        } else if !is_reason(reason.text()) {
-            reason.invalid(REASON, errors);
+        } else if !is_valid_reason(reason.text()) {
+            reason.invalid(INVALID_REASON_DETAIL, errors);
         }
         reason.max_bytes(REASON_BYTES_MAX, errors);
         message.max_bytes(MESSAGE_BYTES_MAX, errors);
     }
 }
 
-fn is_reason(text: &str) -> bool {
-    let inner = |byte: u8| byte.is_ascii_alphanumeric() || b"_,:".contains(&byte);
+fn is_valid_reason(text: &str) -> bool {
+    let is_allowed_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_,:".contains(&byte);
     text.starts_with(|first: char| first.is_ascii_alphabetic())
-        && text.bytes().all(inner)
+        && text.bytes().all(is_allowed_byte)
         && !text.ends_with([',', ':'])
 }
 
@@ -120,26 +126,26 @@ mod tests {
             texts(&json!({"replicas": 2, "readyReplicas": 2, "availableReplicas": 1}), check),
             Vec::<String>::new()
         );
-        let wrong = texts(&json!({"replicas": 1, "readyReplicas": 2}), check);
+        let invalid = texts(&json!({"replicas": 1, "readyReplicas": 2}), check);
         assert_eq!(
-            wrong,
+            invalid,
             ["status.readyReplicas: Invalid value: 2: cannot be greater than status.replicas"]
         );
     }
 
     #[test]
     fn condition_requires_valid_status_time_and_reason() {
-        let good = json!({
+        let valid = json!({
             "type": "Ready",
             "status": "True",
             "reason": "All,Good",
             "lastTransitionTime": "2026-01-01T00:00:00Z",
         });
-        assert_eq!(texts(&json!([good]), check_conditions), Vec::<String>::new());
-        let wrong = texts(
+        assert_eq!(texts(&json!([valid]), check_conditions), Vec::<String>::new());
+        let invalid = texts(
             &json!([{"type": "Ready", "status": "Yes", "reason": "all good"}]),
             check_conditions,
         );
-        assert_eq!(wrong.len(), 3, "{wrong:?}");
+        assert_eq!(invalid.len(), 3, "{invalid:?}");
     }
 }

@@ -14,21 +14,21 @@ use crate::{
 
 /// Supported AdmissionReview and ConversionReview versions.
 const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
-const FORM: &str = "; desired format: https://host[/path]";
+const URL_FORMAT_HINT: &str = "; desired format: https://host[/path]";
 
 /// Validates a `clientConfig`.
-pub fn check(client: &At<'_>, errors: &mut Errors) {
-    let url = client.get("url");
-    let service = client.get("service");
+pub fn check(client_config: &At<'_>, errors: &mut Errors) {
+    let url = client_config.get("url");
+    let service = client_config.get("service");
     match (url.is_set(), service.is_set()) {
         (false, false) | (true, true) => {
-            client.required("exactly one of url or service is required", errors)
+            client_config.required("exactly one of url or service is required", errors)
         }
         (true, false) => check_url(&url, errors),
         (false, true) => {
             // Kubernetes v1.36 swaps the error paths of these two fields.
-            for (field, shown) in [("namespace", "name"), ("name", "namespace")] {
-                service.get(field).with_path(service.get(shown).path).must_be_set(errors);
+            for (field, reported_field) in [("namespace", "name"), ("name", "namespace")] {
+                service.get(field).with_path(service.get(reported_field).path).must_be_set(errors);
             }
             let port = service.get("port");
             if port.number().is_some_and(|number| !(1..=65_535).contains(&number)) {
@@ -39,11 +39,11 @@ pub fn check(client: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Validates the review versions that a webhook accepts. `missing` is the error detail for an empty
-/// list.
-pub fn check_versions(versions: &At<'_>, missing: &str, errors: &mut Errors) {
+/// Validates the review versions that a webhook accepts. `missing_detail` is the error detail for
+/// an empty list.
+pub fn check_versions(versions: &At<'_>, missing_detail: &str, errors: &mut Errors) {
     if versions.is_empty() {
-        return versions.required(missing, errors);
+        return versions.required(missing_detail, errors);
     }
     let mut seen = BTreeSet::new();
     for version in versions.each() {
@@ -53,7 +53,7 @@ pub fn check_versions(versions: &At<'_>, missing: &str, errors: &mut Errors) {
             version.invalid("duplicate version", errors);
         }
     }
-    if !REVIEW_VERSIONS.iter().any(|known| seen.contains(known)) {
+    if !REVIEW_VERSIONS.iter().any(|supported| seen.contains(supported)) {
         versions.invalid("must include at least one of v1, v1beta1", errors);
     }
 }
@@ -65,19 +65,19 @@ fn check_url(url: &At<'_>, errors: &mut Errors) {
     let authority = rest.split('/').next().unwrap_or_default();
     let (user, host) =
         authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
-    let mut refuse = |quoted: &str, detail: &str| url.quote(&json!(quoted), detail, errors);
+    let mut reject = |bad_value: &str, detail: &str| url.quote(&json!(bad_value), detail, errors);
     if scheme != "https" {
-        refuse(scheme, &format!("'https' is the only allowed URL scheme{FORM}"));
+        reject(scheme, &format!("'https' is the only allowed URL scheme{URL_FORMAT_HINT}"));
     }
     if host.is_empty() {
-        refuse(host, &format!("host must be specified{FORM}"));
+        reject(host, &format!("host must be specified{URL_FORMAT_HINT}"));
     }
     if let Some(user) = user {
-        refuse(user, "user information is not permitted in the URL");
+        reject(user, "user information is not permitted in the URL");
     }
     for (part, name) in [(fragment, "fragments"), (query, "query parameters")] {
         if !part.is_empty() {
-            refuse(part, &format!("{name} are not permitted in the URL"));
+            reject(part, &format!("{name} are not permitted in the URL"));
         }
     }
 }
@@ -95,9 +95,9 @@ fn check_path(path: &At<'_>, errors: &mut Errors) {
         path.invalid("must start with a '/'", errors);
     }
     // The first character is skipped even if it is not a slash.
-    let mut letters = text.chars();
-    letters.next();
-    let rest = letters.as_str();
+    let mut chars = text.chars();
+    chars.next();
+    let rest = chars.as_str();
     for (index, segment) in rest.strip_suffix('/').unwrap_or(rest).split('/').enumerate() {
         if segment.is_empty() {
             path.invalid(format!("segment[{index}] may not be empty"), errors);
@@ -140,14 +140,14 @@ mod tests {
     #[test]
     fn url_must_be_https_without_user_query_or_fragment() {
         assert_eq!(errors_of(check_url, &json!("https://a.example:8443/x")), Vec::<String>::new());
-        let wanted = [
+        let expected = [
             "c: Invalid value: \"http\": 'https' is the only allowed URL scheme; desired format: \
              https://host[/path]",
             "c: Invalid value: \"u\": user information is not permitted in the URL",
             "c: Invalid value: \"c\": fragments are not permitted in the URL",
             "c: Invalid value: \"b\": query parameters are not permitted in the URL",
         ];
-        assert_eq!(errors_of(check_url, &json!("http://u@a?b#c")), wanted);
+        assert_eq!(errors_of(check_url, &json!("http://u@a?b#c")), expected);
         assert_eq!(
             errors_of(check, &json!({"service": {"name": "s"}})),
             ["c.service.name: Required value"]

@@ -9,8 +9,8 @@ use super::{
 };
 use crate::{
     kinds::pod::{
-        requirements::may_be_devices,
-        resources::{Amounts, amounts, pod_takes},
+        requirements::may_be_dra_backed,
+        resources::{Amounts, amounts, pod_resources_during_resize},
     },
     object::{Pointer, meta, text},
 };
@@ -94,9 +94,9 @@ impl<'a> Evaluator<'a> {
             ("", "pods") => {
                 POD_RESOURCES.contains(&name)
                     || name.starts_with("hugepages-")
-                    || name
-                        .strip_prefix("requests.")
-                        .is_some_and(|rest| rest.starts_with("hugepages-") || may_be_devices(rest))
+                    || name.strip_prefix("requests.").is_some_and(|rest| {
+                        rest.starts_with("hugepages-") || may_be_dra_backed(rest)
+                    })
             }
             ("", "services") => SERVICE_RESOURCES.contains(&name),
             ("", "persistentvolumeclaims") => {
@@ -106,7 +106,7 @@ impl<'a> Evaluator<'a> {
             }
             ("resource.k8s.io", "resourceclaims") => {
                 name.ends_with(DEVICES)
-                    || name.strip_prefix("requests.").is_some_and(may_be_devices)
+                    || name.strip_prefix("requests.").is_some_and(may_be_dra_backed)
             }
             ("", plural) => COUNTED_BY_PLURAL.contains(&plural) && name == plural,
             _ => false,
@@ -192,8 +192,8 @@ pub fn is_charged(pod: &Value, now: Timestamp) -> bool {
 fn add_pod(list: &mut List, pod: &Value) {
     list.add("pods", Amount::of(1));
     let spec = &pod["spec"];
-    let requests = pod_takes(pod, "requests");
-    let limits = pod_takes(pod, "limits");
+    let requests = pod_resources_during_resize(pod, "requests");
+    let limits = pod_resources_during_resize(pod, "limits");
     let amount = |amounts: &Amounts, field: &str, name: &str| {
         amounts
             .get(name)
@@ -206,7 +206,7 @@ fn add_pod(list: &mut List, pod: &Value) {
         if native {
             list.add(name, request);
         }
-        if native || may_be_devices(name) {
+        if native || may_be_dra_backed(name) {
             list.add(&format!("requests.{name}"), request);
         }
     }

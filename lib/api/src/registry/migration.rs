@@ -73,7 +73,7 @@ impl Resource {
         let (mut object, _) = walk_value(object, type_, Dialect::Json);
         self.stored().strategy.set_defaults(&mut object);
         if *storage_key == SERVICES {
-            service::complete_older(&mut object);
+            service::complete_pre_dual_stack(&mut object);
         } else if *storage_key == PERSISTENT_VOLUME_CLAIMS {
             default_data_source_ref(&mut object);
         }

@@ -15,7 +15,7 @@ use crate::{
 
 const OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
 /// Operations that a mutating policy can match. DELETE has no object to mutate.
-const MUTATED: &[&str] = &["*", "CONNECT", "CREATE", "UPDATE"];
+const MUTATING_OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "UPDATE"];
 const CONDITIONS_MAX: usize = 64;
 /// Name suffix reserved for configurations loaded from static manifests.
 const STATIC_MANIFEST_SUFFIX: &str = ".static.k8s.io";
@@ -50,7 +50,7 @@ pub(super) fn set_rule_defaults(rule: &mut Value) {
 }
 
 /// Validates a `MatchResources`.
-pub(super) fn check_resources(resources: &At<'_>, errors: &mut Errors) {
+pub(super) fn check_match_resources(resources: &At<'_>, errors: &mut Errors) {
     resources.get("matchPolicy").string_one_of(MATCH_POLICIES, errors);
     for selector in ["namespaceSelector", "objectSelector"].map(|field| resources.get(field)) {
         if selector.is_absent() {
@@ -82,49 +82,52 @@ pub(super) fn check_rule(rule: &At<'_>, errors: &mut Errors) {
     for version in rule.items("apiVersions").filter(|version| version.is_empty()) {
         version.required("", errors);
     }
-    check_names(&rule.get("resources"), errors);
+    check_resource_names(&rule.get("resources"), errors);
     rule.get("scope").one_of(&["*", "Cluster", "Namespaced"], errors);
 }
 
 /// Validates resource and subresource names, rejecting entries that a wildcard already covers.
-fn check_names(resources: &At<'_>, errors: &mut Errors) {
+fn check_resource_names(resources: &At<'_>, errors: &mut Errors) {
     if resources.is_empty() {
         resources.required("", errors);
     }
-    let mut wholes = BTreeSet::new();
-    let mut parts = BTreeSet::new();
-    let mut is_last_plain = false;
+    let mut resources_with_wildcard = BTreeSet::new();
+    let mut subresources_with_wildcard = BTreeSet::new();
+    let mut last_resource_is_specific = false;
     for at in resources.each() {
-        let Some((resource, part)) = at.text().split_once('/') else {
+        let Some((resource, subresource)) = at.text().split_once('/') else {
             match at.text() {
                 "" => at.required("", errors),
                 // As in Kubernetes, only the last entry without a subresource is checked for a
                 // conflict with `*`.
-                name => is_last_plain = name != "*",
+                name => last_resource_is_specific = name != "*",
             }
             continue;
         };
-        if wholes.contains(resource) {
+        if resources_with_wildcard.contains(resource) {
             at.invalid(
                 format!("if '{resource}/*' is present, must not specify {}", at.text()),
                 errors,
             );
         }
-        if parts.contains(part) {
-            at.invalid(format!("if '*/{part}' is present, must not specify {}", at.text()), errors);
+        if subresources_with_wildcard.contains(subresource) {
+            at.invalid(
+                format!("if '*/{subresource}' is present, must not specify {}", at.text()),
+                errors,
+            );
         }
-        if part == "*" {
-            wholes.insert(resource);
+        if subresource == "*" {
+            resources_with_wildcard.insert(resource);
         }
         if resource == "*" {
-            parts.insert(part);
+            subresources_with_wildcard.insert(subresource);
         }
     }
     let has = |name: &str| resources.each().any(|at| at.text() == name);
     if has("*/*") && resources.len() > 1 {
         resources.invalid("if '*/*' is present, must not specify other resources", errors);
     }
-    if has("*") && is_last_plain {
+    if has("*") && last_resource_is_specific {
         resources.invalid(
             "if '*' is present, must not specify other resources without subresources",
             errors,
@@ -132,26 +135,26 @@ fn check_names(resources: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn check_wildcard_list(words: &At<'_>, what: &str, errors: &mut Errors) {
-    if words.is_empty() {
-        words.required("", errors);
-    } else if words.len() > 1 && words.each().any(|word| word.text() == "*") {
-        words.invalid(format!("if '*' is present, must not specify other {what}"), errors);
+fn check_wildcard_list(list: &At<'_>, description: &str, errors: &mut Errors) {
+    if list.is_empty() {
+        list.required("", errors);
+    } else if list.len() > 1 && list.each().any(|item| item.text() == "*") {
+        list.invalid(format!("if '*' is present, must not specify other {description}"), errors);
     }
 }
 
 /// Rejects operations that a mutating policy cannot match.
-pub(super) fn check_mutated(resources: &At<'_>, errors: &mut Errors) {
+pub(super) fn check_mutating_operations(resources: &At<'_>, errors: &mut Errors) {
     for operation in resources.items("resourceRules").flat_map(|rule| rule.items("operations")) {
         operation
             .with_path(format!("{}.resourceRules.operations", resources.path))
-            .one_of(MUTATED, errors);
+            .one_of(MUTATING_OPERATIONS, errors);
     }
 }
 
 /// Compiles and type-checks an expression. Returns its type, or records the error and returns
 /// `None`.
-pub(super) fn compiles(
+pub(super) fn check_expression(
     expression: &At<'_>,
     scope: &Scope,
     returns: Returns,
@@ -170,7 +173,7 @@ pub(super) fn check_conditions(conditions: &At<'_>, scope: &Scope, errors: &mut 
         if expression.text().trim().is_empty() {
             expression.required("", errors);
         } else {
-            compiles(&expression, scope, Returns::Bool, errors);
+            check_expression(&expression, scope, Returns::Bool, errors);
         }
         if name.must_be_set(errors) {
             names::qualified_name(name.text())
@@ -197,7 +200,7 @@ mod tests {
     fn resources_covered_by_a_wildcard_are_rejected() {
         let error_of = |resources: Value| {
             let mut errors = Vec::new();
-            check_names(&At::new(&resources, "r"), &mut errors);
+            check_resource_names(&At::new(&resources, "r"), &mut errors);
             errors.iter().map(|error| error.detail.clone()).collect::<Vec<_>>()
         };
         for good in [

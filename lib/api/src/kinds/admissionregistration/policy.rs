@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use kontiki_cel::Type;
 use serde_json::{Value, json};
 
-use super::matching::{self, FAILURE_POLICIES, compiles};
+use super::matching::{self, FAILURE_POLICIES, check_expression};
 use crate::{
     cel::{Returns, Scope},
     check::{At, Errors},
     kinds::{
-        common::{AGE, NAME, age, column, default, items, map_of, name},
+        common::{AGE, NAME, age, column, default, ensure_map, items, name},
         kind::Kind,
         status::check_conditions,
     },
@@ -25,13 +25,14 @@ use crate::{
 const REASONS: &[&str] = &["Forbidden", "Invalid", "RequestEntityTooLarge"];
 const AUDIT_ANNOTATIONS_MAX: usize = 20;
 /// Maximum length of an audit annotation's `valueExpression`.
-const VALUE_BYTES_MAX: usize = 5 * 1024;
-const NEITHER: &str = "validations or auditAnnotations must contain at least one item";
+const VALUE_EXPRESSION_BYTES_MAX: usize = 5 * 1024;
+const VALIDATION_OR_ANNOTATION_REQUIRED: &str =
+    "validations or auditAnnotations must contain at least one item";
 const PARAM_KIND: Column =
     column("ParamKind", "string", 0, "Kind of the policy's parameter objects.");
 
 pub static VALIDATING_ADMISSION_POLICY: Kind = Kind {
-    status_keeps: crate::strategy::USER_METADATA,
+    metadata_kept_by_status: crate::strategy::USER_METADATA,
     validate_status: |new, _old, errors| {
         let status = At::root(new).get("status");
         let warnings = status.items("typeChecking.expressionWarnings");
@@ -45,15 +46,17 @@ pub static VALIDATING_ADMISSION_POLICY: Kind = Kind {
         let validations = spec.get("validations");
         let annotations = spec.get("auditAnnotations");
         if validations.is_empty() && annotations.is_empty() {
-            validations.required(NEITHER, errors);
-            annotations.required(NEITHER, errors);
+            validations.required(VALIDATION_OR_ANNOTATION_REQUIRED, errors);
+            annotations.required(VALIDATION_OR_ANNOTATION_REQUIRED, errors);
         }
         validations.each().for_each(|validation| check_validation(&validation, &scope, errors));
-        check_annotations(&annotations, meta::name(object), &scope, errors);
+        check_audit_annotations(&annotations, meta::name(object), &scope, errors);
         scope.authorizer = false;
-        for computed in validations.each().map(|validation| validation.get("messageExpression")) {
-            if !computed.text().trim().is_empty() {
-                compiles(&computed, &scope, Returns::Text, errors);
+        for message_expression in
+            validations.each().map(|validation| validation.get("messageExpression"))
+        {
+            if !message_expression.text().trim().is_empty() {
+                check_expression(&message_expression, &scope, Returns::Text, errors);
             }
         }
     },
@@ -65,7 +68,7 @@ pub static VALIDATING_ADMISSION_POLICY: Kind = Kind {
         AGE,
     ],
     cells: |object, now| cells(object, "/spec/validations", now),
-    ..Kind::COUNTED_WITH_STATUS
+    ..Kind::WITH_GENERATION_AND_STATUS
 };
 
 pub static MUTATING_ADMISSION_POLICY: Kind = Kind {
@@ -74,15 +77,15 @@ pub static MUTATING_ADMISSION_POLICY: Kind = Kind {
         let spec = At::root(object).get("spec");
         let mut scope = check_common(&spec, errors);
         scope.constructs = true;
-        matching::check_mutated(&spec.get("matchConstraints"), errors);
+        matching::check_mutating_operations(&spec.get("matchConstraints"), errors);
         let mutations = spec.get("mutations");
         if mutations.is_empty() {
             mutations.required("mutations must contain at least one item", errors);
         }
         for mutation in mutations.each() {
-            let before = errors.len();
+            let errors_before = errors.len();
             mutation.get("patchType").required_one_of(&["ApplyConfiguration", "JSONPatch"], errors);
-            if errors.len() > before {
+            if errors.len() > errors_before {
                 continue;
             }
             for (type_, field) in
@@ -106,7 +109,7 @@ pub static MUTATING_ADMISSION_POLICY: Kind = Kind {
                             } else {
                                 Returns::Configuration
                             };
-                            compiles(&expression, &scope, returns, errors);
+                            check_expression(&expression, &scope, returns, errors);
                         }
                     }
                     (false, false) => {}
@@ -118,7 +121,7 @@ pub static MUTATING_ADMISSION_POLICY: Kind = Kind {
     warnings: matching::warnings,
     columns: &[NAME, column("Mutations", "integer", 0, "Number of mutations."), PARAM_KIND, AGE],
     cells: |object, now| cells(object, "/spec/mutations", now),
-    ..Kind::COUNTED
+    ..Kind::WITH_GENERATION
 };
 
 pub static VALIDATING_ADMISSION_POLICY_BINDING: Kind = Kind {
@@ -141,18 +144,18 @@ pub static VALIDATING_ADMISSION_POLICY_BINDING: Kind = Kind {
             actions.invalid(detail, errors);
         }
     },
-    ..MUTATING_BINDING
+    ..BINDING_BASE
 };
 
 pub static MUTATING_ADMISSION_POLICY_BINDING: Kind = Kind {
     validate: |object, errors| {
         check_binding(object, errors);
-        matching::check_mutated(&At::root(object).get("spec.matchResources"), errors);
+        matching::check_mutating_operations(&At::root(object).get("spec.matchResources"), errors);
     },
-    ..MUTATING_BINDING
+    ..BINDING_BASE
 };
 
-const MUTATING_BINDING: Kind = Kind {
+const BINDING_BASE: Kind = Kind {
     defaults: |object| {
         if let Some(resources) = object.at_mut("/spec/matchResources") {
             matching::set_defaults(resources);
@@ -170,18 +173,18 @@ const MUTATING_BINDING: Kind = Kind {
         vec![
             name(object),
             json!(text(object, "/spec/policyName")),
-            json!(param_name(object)),
+            json!(format_param_ref(object)),
             age(object, now),
         ]
     },
-    ..Kind::COUNTED
+    ..Kind::WITH_GENERATION
 };
 
 fn set_defaults(object: &mut Value) {
     if let Some(resources) = object.at_mut("/spec/matchConstraints") {
         matching::set_defaults(resources);
     }
-    if let Some(spec) = map_of(object, "spec") {
+    if let Some(spec) = ensure_map(object, "spec") {
         default(spec, "failurePolicy", "Fail");
     }
 }
@@ -191,19 +194,24 @@ fn check_common(spec: &At<'_>, errors: &mut Errors) -> Scope {
     spec.get("failurePolicy").string_one_of(FAILURE_POLICIES, errors);
     let kind = spec.get("paramKind");
     if kind.is_set() {
-        let version = kind.get("apiVersion");
-        if version.must_be_set(errors) {
-            let text = version.text();
-            let (group, own) = text.split_once('/').unwrap_or(("", text));
-            if own.contains('/') {
-                version.invalid(format!("unexpected GroupVersion string: {text}"), errors);
+        let api_version = kind.get("apiVersion");
+        if api_version.must_be_set(errors) {
+            let text = api_version.text();
+            let (group, version_name) = text.split_once('/').unwrap_or(("", text));
+            if version_name.contains('/') {
+                api_version.invalid(format!("unexpected GroupVersion string: {text}"), errors);
             } else {
                 if !group.is_empty() {
-                    check_part(&version, group, names::dns_subdomain, errors);
+                    check_api_version_part(&api_version, group, names::dns_subdomain, errors);
                 }
-                match own {
-                    "" => version.invalid("version must be specified", errors),
-                    own => check_part(&version, own, names::dns_1035_label, errors),
+                match version_name {
+                    "" => api_version.invalid("version must be specified", errors),
+                    version_name => check_api_version_part(
+                        &api_version,
+                        version_name,
+                        names::dns_1035_label,
+                        errors,
+                    ),
                 }
             }
         }
@@ -218,7 +226,7 @@ fn check_common(spec: &At<'_>, errors: &mut Errors) -> Scope {
     }
     let constraints = spec.get("matchConstraints");
     if constraints.must_be_set(errors) {
-        matching::check_resources(&constraints, errors);
+        matching::check_match_resources(&constraints, errors);
         if constraints.get("resourceRules").is_empty() {
             constraints.get("resourceRules").required("", errors);
         }
@@ -239,7 +247,8 @@ fn check_common(spec: &At<'_>, errors: &mut Errors) -> Scope {
         } else {
             // Declare an invalid variable as `dyn`, so that its error is reported once instead of
             // at every use.
-            let type_ = compiles(&expression, &scope, Returns::Any, errors).unwrap_or(Type::Dyn);
+            let type_ =
+                check_expression(&expression, &scope, Returns::Any, errors).unwrap_or(Type::Dyn);
             scope.declare(name.text(), type_);
         }
     }
@@ -247,7 +256,12 @@ fn check_common(spec: &At<'_>, errors: &mut Errors) -> Scope {
 }
 
 /// Validates the group or version of an `apiVersion`, joining all violations into one error.
-fn check_part(version: &At<'_>, part: &str, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
+fn check_api_version_part(
+    version: &At<'_>,
+    part: &str,
+    rule: fn(&str) -> Vec<String>,
+    errors: &mut Errors,
+) {
     let reasons = rule(part);
     if !reasons.is_empty() {
         version.quote(&json!(part), reasons.join(","), errors);
@@ -255,14 +269,14 @@ fn check_part(version: &At<'_>, part: &str, rule: fn(&str) -> Vec<String>, error
 }
 
 fn check_validation(validation: &At<'_>, scope: &Scope, errors: &mut Errors) {
-    let [expression, message, computed] =
+    let [expression, message, message_expression] =
         ["expression", "message", "messageExpression"].map(|field| validation.get(field));
     if expression.text().trim().is_empty() {
         expression.required("expression is not specified", errors);
     } else {
-        compiles(&expression, scope, Returns::Bool, errors);
+        check_expression(&expression, scope, Returns::Bool, errors);
     }
-    for at in [&computed, &message] {
+    for at in [&message_expression, &message] {
         if !at.is_empty() && at.text().trim().is_empty() {
             at.invalid("must be non-empty if specified", errors);
         }
@@ -273,7 +287,7 @@ fn check_validation(validation: &At<'_>, scope: &Scope, errors: &mut Errors) {
     validation.get("reason").one_of(REASONS, errors);
 }
 
-fn check_annotations(annotations: &At<'_>, name: &str, scope: &Scope, errors: &mut Errors) {
+fn check_audit_annotations(annotations: &At<'_>, name: &str, scope: &Scope, errors: &mut Errors) {
     if annotations.len() > AUDIT_ANNOTATIONS_MAX {
         annotations.invalid(
             format!("must not have more than {AUDIT_ANNOTATIONS_MAX} auditAnnotations"),
@@ -285,19 +299,22 @@ fn check_annotations(annotations: &At<'_>, name: &str, scope: &Scope, errors: &m
         let key = annotation.get("key");
         let value = annotation.get("valueExpression");
         // The audit event's annotation key is prefixed with the policy name.
-        let whole = format!("{name}/{}", key.text());
-        names::qualified_name(&whole)
+        let qualified_key = format!("{name}/{}", key.text());
+        names::qualified_name(&qualified_key)
             .into_iter()
-            .for_each(|reason| key.quote(&json!(whole), reason, errors));
+            .for_each(|reason| key.quote(&json!(qualified_key), reason, errors));
         if !seen.insert(key.text().to_owned()) {
             key.duplicate(errors);
         }
         if value.text().trim().is_empty() {
             value.required("valueExpression is not specified", errors);
-        } else if value.text().trim().len() > VALUE_BYTES_MAX {
-            value.required(&format!("must not exceed {VALUE_BYTES_MAX} bytes in length"), errors);
+        } else if value.text().trim().len() > VALUE_EXPRESSION_BYTES_MAX {
+            value.required(
+                &format!("must not exceed {VALUE_EXPRESSION_BYTES_MAX} bytes in length"),
+                errors,
+            );
         } else {
-            compiles(&value, scope, Returns::TextOrNull, errors);
+            check_expression(&value, scope, Returns::TextOrNull, errors);
         }
     }
 }
@@ -307,25 +324,25 @@ fn check_binding(object: &Value, errors: &mut Errors) {
     spec.get("policyName").require_valid_name(names::dns_subdomain, errors);
     let reference = spec.get("paramRef");
     if reference.is_set() {
-        let own = reference.get("name");
+        let name = reference.get("name");
         let selector = reference.get("selector");
-        let both = !own.is_empty() && selector.is_set();
+        let has_both = !name.is_empty() && selector.is_set();
         let exclusive = "name and selector are mutually exclusive";
-        if both {
-            own.forbidden(exclusive, errors);
+        if has_both {
+            name.forbidden(exclusive, errors);
         } else {
-            own.named(names::path_segment, errors);
+            name.named(names::path_segment, errors);
         }
         selector.label_selector(errors);
-        if both {
+        if has_both {
             selector.forbidden(exclusive, errors);
-        } else if own.is_empty() && selector.is_absent() {
+        } else if name.is_empty() && selector.is_absent() {
             reference.required("one of name or selector must be specified", errors);
         }
         reference.get("parameterNotFoundAction").required_one_of(&["Deny", "Allow"], errors);
     }
     if spec.get("matchResources").is_set() {
-        matching::check_resources(&spec.get("matchResources"), errors);
+        matching::check_match_resources(&spec.get("matchResources"), errors);
     }
 }
 
@@ -338,7 +355,7 @@ fn cells(object: &Value, list: &str, now: jiff::Timestamp) -> Vec<Value> {
     vec![name(object), json!(items(object, list).count()), json!(kind), age(object, now)]
 }
 
-fn param_name(object: &Value) -> String {
+fn format_param_ref(object: &Value) -> String {
     let reference = &object["spec"]["paramRef"];
     match (text(reference, "/namespace"), text(reference, "/name")) {
         (_, "") if reference.get("selector").is_some() => quoted(&reference["selector"]),
@@ -373,7 +390,10 @@ mod tests {
         assert_eq!(VALIDATING_ADMISSION_POLICY.validate(&object), vec![]);
         object["spec"]["validations"] = json!([]);
         let errors = VALIDATING_ADMISSION_POLICY.validate(&object);
-        assert_eq!(errors[0].to_string(), format!("spec.validations: Required value: {NEITHER}"));
+        assert_eq!(
+            errors[0].to_string(),
+            format!("spec.validations: Required value: {VALIDATION_OR_ANNOTATION_REQUIRED}")
+        );
     }
 
     #[test]
@@ -420,7 +440,7 @@ mod tests {
         object["spec"]["matchConditions"] = json!([{"name": "m", "expression": "params.x"}]);
         let errors: Vec<_> =
             VALIDATING_ADMISSION_POLICY.validate(&object).iter().map(ToString::to_string).collect();
-        for (error, words) in errors.iter().zip([
+        for (error, expected) in errors.iter().zip([
             "spec.matchConditions[0].expression: Invalid value: \"params.x\": compilation failed: \
              ERROR: <input>:1:1: undeclared",
             "spec.variables[0].expression: Invalid value: \"variables.later\": compilation \
@@ -431,7 +451,7 @@ mod tests {
             "spec.validations[1].expression: Invalid value: \"size('')\": must evaluate to bool \
              but got int",
         ]) {
-            assert!(error.starts_with(words), "{error}");
+            assert!(error.starts_with(expected), "{error}");
         }
         assert_eq!(errors.len(), 5, "{errors:?}");
     }
@@ -451,10 +471,11 @@ mod tests {
             .map(|error| error.field)
             .collect();
         assert_eq!(fields, ["spec.paramRef.parameterNotFoundAction", "spec.validationActions"]);
-        assert_eq!(param_name(&binding), "*/x");
-        let chosen = json!({"spec": {"paramRef": {"selector": {"matchLabels": {"a": "b"}}}}});
-        let words = "&LabelSelector{MatchLabels:map[string]string{a: \
+        assert_eq!(format_param_ref(&binding), "*/x");
+        let with_selector =
+            json!({"spec": {"paramRef": {"selector": {"matchLabels": {"a": "b"}}}}});
+        let expected = "&LabelSelector{MatchLabels:map[string]string{a: \
                      b,},MatchExpressions:[]LabelSelectorRequirement{},}";
-        assert_eq!(param_name(&chosen), words);
+        assert_eq!(format_param_ref(&with_selector), expected);
     }
 }

@@ -33,12 +33,12 @@ pub static MUTATING_WEBHOOK_CONFIGURATION: Kind = Kind {
             webhook.get("reinvocationPolicy").one_of(&["IfNeeded", "Never"], errors);
         }
     },
-    ..VALIDATING
+    ..WEBHOOK_CONFIGURATION_BASE
 };
 
-pub static VALIDATING_WEBHOOK_CONFIGURATION: Kind = VALIDATING;
+pub static VALIDATING_WEBHOOK_CONFIGURATION: Kind = WEBHOOK_CONFIGURATION_BASE;
 
-const VALIDATING: Kind = Kind {
+const WEBHOOK_CONFIGURATION_BASE: Kind = Kind {
     defaults: set_defaults,
     validate: check,
     warnings: matching::warnings,
@@ -46,7 +46,7 @@ const VALIDATING: Kind = Kind {
     cells: |object, now| {
         vec![name(object), json!(items(object, "/webhooks").count()), age(object, now)]
     },
-    ..Kind::COUNTED
+    ..Kind::WITH_GENERATION
 };
 
 fn set_defaults(object: &mut Value) {
@@ -71,9 +71,9 @@ fn check(object: &Value, errors: &mut Errors) {
     for webhook in At::root(object).items("webhooks") {
         let name = webhook.get("name");
         if name.must_be_set(errors) {
-            let before = errors.len();
+            let errors_before = errors.len();
             name.named(names::dns_subdomain, errors);
-            if errors.len() == before && name.text().split('.').count() < 3 {
+            if errors.len() == errors_before && name.text().split('.').count() < 3 {
                 name.invalid(
                     "should be a domain with at least three segments separated by dots",
                     errors,
@@ -86,11 +86,11 @@ fn check(object: &Value, errors: &mut Errors) {
         webhook.items("rules").for_each(|rule| matching::check_rule(&rule, errors));
         webhook.get("failurePolicy").one_of(FAILURE_POLICIES, errors);
         webhook.get("matchPolicy").one_of(MATCH_POLICIES, errors);
-        let effects = webhook.get("sideEffects");
-        if effects.is_absent() {
-            effects.required("must specify one of None, NoneOnDryRun", errors);
+        let side_effects = webhook.get("sideEffects");
+        if side_effects.is_absent() {
+            side_effects.required("must specify one of None, NoneOnDryRun", errors);
         }
-        effects.one_of(&["None", "NoneOnDryRun"], errors);
+        side_effects.one_of(&["None", "NoneOnDryRun"], errors);
         let timeout = webhook.get("timeoutSeconds");
         if timeout.number().is_some_and(|seconds| !(1..=30).contains(&seconds)) {
             timeout.invalid("the timeout value must be between 1 and 30 seconds", errors);

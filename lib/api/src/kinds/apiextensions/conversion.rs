@@ -12,24 +12,24 @@ use crate::{
 /// instead of the v1 paths.
 pub(super) fn check(conversion: &Value, errors: &mut Errors) {
     let conversion = At::new(conversion, "spec.conversion");
-    let client =
+    let client_config =
         conversion.get("webhook.clientConfig").with_path("spec.conversion.webhookClientConfig");
     let versions = conversion
         .get("webhook.conversionReviewVersions")
         .with_path("spec.conversion.conversionReviewVersions");
     conversion.get("strategy").required_one_of(&["None", "Webhook"], errors);
     if conversion.get("strategy").text() == "Webhook" {
-        if client.is_absent() {
-            client.required("required when strategy is set to Webhook", errors);
+        if client_config.is_absent() {
+            client_config.required("required when strategy is set to Webhook", errors);
         } else {
-            webhook_client::check(&client, errors);
+            webhook_client::check(&client_config, errors);
         }
         webhook_client::check_versions(&versions, "", errors);
         return;
     }
     let detail = "should not be set when strategy is not set to Webhook";
-    if client.is_set() {
-        client.forbidden(detail, errors);
+    if client_config.is_set() {
+        client_config.forbidden(detail, errors);
     }
     if !versions.is_empty() {
         versions.forbidden(detail, errors);
@@ -40,9 +40,9 @@ pub(super) fn check(conversion: &Value, errors: &mut Errors) {
 /// does not become established.
 pub(super) fn check_ca_bundle(conversion: &Value, errors: &mut Errors) {
     let bundle = At::new(conversion, "spec.conversion").get("webhook.clientConfig.caBundle");
-    if let Some(problem) =
+    if let Some(detail) =
         ca_bundle::problem(conversion).filter(|_| conversion["strategy"] == "Webhook")
     {
-        bundle.with_path("spec.conversion.webhookClientConfig.caBundle").invalid(problem, errors);
+        bundle.with_path("spec.conversion.webhookClientConfig.caBundle").invalid(detail, errors);
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::{field_path, keywords::Level};
+use super::{field_path, keywords::SchemaNode};
 use crate::{
     check::{At, Errors},
     field::FieldError,
@@ -18,89 +18,96 @@ const REASONS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
 
 /// Validates the extensions at one schema level, without recursing.
-pub(super) fn check(here: &Level<'_>, errors: &mut Errors) {
-    let preserve = here.at("x-kubernetes-preserve-unknown-fields");
-    if here.get("x-kubernetes-preserve-unknown-fields") == Some(&json!(false)) {
+pub(super) fn check(node: &SchemaNode<'_>, errors: &mut Errors) {
+    let preserve = node.keyword_path("x-kubernetes-preserve-unknown-fields");
+    if node.get("x-kubernetes-preserve-unknown-fields") == Some(&json!(false)) {
         errors.push(FieldError::invalid(preserve, &false.into(), "must be true or undefined"));
     }
-    if here.get("x-kubernetes-map-type").is_some() {
-        must_be(here, "object", "must be object if x-kubernetes-map-type is specified", errors);
-        one_of(here, "x-kubernetes-map-type", &["atomic", "granular"], errors);
+    if node.get("x-kubernetes-map-type").is_some() {
+        require_type(
+            node,
+            "object",
+            "must be object if x-kubernetes-map-type is specified",
+            errors,
+        );
+        require_one_of(node, "x-kubernetes-map-type", &["atomic", "granular"], errors);
     }
-    list_type(here, errors);
+    check_list_type(node, errors);
     let rules = At::new(
-        here.get("x-kubernetes-validations").unwrap_or(&Value::Null),
-        here.at("x-kubernetes-validations"),
+        node.get("x-kubernetes-validations").unwrap_or(&Value::Null),
+        node.keyword_path("x-kubernetes-validations"),
     );
-    rules.each().for_each(|rule| check_rule(here, &rule, errors));
+    rules.each().for_each(|rule| check_rule(node, &rule, errors));
 }
 
-fn must_be(here: &Level<'_>, type_: &str, detail: &str, errors: &mut Errors) {
-    match here.text("type") {
-        "" => errors.push(FieldError::required(here.at("type"), detail)),
+fn require_type(node: &SchemaNode<'_>, type_: &str, detail: &str, errors: &mut Errors) {
+    match node.text("type") {
+        "" => errors.push(FieldError::required(node.keyword_path("type"), detail)),
         other if other != type_ => {
-            errors.push(FieldError::invalid(here.at("type"), &other.into(), detail))
+            errors.push(FieldError::invalid(node.keyword_path("type"), &other.into(), detail))
         }
         _ => {}
     }
 }
 
-fn one_of(here: &Level<'_>, keyword: &str, supported: &[&str], errors: &mut Errors) {
-    let text = here.text(keyword);
+fn require_one_of(node: &SchemaNode<'_>, keyword: &str, supported: &[&str], errors: &mut Errors) {
+    let text = node.text(keyword);
     if !supported.contains(&text) {
-        errors.push(FieldError::not_supported(here.at(keyword), &text.into(), supported));
+        errors.push(FieldError::not_supported(node.keyword_path(keyword), &text.into(), supported));
     }
 }
 
-fn list_type(here: &Level<'_>, errors: &mut Errors) {
-    let items = At::new(here.get("items").unwrap_or(&Value::Null), here.at("items"));
+fn check_list_type(node: &SchemaNode<'_>, errors: &mut Errors) {
+    let items = At::new(node.get("items").unwrap_or(&Value::Null), node.keyword_path("items"));
     let keys = At::new(
-        here.get("x-kubernetes-list-map-keys").unwrap_or(&Value::Null),
-        here.at("x-kubernetes-list-map-keys"),
+        node.get("x-kubernetes-list-map-keys").unwrap_or(&Value::Null),
+        node.keyword_path("x-kubernetes-list-map-keys"),
     );
-    let kind = here.text("x-kubernetes-list-type");
-    if here.get("x-kubernetes-list-type").is_some() {
-        let before = errors.len();
-        must_be(here, "array", "must be array if x-kubernetes-list-type is specified", errors);
-        if errors.len() == before && kind == "set" {
-            set_item(&items, errors);
+    let list_type = node.text("x-kubernetes-list-type");
+    if node.get("x-kubernetes-list-type").is_some() {
+        let errors_before = errors.len();
+        require_type(node, "array", "must be array if x-kubernetes-list-type is specified", errors);
+        if errors.len() == errors_before && list_type == "set" {
+            check_set_items(&items, errors);
         }
-        one_of(here, "x-kubernetes-list-type", &["atomic", "set", "map"], errors);
+        require_one_of(node, "x-kubernetes-list-type", &["atomic", "set", "map"], errors);
     }
-    if !keys.is_empty() && kind != "map" {
-        let at = here.at("x-kubernetes-list-type");
+    if !keys.is_empty() && list_type != "map" {
+        let at = node.keyword_path("x-kubernetes-list-type");
         let detail = "must be map if x-kubernetes-list-map-keys is non-empty";
-        errors.push(if kind.is_empty() {
+        errors.push(if list_type.is_empty() {
             FieldError::required(at, detail)
         } else {
-            FieldError::invalid(at, &kind.into(), detail)
+            FieldError::invalid(at, &list_type.into(), detail)
         });
     }
-    if kind == "map" {
-        list_map(&items, &keys, errors);
+    if list_type == "map" {
+        check_list_map(&items, &keys, errors);
     }
-    if matches!(kind, "set" | "map") && items.value["nullable"] == true {
-        let detail = format!("cannot be nullable when x-kubernetes-list-type is {kind}");
+    if matches!(list_type, "set" | "map") && items.value["nullable"] == true {
+        let detail = format!("cannot be nullable when x-kubernetes-list-type is {list_type}");
         items.get("nullable").forbidden(detail, errors);
     }
-    if kind == "map" {
+    if list_type == "map" {
         check_keys_required(&items, &keys, errors);
     }
 }
 
 /// Requires the items of a set to be atomic, because they are compared as a whole.
-fn set_item(items: &At<'_>, errors: &mut Errors) {
+fn check_set_items(items: &At<'_>, errors: &mut Errors) {
     let detail = "must be atomic as item of a list with x-kubernetes-list-type=set";
-    let list = items.get("x-kubernetes-list-type");
-    let map = items.get("x-kubernetes-map-type");
+    let list_type = items.get("x-kubernetes-list-type");
+    let map_type = items.get("x-kubernetes-map-type");
     match items.get("type").text() {
-        "array" if list.is_set() && list.text() != "atomic" => list.invalid(detail, errors),
-        "object" if map.text() != "atomic" => map.quote(list.value, detail, errors),
+        "array" if list_type.is_set() && list_type.text() != "atomic" => {
+            list_type.invalid(detail, errors)
+        }
+        "object" if map_type.text() != "atomic" => map_type.quote(list_type.value, detail, errors),
         _ => {}
     }
 }
 
-fn list_map(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
+fn check_list_map(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
     if keys.is_empty() {
         keys.required("must not be empty if x-kubernetes-list-type is map", errors);
     }
@@ -151,34 +158,34 @@ fn check_keys_required(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn check_rule(here: &Level<'_>, rule: &At<'_>, errors: &mut Errors) {
-    let [expression, message, made, reason, path] =
+fn check_rule(node: &SchemaNode<'_>, rule: &At<'_>, errors: &mut Errors) {
+    let [expression, message, message_expression, reason, path] =
         ["rule", "message", "messageExpression", "reason", "fieldPath"]
             .map(|field| rule.get(field));
-    let blank = "must be non-empty if specified";
-    let broken = "must not contain line breaks";
+    let blank_detail = "must be non-empty if specified";
+    let line_break_detail = "must not contain line breaks";
     let is_blank = |at: &At<'_>| !at.is_empty() && at.text().trim().is_empty();
-    let has_lines = |text: &str| text.contains(['\n', '\r']);
+    let has_line_breaks = |text: &str| text.contains(['\n', '\r']);
     if expression.text().trim().is_empty() {
         expression.required("rule is not specified", errors);
     } else if is_blank(&message) {
-        message.invalid(blank, errors);
-    } else if has_lines(message.text().trim()) {
-        message.invalid(broken, errors);
-    } else if has_lines(expression.text().trim()) && message.is_empty() {
+        message.invalid(blank_detail, errors);
+    } else if has_line_breaks(message.text().trim()) {
+        message.invalid(line_break_detail, errors);
+    } else if has_line_breaks(expression.text().trim()) && message.is_empty() {
         message.required("message must be specified if rule contains line breaks", errors);
     }
-    if is_blank(&made) {
-        made.required("messageExpression must be non-empty if specified", errors);
+    if is_blank(&message_expression) {
+        message_expression.required("messageExpression must be non-empty if specified", errors);
     }
     reason.one_of(&REASONS, errors);
     if is_blank(&path) {
-        path.invalid(blank, errors);
+        path.invalid(blank_detail, errors);
     }
-    if has_lines(path.text()) {
-        path.invalid(broken, errors);
+    if has_line_breaks(path.text()) {
+        path.invalid(line_break_detail, errors);
     }
-    if !path.is_empty() && field_path::resolve(path.text(), here.map, true).is_err() {
+    if !path.is_empty() && field_path::resolve(path.text(), node.map, true).is_err() {
         path.invalid("must be a valid path", errors);
     }
 }

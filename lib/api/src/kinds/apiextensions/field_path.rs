@@ -2,80 +2,107 @@
 
 use serde_json::{Map, Value};
 
-type Level = Map<String, Value>;
+type SchemaNode = Map<String, Value>;
+
+/// The reason that a path does not resolve, with Kubernetes' message.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FieldPathError {
+    #[error("unexpected end of JSON path")]
+    UnexpectedEnd,
+    #[error("array notation is not allowed")]
+    ArrayNotation,
+    #[error("expected [ or . but got: {0}")]
+    ExpectedDelimiter(String),
+    #[error("expected single quoted string but got {0}")]
+    ExpectedQuote(String),
+    /// Holds `None` if the path ends after the backslash.
+    #[error(
+        "invalid string literal: invalid escape char \\{}",
+        .0.map(String::from).unwrap_or_default()
+    )]
+    InvalidEscape(Option<char>),
+    #[error("does not refer to a valid field")]
+    UnknownField,
+}
 
 /// Returns the normalized path and the schema of the field that it refers to.
 ///
 /// # Errors
 ///
-/// The path is malformed or the field does not exist. The message matches Kubernetes'.
+/// The path is malformed or the field does not exist.
 pub(super) fn resolve<'a>(
     path: &str,
-    schema: &'a Level,
-    may_quote: bool,
-) -> Result<(String, &'a Level), String> {
+    schema: &'a SchemaNode,
+    allow_array_notation: bool,
+) -> Result<(String, &'a SchemaNode), FieldPathError> {
     let mut rest = path;
-    let mut found = String::new();
-    let mut level = schema;
+    let mut normalized = String::new();
+    let mut node = schema;
     while let Some(first) = rest.chars().next() {
         let name;
         (name, rest) = match first {
-            '.' => plain(&rest[1..]).ok_or("unexpected end of JSON path")?,
-            '[' if may_quote => quoted(&rest[1..])?,
-            '[' => return Err("array notation is not allowed".into()),
+            '.' => parse_unquoted(&rest[1..]).ok_or(FieldPathError::UnexpectedEnd)?,
+            '[' if allow_array_notation => parse_quoted(&rest[1..])?,
+            '[' => return Err(FieldPathError::ArrayNotation),
             _ => {
-                return Err(format!(
-                    "expected [ or . but got: {}",
-                    plain(rest).unwrap_or_default().0
-                ));
+                let (token, _) = parse_unquoted(rest).unwrap_or_default();
+                return Err(FieldPathError::ExpectedDelimiter(token));
             }
         };
-        (found, level) = step(&found, &name, level).ok_or("does not refer to a valid field")?;
+        (normalized, node) =
+            descend(&normalized, &name, node).ok_or(FieldPathError::UnknownField)?;
     }
-    Ok((found, level))
+    Ok((normalized, node))
 }
 
 /// Descends into a property or a map value.
-fn step<'a>(found: &str, name: &str, level: &'a Level) -> Option<(String, &'a Level)> {
-    let properties = level
+fn descend<'a>(
+    normalized: &str,
+    name: &str,
+    node: &'a SchemaNode,
+) -> Option<(String, &'a SchemaNode)> {
+    let properties = node
         .get("properties")
         .and_then(Value::as_object)
         .filter(|properties| !properties.is_empty());
     match properties {
-        Some(properties) => Some((format!("{found}.{name}"), properties.get(name)?.as_object()?)),
-        None => Some((format!("{found}[{name}]"), level.get("additionalProperties")?.as_object()?)),
+        Some(properties) => {
+            Some((format!("{normalized}.{name}"), properties.get(name)?.as_object()?))
+        }
+        None => {
+            Some((format!("{normalized}[{name}]"), node.get("additionalProperties")?.as_object()?))
+        }
     }
 }
 
 /// Parses an unquoted name up to the next delimiter.
-fn plain(text: &str) -> Option<(String, &str)> {
+fn parse_unquoted(text: &str) -> Option<(String, &str)> {
     let end = text.find(['.', '[', ']']).unwrap_or(text.len());
     (!text.is_empty()).then(|| (text[..end].to_owned(), &text[end..]))
 }
 
 /// Parses a name between `'` and `']`, with backslash escapes.
-fn quoted(text: &str) -> Result<(String, &str), String> {
-    let inner = text
-        .strip_prefix('\'')
-        .ok_or_else(|| format!("expected single quoted string but got {text}"))?;
+fn parse_quoted(text: &str) -> Result<(String, &str), FieldPathError> {
+    let inner =
+        text.strip_prefix('\'').ok_or_else(|| FieldPathError::ExpectedQuote(text.to_owned()))?;
     let mut name = String::new();
-    let mut letters = inner.char_indices();
-    while let Some((at, letter)) = letters.next() {
-        match letter {
+    let mut chars = inner.char_indices();
+    while let Some((offset, character)) = chars.next() {
+        match character {
             '\'' => {
                 let rest =
-                    inner[at + 1..].strip_prefix(']').ok_or("unexpected end of JSON path")?;
+                    inner[offset + 1..].strip_prefix(']').ok_or(FieldPathError::UnexpectedEnd)?;
                 return Ok((name, rest));
             }
-            '\\' => name.push(escaped(letters.next().map(|(_, letter)| letter))?),
-            _ => name.push(letter),
+            '\\' => name.push(unescape(chars.next().map(|(_, character)| character))?),
+            _ => name.push(character),
         }
     }
-    Err("unexpected end of JSON path".into())
+    Err(FieldPathError::UnexpectedEnd)
 }
 
-fn escaped(letter: Option<char>) -> Result<char, String> {
-    match letter {
+fn unescape(character: Option<char>) -> Result<char, FieldPathError> {
+    match character {
         Some('a') => Ok('\u{7}'),
         Some('b') => Ok('\u{8}'),
         Some('f') => Ok('\u{c}'),
@@ -83,11 +110,8 @@ fn escaped(letter: Option<char>) -> Result<char, String> {
         Some('r') => Ok('\r'),
         Some('t') => Ok('\t'),
         Some('v') => Ok('\u{b}'),
-        Some(letter @ ('\'' | '\\')) => Ok(letter),
-        other => Err(format!(
-            "invalid string literal: invalid escape char \\{}",
-            other.map(String::from).unwrap_or_default()
-        )),
+        Some(character @ ('\'' | '\\')) => Ok(character),
+        other => Err(FieldPathError::InvalidEscape(other)),
     }
 }
 
@@ -104,15 +128,19 @@ mod tests {
             },
         });
         let schema = schema.as_object().cloned().unwrap_or_default();
-        let type_ = |path: &str, may_quote: bool| {
-            resolve(path, &schema, may_quote)
-                .map(|(path, level)| (path, level.contains_key("type")))
+        let resolve_path = |path: &str, allow_array_notation: bool| {
+            resolve(path, &schema, allow_array_notation)
+                .map(|(path, node)| (path, node.contains_key("type")))
+                .map_err(|error| error.to_string())
         };
-        assert_eq!(type_(".spec['a-b'].x", true), Ok((".spec.a-b[x]".into(), true)));
-        assert_eq!(type_(".spec.a-b", false), Ok((".spec.a-b".into(), false)));
-        assert_eq!(type_(".spec['a-b']", false), Err("array notation is not allowed".into()));
-        assert_eq!(type_(".spec.c", true), Err("does not refer to a valid field".into()));
-        assert_eq!(type_("spec.c", true), Err("expected [ or . but got: spec".into()));
-        assert_eq!(type_(".spec.", true), Err("unexpected end of JSON path".into()));
+        assert_eq!(resolve_path(".spec['a-b'].x", true), Ok((".spec.a-b[x]".into(), true)));
+        assert_eq!(resolve_path(".spec.a-b", false), Ok((".spec.a-b".into(), false)));
+        assert_eq!(
+            resolve_path(".spec['a-b']", false),
+            Err("array notation is not allowed".into())
+        );
+        assert_eq!(resolve_path(".spec.c", true), Err("does not refer to a valid field".into()));
+        assert_eq!(resolve_path("spec.c", true), Err("expected [ or . but got: spec".into()));
+        assert_eq!(resolve_path(".spec.", true), Err("unexpected end of JSON path".into()));
     }
 }

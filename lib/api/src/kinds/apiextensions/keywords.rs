@@ -19,14 +19,14 @@ const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "st
 const META_FIELDS: [&str; 3] = ["metadata", "kind", "apiVersion"];
 
 /// One level of a schema and its field path.
-pub(super) struct Level<'a> {
+pub(super) struct SchemaNode<'a> {
     pub map: &'a Map<String, Value>,
     pub path: &'a str,
 }
 
-impl Level<'_> {
+impl SchemaNode<'_> {
     /// Path of a keyword.
-    pub fn at(&self, keyword: &str) -> String {
+    pub fn keyword_path(&self, keyword: &str) -> String {
         format!("{}.{keyword}", self.path)
     }
 
@@ -41,7 +41,7 @@ impl Level<'_> {
     }
 
     /// Whether the keyword is set to true.
-    pub fn is(&self, keyword: &str) -> bool {
+    pub fn is_true(&self, keyword: &str) -> bool {
         self.get(keyword) == Some(&Value::Bool(true))
     }
 }
@@ -52,25 +52,25 @@ struct ParentContext {
     is_root: bool,
     is_inside_metadata: bool,
     /// If set, defaults are forbidden, and this is the reason given in the error.
-    no_defaults: Option<String>,
+    defaults_forbidden_reason: Option<String>,
 }
 
 /// Validates a schema recursively.
 pub(super) fn check(schema: &Value, path: &str, errors: &mut Errors) {
-    level(schema, path, &ParentContext { is_root: true, ..ParentContext::default() }, errors);
+    check_node(schema, path, &ParentContext { is_root: true, ..ParentContext::default() }, errors);
 }
 
 /// Whether the schema or a nested schema sets `$schema`, which CRDs do not support.
 pub(super) fn has_schema_keyword(schema: &Value) -> bool {
     let Some(map) = schema.as_object() else { return false };
-    let members = map
+    let properties = map
         .get("properties")
         .and_then(Value::as_object)
         .into_iter()
         .flatten()
         .map(|(_, inner)| inner);
     map.get("$schema").is_some_and(|value| !is_empty(value))
-        || members
+        || properties
             .chain(map.get("items"))
             .chain(map.get("additionalProperties"))
             .any(has_schema_keyword)
@@ -78,11 +78,11 @@ pub(super) fn has_schema_keyword(schema: &Value) -> bool {
 
 /// Whether Kubernetes can convert the schema to its structural representation. If not, the
 /// structural checks are skipped.
-pub(super) fn is_readable(schema: &Value) -> bool {
+pub(super) fn is_convertible_to_structural(schema: &Value) -> bool {
     let Some(map) = schema.as_object() else { return true };
-    let is_set = |word: &&str| map.get(*word).is_some_and(|value| !is_empty(value));
+    let is_set = |keyword: &&str| map.get(*keyword).is_some_and(|value| !is_empty(value));
     let items = map.get("items").unwrap_or(&Value::Null);
-    let members = map
+    let properties = map
         .get("properties")
         .and_then(Value::as_object)
         .into_iter()
@@ -90,7 +90,10 @@ pub(super) fn is_readable(schema: &Value) -> bool {
         .map(|(_, inner)| inner);
     !UNSUPPORTED.iter().any(is_set)
         && !items.is_array()
-        && members.chain([items]).chain(map.get("additionalProperties")).all(is_readable)
+        && properties
+            .chain([items])
+            .chain(map.get("additionalProperties"))
+            .all(is_convertible_to_structural)
 }
 
 fn is_empty(value: &Value) -> bool {
@@ -103,94 +106,120 @@ fn is_empty(value: &Value) -> bool {
     }
 }
 
-fn level(schema: &Value, path: &str, above: &ParentContext, errors: &mut Errors) {
+fn check_node(schema: &Value, path: &str, parent: &ParentContext, errors: &mut Errors) {
     let Some(map) = schema.as_object() else { return };
-    let here = Level { map, path };
-    plain(&here, above, errors);
+    let node = SchemaNode { map, path };
+    check_standard_keywords(&node, parent, errors);
     let properties = map
         .get("properties")
         .and_then(Value::as_object)
         .filter(|properties| !properties.is_empty());
-    if let Some(additional) = here.get("additionalProperties") {
+    if let Some(additional) = node.get("additionalProperties") {
         if properties.is_some() && *additional != true {
             let detail = "additionalProperties and properties are mutual exclusive";
-            errors.push(FieldError::forbidden(here.at("additionalProperties"), detail));
+            errors.push(FieldError::forbidden(node.keyword_path("additionalProperties"), detail));
         }
         let reason = "inside additionalProperties applying to object metadata";
-        let no_defaults = if above.is_inside_metadata {
+        let defaults_forbidden_reason = if parent.is_inside_metadata {
             Some(reason.to_owned())
         } else {
-            above.no_defaults.clone()
+            parent.defaults_forbidden_reason.clone()
         };
-        let above = ParentContext { is_root: false, no_defaults, ..above.clone() };
-        level(additional, &here.at("additionalProperties"), &above, errors);
+        let parent = ParentContext { is_root: false, defaults_forbidden_reason, ..parent.clone() };
+        check_node(additional, &node.keyword_path("additionalProperties"), &parent, errors);
     }
-    let inner = ParentContext { is_root: false, ..above.clone() };
+    let child_context = ParentContext { is_root: false, ..parent.clone() };
     for (name, property) in properties.into_iter().flatten() {
         let path = format!("{path}.properties[{name}]");
-        let is_own = (above.is_root || here.is("x-kubernetes-embedded-resource"))
+        let is_meta_field = (parent.is_root || node.is_true("x-kubernetes-embedded-resource"))
             && META_FIELDS.contains(&name.as_str());
-        if is_own {
-            let no_defaults = if above.is_root {
+        if is_meta_field {
+            let defaults_forbidden_reason = if parent.is_root {
                 Some(format!("in top-level {name}"))
             } else {
-                above.no_defaults.clone()
+                parent.defaults_forbidden_reason.clone()
             };
-            level(
+            check_node(
                 property,
                 &path,
-                &ParentContext { is_root: false, is_inside_metadata: true, no_defaults },
+                &ParentContext {
+                    is_root: false,
+                    is_inside_metadata: true,
+                    defaults_forbidden_reason,
+                },
                 errors,
             );
         } else {
-            level(property, &path, &inner, errors);
+            check_node(property, &path, &child_context, errors);
         }
     }
-    level(here.get("not").unwrap_or(&Value::Null), &here.at("not"), &inner, errors);
-    for word in ["allOf", "oneOf", "anyOf"] {
+    check_node(
+        node.get("not").unwrap_or(&Value::Null),
+        &node.keyword_path("not"),
+        &child_context,
+        errors,
+    );
+    for keyword in ["allOf", "oneOf", "anyOf"] {
         for (index, schema) in
-            here.get(word).and_then(Value::as_array).into_iter().flatten().enumerate()
+            node.get(keyword).and_then(Value::as_array).into_iter().flatten().enumerate()
         {
-            level(schema, &format!("{path}.{word}[{index}]"), &inner, errors);
+            check_node(schema, &format!("{path}.{keyword}[{index}]"), &child_context, errors);
         }
     }
-    level(here.get("items").unwrap_or(&Value::Null), &here.at("items"), &inner, errors);
-    extensions::check(&here, errors);
+    check_node(
+        node.get("items").unwrap_or(&Value::Null),
+        &node.keyword_path("items"),
+        &child_context,
+        errors,
+    );
+    extensions::check(&node, errors);
 }
 
 /// Validates the standard keywords at one level.
-fn plain(here: &Level<'_>, above: &ParentContext, errors: &mut Errors) {
-    let type_ = here.text("type");
+fn check_standard_keywords(node: &SchemaNode<'_>, parent: &ParentContext, errors: &mut Errors) {
+    let type_ = node.text("type");
     if !type_.is_empty() && !TYPES.contains(&type_) {
-        errors.push(FieldError::not_supported(here.at("type"), &type_.into(), &TYPES));
+        errors.push(FieldError::not_supported(node.keyword_path("type"), &type_.into(), &TYPES));
     }
-    if let (Some(_), Some(reason)) = (here.get("default"), &above.no_defaults) {
-        errors.push(FieldError::forbidden(here.at("default"), format!("must not be set {reason}")));
-    }
-    for word in
-        UNSUPPORTED.into_iter().filter(|word| here.get(word).is_some_and(|value| !is_empty(value)))
+    if node.get("default").is_some()
+        && let Some(reason) = &parent.defaults_forbidden_reason
     {
-        errors.push(FieldError::forbidden(here.at(word), format!("{word} is not supported")));
+        errors.push(FieldError::forbidden(
+            node.keyword_path("default"),
+            format!("must not be set {reason}"),
+        ));
+    }
+    for keyword in UNSUPPORTED
+        .into_iter()
+        .filter(|keyword| node.get(keyword).is_some_and(|value| !is_empty(value)))
+    {
+        errors.push(FieldError::forbidden(
+            node.keyword_path(keyword),
+            format!("{keyword} is not supported"),
+        ));
     }
     if type_ == "null" {
         errors.push(FieldError::forbidden(
-            here.at("type"),
+            node.keyword_path("type"),
             "type cannot be set to null, use nullable as an alternative",
         ));
     }
-    if here.get("items").is_some_and(Value::is_array) {
+    if node.get("items").is_some_and(Value::is_array) {
         errors.push(FieldError::forbidden(
-            here.at("items"),
+            node.keyword_path("items"),
             "items must be a schema object and not an array",
         ));
     }
-    if above.is_inside_metadata && here.is("x-kubernetes-embedded-resource") {
+    if parent.is_inside_metadata && node.is_true("x-kubernetes-embedded-resource") {
         let detail = "must not be used inside of resource meta";
-        errors.push(FieldError::forbidden(here.at("x-kubernetes-embedded-resource"), detail));
+        errors.push(FieldError::forbidden(
+            node.keyword_path("x-kubernetes-embedded-resource"),
+            detail,
+        ));
     }
-    if here.is("uniqueItems") {
+    if node.is_true("uniqueItems") {
         let detail =
             "uniqueItems cannot be set to true since the runtime complexity becomes quadratic";
-        errors.push(FieldError::forbidden(here.at("uniqueItems"), detail));
+        errors.push(FieldError::forbidden(node.keyword_path("uniqueItems"), detail));
     }
 }

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::{
-    common::{NAME, column, default, items, items_mut, map_of, name},
+    common::{NAME, column, default, ensure_map, items, items_mut, name},
     kind::Kind,
 };
 use crate::{
@@ -34,35 +34,35 @@ const COLUMNS: &[Column] = &[NAME, column("Created At", "date", 0, "When the obj
 
 /// Reserved group: its storage keys would share a prefix with the server's internal keys, such as
 /// node port allocations and terminating namespace markers.
-const OWN_GROUP: &str = "kontiki.io";
+const RESERVED_GROUP: &str = "kontiki.io";
 
 pub const CUSTOM_RESOURCE_DEFINITION: Kind = Kind {
-    status_keeps: crate::strategy::USER_METADATA,
+    metadata_kept_by_status: crate::strategy::USER_METADATA,
     defaults: set_defaults,
-    create: |object, _| remember_storage_version(object),
-    update: |new, _| remember_storage_version(new),
+    create: |object, _| record_storage_version(object),
+    update: |new, _| record_storage_version(new),
     complete_status: |new, _, _| {
         if items(new, "/status/storedVersions").next().is_none() {
-            remember_storage_version(new);
+            record_storage_version(new);
         }
     },
     validate,
     validate_update,
     warnings: |object, old| {
-        let had = old.map(unrecognized_formats).unwrap_or_default();
+        let old_formats = old.map(unrecognized_formats).unwrap_or_default();
         unrecognized_formats(object)
-            .difference(&had)
+            .difference(&old_formats)
             .map(|format| format!("unrecognized format {format:?}"))
             .collect()
     },
     columns: COLUMNS,
     cells: |object, _| vec![name(object), json!(meta::text(object, "creationTimestamp"))],
-    ..Kind::COUNTED_WITH_STATUS
+    ..Kind::WITH_GENERATION_AND_STATUS
 };
 
 fn set_defaults(object: &mut Value) {
     let kind = text(object, "/spec/names/kind").to_owned();
-    let Some(spec) = map_of(object, "spec") else { return };
+    let Some(spec) = ensure_map(object, "spec") else { return };
     default(spec, "conversion", json!({ "strategy": "None" }));
     if let Some(names) =
         spec.get_mut("names").and_then(Value::as_object_mut).filter(|_| !kind.is_empty())
@@ -85,12 +85,12 @@ fn set_defaults(object: &mut Value) {
 
 /// Adds the storage version to `status.storedVersions`. The store may hold objects of any past
 /// storage version.
-fn remember_storage_version(object: &mut Value) {
+fn record_storage_version(object: &mut Value) {
     let storage = items(object, "/spec/versions").find(|version| version["storage"] == true);
     let Some(name) = storage.and_then(|version| version["name"].as_str()).map(str::to_owned) else {
         return;
     };
-    let Some(status) = map_of(object, "status") else { return };
+    let Some(status) = ensure_map(object, "status") else { return };
     default(status, "conditions", Value::Null);
     default(status, "acceptedNames", json!({ "plural": "", "kind": "" }));
     let stored = status.entry("storedVersions").or_insert_with(|| json!([]));
@@ -101,18 +101,18 @@ fn remember_storage_version(object: &mut Value) {
 
 /// Formats in the schemas that are unknown and therefore not enforced.
 fn unrecognized_formats(object: &Value) -> BTreeSet<String> {
-    fn collect(schema: &Schema, found: &mut BTreeSet<String>) {
+    fn collect(schema: &Schema, unrecognized: &mut BTreeSet<String>) {
         let format = &schema.checks.format;
         if !format.is_empty() && !formats::is_known(&schema.type_, format) {
-            found.insert(format.clone());
+            unrecognized.insert(format.clone());
         }
-        schema.children().for_each(|child| collect(child, found));
+        schema.children().for_each(|child| collect(child, unrecognized));
     }
-    let mut found = BTreeSet::new();
+    let mut unrecognized = BTreeSet::new();
     let schemas =
         items(object, "/spec/versions").filter_map(|version| version.at("/schema/openAPIV3Schema"));
-    schemas.for_each(|schema| collect(&Schema::parse(schema), &mut found));
-    found
+    schemas.for_each(|schema| collect(&Schema::parse(schema), &mut unrecognized));
+    unrecognized
 }
 
 fn validate(object: &Value, errors: &mut Errors) {
@@ -127,9 +127,9 @@ fn validate(object: &Value, errors: &mut Errors) {
     }
     // Reported on `metadata.name`, whose errors are ignored on update, so that an existing CRD can
     // still be modified.
-    if group.text() == OWN_GROUP {
+    if group.text() == RESERVED_GROUP {
         root.get("metadata.name")
-            .invalid_string(format!("the group {OWN_GROUP} is reserved"), errors);
+            .invalid_string(format!("the group {RESERVED_GROUP} is reserved"), errors);
     }
     let reasons = names::dns_subdomain(group.text());
     if group.is_empty() {
@@ -144,7 +144,7 @@ fn validate(object: &Value, errors: &mut Errors) {
     validate_names(&spec.get("names"), errors);
     versions::check_shared(&versions, errors);
     conversion::check(spec.get("conversion").value, errors);
-    validate_stored(&root.get("status.storedVersions"), &versions, errors);
+    validate_stored_versions(&root.get("status.storedVersions"), &versions, errors);
     match Approval::of(object) {
         Some(Approval::Missing(detail)) => errors.push(FieldError::required(
             format!("metadata.annotations[{APPROVAL_ANNOTATION}]"),
@@ -170,7 +170,7 @@ fn validate(object: &Value, errors: &mut Errors) {
 
 /// Checks that `status.storedVersions` includes the storage version and lists only versions in the
 /// spec.
-fn validate_stored(stored: &At<'_>, versions: &At<'_>, errors: &mut Errors) {
+fn validate_stored_versions(stored: &At<'_>, versions: &At<'_>, errors: &mut Errors) {
     if stored.is_empty() {
         return stored.quote(&Value::Null, "must have at least one stored version", errors);
     }
@@ -198,39 +198,39 @@ fn validate_stored(stored: &At<'_>, versions: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn validate_names(given: &At<'_>, errors: &mut Errors) {
-    given.require_fields(&["plural", "singular", "kind", "listKind"], errors);
-    let refuse = |name: &At<'_>, reasons: Vec<String>, before: &str, errors: &mut Errors| {
+fn validate_names(crd_names: &At<'_>, errors: &mut Errors) {
+    crd_names.require_fields(&["plural", "singular", "kind", "listKind"], errors);
+    let reject = |name: &At<'_>, reasons: Vec<String>, prefix: &str, errors: &mut Errors| {
         if !reasons.is_empty() {
-            name.invalid(format!("{before}{}", reasons.join(",")), errors);
+            name.invalid(format!("{prefix}{}", reasons.join(",")), errors);
         }
     };
     for name in ["plural", "singular"]
-        .map(|field| given.get(field))
+        .map(|field| crd_names.get(field))
         .into_iter()
         .filter(|name| !name.is_empty())
     {
-        refuse(&name, names::dns_1035_label(name.text()), "", errors);
+        reject(&name, names::dns_1035_label(name.text()), "", errors);
     }
     for name in ["kind", "listKind"]
-        .map(|field| given.get(field))
+        .map(|field| crd_names.get(field))
         .into_iter()
         .filter(|name| !name.is_empty())
     {
         let reasons = names::dns_1035_label(&name.text().to_lowercase());
-        refuse(&name, reasons, "may have mixed case, but should otherwise match: ", errors);
+        reject(&name, reasons, "may have mixed case, but should otherwise match: ", errors);
     }
-    given
+    crd_names
         .items("shortNames")
-        .for_each(|name| refuse(&name, names::dns_1035_label(name.text()), "", errors));
-    let kind = given.get("kind");
-    let list = given.get("listKind");
-    if !kind.is_empty() && kind.text() == list.text() {
-        list.invalid("kind and listKind may not be the same", errors);
+        .for_each(|name| reject(&name, names::dns_1035_label(name.text()), "", errors));
+    let kind = crd_names.get("kind");
+    let list_kind = crd_names.get("listKind");
+    if !kind.is_empty() && kind.text() == list_kind.text() {
+        list_kind.invalid("kind and listKind may not be the same", errors);
     }
-    given
+    crd_names
         .items("categories")
-        .for_each(|name| refuse(&name, names::dns_1035_label(name.text()), "", errors));
+        .for_each(|name| reject(&name, names::dns_1035_label(name.text()), "", errors));
 }
 
 fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
@@ -243,8 +243,7 @@ fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     }
     for pointer in immutable {
         let value = text(new, pointer);
-        let before = text(old, pointer);
-        if value != before {
+        if value != text(old, pointer) {
             let path = pointer.trim_start_matches('/').replace('/', ".");
             errors.push(FieldError::invalid(path, &value.into(), "field is immutable"));
         }
@@ -255,27 +254,28 @@ fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     // Ratcheting: tolerate existing schema errors, or an upgrade with stricter validation would
     // block unrelated updates.
     if !errors.is_empty() {
-        let mut before = Vec::new();
-        validate(old, &mut before);
-        errors.retain(|error| !before.iter().any(|old| is_same_in_schema(error, old)));
+        let mut old_errors = Vec::new();
+        validate(old, &mut old_errors);
+        errors.retain(|error| !old_errors.iter().any(|old| is_same_schema_error(error, old)));
     }
 }
 
-fn is_same_in_schema(new: &FieldError, old: &FieldError) -> bool {
+fn is_same_schema_error(new: &FieldError, old: &FieldError) -> bool {
     let describe = |error: &FieldError| (error.type_, error.value.clone(), error.detail.clone());
-    in_schema(&new.field).is_some_and(|path| in_schema(&old.field) == Some(path))
+    schema_relative_path(&new.field)
+        .is_some_and(|path| schema_relative_path(&old.field) == Some(path))
         && describe(new) == describe(old)
 }
 
 /// Returns an error's field path relative to the schema. The stripped prefix depends on whether all
 /// versions share one schema.
-fn in_schema(path: &str) -> Option<&str> {
-    let of_version = || {
+fn schema_relative_path(path: &str) -> Option<&str> {
+    let within_version = || {
         path.strip_prefix("spec.versions[")?
             .split_once("].")
             .map(|(_, rest)| rest.strip_prefix("schema.").unwrap_or(rest))
     };
-    path.strip_prefix("spec.validation.").or_else(of_version)
+    path.strip_prefix("spec.validation.").or_else(within_version)
 }
 
 #[cfg(test)]
@@ -284,7 +284,7 @@ mod tests {
     use super::*;
     use crate::strategy::Strategy;
 
-    fn definition() -> Value {
+    fn crd() -> Value {
         let mut object = json!({
             "metadata": {"name": "foos.example.com"},
             "spec": {
@@ -304,7 +304,7 @@ mod tests {
     }
 
     fn check(change: impl FnOnce(&mut Value), expected: &[&str]) {
-        let mut object = definition();
+        let mut object = crd();
         change(&mut object);
         CUSTOM_RESOURCE_DEFINITION.prepare_for_create(&mut object, jiff::Timestamp::UNIX_EPOCH);
         let errors = CUSTOM_RESOURCE_DEFINITION.validate(&object);
@@ -314,7 +314,7 @@ mod tests {
     #[test]
     fn crd_is_defaulted_and_validated() {
         assert_eq!(
-            definition()["spec"]["names"],
+            crd()["spec"]["names"],
             json!({"plural": "foos", "kind": "Foo", "singular": "foo", "listKind": "FooList"})
         );
         check(|_| {}, &[]);
@@ -322,7 +322,7 @@ mod tests {
             |object| object["metadata"]["name"] = json!("x"),
             &["metadata.name: Invalid value: \"x\": must be spec.names.plural+\".\"+spec.group"],
         );
-        let mut versions = definition()["spec"]["versions"].clone();
+        let mut versions = crd()["spec"]["versions"].clone();
         versions[0]["storage"] = json!(false);
         versions[0]["schema"] = Value::Null;
         let quoted =
@@ -380,15 +380,15 @@ mod tests {
             object["metadata"]["name"] = json!(format!("foos.{group}"));
             object["spec"]["group"] = json!(group);
         };
-        let refusal =
+        let expected_error =
             "metadata.name: Invalid value: \"foos.kontiki.io\": the group kontiki.io is reserved";
-        check(|object| rename(object, "kontiki.io"), &[refusal]);
+        check(|object| rename(object, "kontiki.io"), &[expected_error]);
         check(|object| rename(object, "load.kontiki.io"), &[]);
     }
 
     #[test]
     fn stored_versions_accumulate_across_updates() {
-        let mut object = definition();
+        let mut object = crd();
         CUSTOM_RESOURCE_DEFINITION.prepare_for_create(&mut object, jiff::Timestamp::UNIX_EPOCH);
         assert_eq!(object["status"]["storedVersions"], json!(["v1"]));
         let mut next = object.clone();
@@ -404,26 +404,27 @@ mod tests {
     #[test]
     fn over_budget_rule_is_rejected_when_added_but_tolerated_if_unchanged() {
         let created = || {
-            let mut object = definition();
+            let mut object = crd();
             CUSTOM_RESOURCE_DEFINITION.prepare_for_create(&mut object, jiff::Timestamp::UNIX_EPOCH);
             object
         };
-        let mut dear = created();
+        let mut expensive = created();
         let list = json!({"type": "array", "items": {"type": "string"}});
         let rules = json!([{"rule": "self.f.all(x, self.f.all(y, x == y))"}]);
-        dear["spec"]["versions"][0]["schema"]["openAPIV3Schema"] =
+        expensive["spec"]["versions"][0]["schema"]["openAPIV3Schema"] =
             json!({"type": "object", "properties": {"f": list}, "x-kubernetes-validations": rules});
-        let refusals = |old: &Value| CUSTOM_RESOURCE_DEFINITION.validate_update(&dear, old).len();
-        assert_eq!((refusals(&created()), refusals(&dear)), (3, 0));
-        let mut next = dear.clone();
+        let rejections =
+            |old: &Value| CUSTOM_RESOURCE_DEFINITION.validate_update(&expensive, old).len();
+        assert_eq!((rejections(&created()), rejections(&expensive)), (3, 0));
+        let mut next = expensive.clone();
         next["spec"]["versions"]
             .as_array_mut()
             .unwrap()
             .push(json!({"name": "v2", "served": true, "storage": false,
             "schema": {"openAPIV3Schema": {"type": "object"}}}));
-        let refused = CUSTOM_RESOURCE_DEFINITION.validate_update(&next, &dear);
+        let rejected = CUSTOM_RESOURCE_DEFINITION.validate_update(&next, &expensive);
         assert_eq!(
-            refused,
+            rejected,
             [],
             "an existing error is still ratcheted when the versions stop sharing one schema"
         );

@@ -13,7 +13,7 @@ use crate::{
 
 /// Keywords allowed at the schema root if the status subresource is enabled. They permit validating
 /// the status on its own.
-const WITH_STATUS: [&str; 22] = [
+const ROOT_KEYWORDS_WITH_STATUS: [&str; 22] = [
     "Description",
     "Type",
     "Format",
@@ -50,31 +50,31 @@ pub(super) fn check(schema: &At<'_>, version: &Value, errors: &mut Errors) {
         root.get("nullable").forbidden("nullable cannot be true at the root", errors);
     }
     let parsed = Schema::parse(root.value);
-    let mut is_sound = false;
-    let names_its_schema = keywords::has_schema_keyword(root.value);
-    if keywords::is_readable(root.value) && !names_its_schema {
-        let before = errors.len();
+    let mut is_structural_and_valid = false;
+    let uses_schema_keyword = keywords::has_schema_keyword(root.value);
+    if keywords::is_convertible_to_structural(root.value) && !uses_schema_keyword {
+        let errors_before = errors.len();
         errors.extend(structural::validate(&root.path, &parsed));
-        if errors.len() == before {
+        if errors.len() == errors_before {
             defaults::check(&root.path, &parsed, errors);
         }
-        is_sound = errors.len() == before;
+        is_structural_and_valid = errors.len() == errors_before;
     }
-    let before = errors.len();
+    let errors_before = errors.len();
     keywords::check(root.value, &root.path, errors);
-    if names_its_schema && errors.len() == before {
+    if uses_schema_keyword && errors.len() == errors_before {
         errors.push(FieldError::invalid(
             &root.path,
             &"".into(),
             "OpenAPIV3Schema 'schema' is not supported",
         ));
     }
-    if is_sound && errors.len() == before {
-        let problems = rules::compile(&parsed, &root.path).1;
-        errors.extend(if problems.is_empty() {
+    if is_structural_and_valid && errors.len() == errors_before {
+        let (_, compile_errors) = rules::compile(&parsed, &root.path);
+        errors.extend(if compile_errors.is_empty() {
             costs::check(&parsed, &root.path)
         } else {
-            problems
+            compile_errors
         });
     }
 }
@@ -86,11 +86,11 @@ fn check_root(root: &At<'_>, errors: &mut Errors) {
                       status subresource is enabled";
         type_.invalid(detail, errors);
     }
-    let is_kept = |name: &String| {
+    let is_allowed = |name: &String| {
         let name = name
             .strip_prefix("x-kubernetes-")
-            .map_or(name.clone(), |own| format!("x{}", own.replace('-', "")));
-        WITH_STATUS.iter().any(|known| known.eq_ignore_ascii_case(&name))
+            .map_or(name.clone(), |extension| format!("x{}", extension.replace('-', "")));
+        ROOT_KEYWORDS_WITH_STATUS.iter().any(|allowed| allowed.eq_ignore_ascii_case(&name))
     };
     let fields = root
         .value
@@ -98,11 +98,11 @@ fn check_root(root: &At<'_>, errors: &mut Errors) {
         .into_iter()
         .flatten()
         .filter(|(_, value)| !value.is_null() && **value != false);
-    if !fields.map(|(name, _)| name).all(is_kept) {
+    if !fields.map(|(name, _)| name).all(is_allowed) {
         let detail = format!(
             "only [{}] fields are allowed at the root of the schema if the status subresource is \
              enabled",
-            WITH_STATUS.join(" ")
+            ROOT_KEYWORDS_WITH_STATUS.join(" ")
         );
         errors.push(FieldError::invalid(&root.path, root.value, detail));
     }

@@ -19,20 +19,37 @@ use crate::{
 const COLUMN_TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "string"];
 const COLUMN_FORMATS: [&str; 8] =
     ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
-const SELECTABLE_MAX: usize = 8;
+const SELECTABLE_FIELDS_MAX: usize = 8;
 
-/// A setting that versions may share: its per-version field name, its top-level field name and its
-/// validator.
-type Part = (&'static str, &'static str, fn(&At<'_>, &Value, &mut Errors));
-const PARTS: [Part; 4] = [
-    ("schema", "validation", |schema, version, errors| schema::check(schema, version, errors)),
-    ("subresources", "subresources", |subresources, _, errors| {
-        check_scale(&subresources.get("scale"), errors)
-    }),
-    ("additionalPrinterColumns", "additionalPrinterColumns", |columns, _, errors| {
-        columns.each().for_each(|column| check_column(&column, errors));
-    }),
-    ("selectableFields", "selectableFields", check_selectable),
+/// A setting that versions may share.
+struct VersionSetting {
+    /// The field's name in a version.
+    field: &'static str,
+    /// The field's name in `spec`, under which errors are reported if all versions share the value.
+    top_level_field: &'static str,
+    /// Receives the setting and the version that contains it.
+    check: fn(&At<'_>, &Value, &mut Errors),
+}
+
+const SETTINGS: [VersionSetting; 4] = [
+    VersionSetting { field: "schema", top_level_field: "validation", check: schema::check },
+    VersionSetting {
+        field: "subresources",
+        top_level_field: "subresources",
+        check: |subresources, _, errors| check_scale(&subresources.get("scale"), errors),
+    },
+    VersionSetting {
+        field: "additionalPrinterColumns",
+        top_level_field: "additionalPrinterColumns",
+        check: |columns, _, errors| {
+            columns.each().for_each(|column| check_column(&column, errors));
+        },
+    },
+    VersionSetting {
+        field: "selectableFields",
+        top_level_field: "selectableFields",
+        check: check_selectable_fields,
+    },
 ];
 
 /// Validates `spec.versions`, except for the settings that all versions share.
@@ -43,34 +60,40 @@ pub(super) fn check(versions: &At<'_>, errors: &mut Errors) {
             schema.required("", errors);
         }
     }
-    let shared = PARTS.map(|(field, ..)| are_same(versions, field));
+    let shared = SETTINGS.map(|setting| is_shared(versions, setting.field));
     for version in versions.each() {
-        refuse_name(&version.get("name"), errors);
+        check_name(&version.get("name"), errors);
         check_deprecation(&version, errors);
-        for ((field, _, check), _) in PARTS.iter().zip(shared).filter(|(_, is_shared)| !is_shared) {
-            check(&version.get(field), version.value, errors);
+        for (setting, _) in SETTINGS.iter().zip(shared).filter(|(_, shared)| !shared) {
+            (setting.check)(&version.get(setting.field), version.value, errors);
         }
     }
     let names: BTreeSet<_> = versions.each().map(|version| version.get("name").text()).collect();
     if names.len() != versions.len() {
-        refuse_all(versions, "must contain unique version names", errors);
+        reject_versions(versions, "must contain unique version names", errors);
     }
     if versions.each().filter(|version| version.value["storage"] == true).count() != 1 {
-        refuse_all(versions, "must have exactly one version marked as storage version", errors);
+        reject_versions(
+            versions,
+            "must have exactly one version marked as storage version",
+            errors,
+        );
     }
     let Some(first) = versions.each().next() else { return };
-    refuse_name(&first.get("name").with_path("spec.version"), errors);
+    check_name(&first.get("name").with_path("spec.version"), errors);
 }
 
 /// Validates the settings that all versions share. Kubernetes checks them after `spec.names`.
 pub(super) fn check_shared(versions: &At<'_>, errors: &mut Errors) {
     let Some(first) = versions.each().next() else { return };
-    for (field, whole, check) in PARTS.iter().filter(|(field, ..)| are_same(versions, field)) {
-        check(&first.get(field).with_path(format!("spec.{whole}")), first.value, errors);
+    for setting in SETTINGS.iter().filter(|setting| is_shared(versions, setting.field)) {
+        let path = format!("spec.{}", setting.top_level_field);
+        (setting.check)(&first.get(setting.field).with_path(path), first.value, errors);
     }
 }
 
-fn are_same(versions: &At<'_>, field: &str) -> bool {
+/// Whether all versions have the same value in `field`. An empty list equals an absent one.
+fn is_shared(versions: &At<'_>, field: &str) -> bool {
     let mut values = versions
         .each()
         .map(|version| version.get(field).value)
@@ -79,7 +102,7 @@ fn are_same(versions: &At<'_>, field: &str) -> bool {
     values.all(|value| Some(value) == first)
 }
 
-fn refuse_name(name: &At<'_>, errors: &mut Errors) {
+fn check_name(name: &At<'_>, errors: &mut Errors) {
     let reasons = names::dns_1035_label(name.text());
     if !reasons.is_empty() {
         name.invalid_string(reasons.join(","), errors);
@@ -88,19 +111,20 @@ fn refuse_name(name: &At<'_>, errors: &mut Errors) {
 
 /// Reports an error on the whole version list. Shared settings are omitted from the printed value,
 /// as in Kubernetes' internal type.
-fn refuse_all(versions: &At<'_>, detail: &str, errors: &mut Errors) {
-    let mut own = versions.value.clone();
-    for (field, ..) in PARTS.iter().filter(|(field, ..)| are_same(versions, field)) {
-        own.as_array_mut()
+fn reject_versions(versions: &At<'_>, detail: &str, errors: &mut Errors) {
+    let mut printed = versions.value.clone();
+    for setting in SETTINGS.iter().filter(|setting| is_shared(versions, setting.field)) {
+        printed
+            .as_array_mut()
             .into_iter()
             .flatten()
             .filter_map(Value::as_object_mut)
-            .for_each(|version| drop(version.remove(*field)));
+            .for_each(|version| drop(version.remove(setting.field)));
     }
     errors.push(FieldError::invalid_as(
         "[]apiextensions.CustomResourceDefinitionVersion",
         &versions.path,
-        &own,
+        &printed,
         detail,
     ));
 }
@@ -119,7 +143,9 @@ fn check_deprecation(version: &At<'_>, errors: &mut Errors) {
     if warning.is_empty() {
         warning.invalid("must not be an empty string", errors);
     }
-    if let Some((at, _)) = warning.text().char_indices().find(|(_, letter)| letter.is_control()) {
+    if let Some((at, _)) =
+        warning.text().char_indices().find(|(_, character)| character.is_control())
+    {
         let detail = format!(
             "must only contain printable UTF-8 characters; non-printable character found at index \
              {at}"
@@ -132,7 +158,7 @@ fn check_column(column: &At<'_>, errors: &mut Errors) {
     let type_ = column.get("type");
     let format = column.get("format");
     let path = column.get("jsonPath");
-    let one_of = |known: &[&str]| format!("must be one of {}", known.join(","));
+    let one_of = |allowed: &[&str]| format!("must be one of {}", allowed.join(","));
     column.get("name").must_be_set(errors);
     if type_.is_empty() {
         type_.required(&one_of(&COLUMN_TYPES), errors);
@@ -142,11 +168,11 @@ fn check_column(column: &At<'_>, errors: &mut Errors) {
     if !format.is_empty() && !COLUMN_FORMATS.contains(&format.text()) {
         format.invalid(one_of(&COLUMN_FORMATS), errors);
     }
-    must_be_path(&path.with_path(format!("{}.JSONPath", column.path)), errors);
+    check_simple_json_path(&path.with_path(format!("{}.JSONPath", column.path)), errors);
 }
 
 /// Requires a JSON path that starts with a dot. Returns whether it is valid.
-fn must_be_path(path: &At<'_>, errors: &mut Errors) -> bool {
+fn check_simple_json_path(path: &At<'_>, errors: &mut Errors) -> bool {
     if !path.must_be_set(errors) {
         return false;
     }
@@ -163,18 +189,20 @@ fn check_scale(scale: &At<'_>, errors: &mut Errors) {
     }
     for (field, root) in [("specReplicasPath", ".spec"), ("statusReplicasPath", ".status")] {
         let path = scale.get(field);
-        if must_be_path(&path, errors) && !path.text().starts_with(&format!("{root}.")) {
+        if check_simple_json_path(&path, errors) && !path.text().starts_with(&format!("{root}.")) {
             path.invalid(format!("should be a json path under {root}"), errors);
         }
     }
     let selector = scale.get("labelSelectorPath");
-    let is_below = [".spec.", ".status."].iter().any(|root| selector.text().starts_with(root));
-    if !selector.is_empty() && must_be_path(&selector, errors) && !is_below {
+    let is_under_spec_or_status =
+        [".spec.", ".status."].iter().any(|root| selector.text().starts_with(root));
+    if !selector.is_empty() && check_simple_json_path(&selector, errors) && !is_under_spec_or_status
+    {
         selector.invalid("should be a json path under either .spec or .status", errors);
     }
 }
 
-fn check_selectable(fields: &At<'_>, version: &Value, errors: &mut Errors) {
+fn check_selectable_fields(fields: &At<'_>, version: &Value, errors: &mut Errors) {
     let Some(schema) = version.at("/schema/openAPIV3Schema").and_then(Value::as_object) else {
         return;
     };
@@ -183,29 +211,29 @@ fn check_selectable(fields: &At<'_>, version: &Value, errors: &mut Errors) {
         if !path.must_be_set(errors) {
             continue;
         }
-        let (spelled, found) = match field_path::resolve(path.text(), schema, false) {
-            Ok(found) => found,
-            Err(why) => {
-                path.invalid(format!("is an invalid path: {why}"), errors);
+        let (normalized, field_schema) = match field_path::resolve(path.text(), schema, false) {
+            Ok(resolved) => resolved,
+            Err(error) => {
+                path.invalid(format!("is an invalid path: {error}"), errors);
                 continue;
             }
         };
-        if spelled.starts_with(".metadata") {
+        if normalized.starts_with(".metadata") {
             path.invalid("must not point to fields in metadata", errors);
         }
         if !matches!(
-            found.get("type").and_then(Value::as_str),
+            field_schema.get("type").and_then(Value::as_str),
             Some("string" | "boolean" | "integer")
         ) {
             let detail = "must point to a field of type string, boolean or integer. Enum string \
                           fields and strings with formats are allowed.";
             path.invalid(detail, errors);
         }
-        if !seen.insert(spelled) {
+        if !seen.insert(normalized) {
             path.duplicate(errors);
         }
     }
-    if seen.len() > SELECTABLE_MAX {
-        fields.too_many(SELECTABLE_MAX, errors);
+    if seen.len() > SELECTABLE_FIELDS_MAX {
+        fields.too_many(SELECTABLE_FIELDS_MAX, errors);
     }
 }

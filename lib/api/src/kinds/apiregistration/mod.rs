@@ -13,11 +13,12 @@ use crate::{
 };
 
 /// Reason and message of the `Available` condition of a local APIService.
+#[deprecated(note = "LOCAL=>LOCAL_AVAILABLE_CONDITION")]
 pub const LOCAL: (&str, &str) = ("Local", "Local APIServices are always available");
 
 pub static API_SERVICE: Kind = Kind {
     name: names::path_segment,
-    status_keeps: crate::strategy::USER_METADATA,
+    metadata_kept_by_status: crate::strategy::USER_METADATA,
     defaults: |object| {
         if let Some(service) = object.at_mut("/spec/service").and_then(Value::as_object_mut) {
             default(service, "port", 443);
@@ -26,7 +27,8 @@ pub static API_SERVICE: Kind = Kind {
     create: |object, now| {
         // A local APIService is always available.
         if !object["spec"]["service"].is_object() {
-            set_condition(object, "Available", "True", LOCAL.0, LOCAL.1, now);
+            let (reason, message) = LOCAL;
+            set_condition(object, "Available", "True", reason, message, now);
         }
     },
     validate: |object, errors| {
@@ -34,13 +36,15 @@ pub static API_SERVICE: Kind = Kind {
         let spec = root.get("spec");
         let group = spec.get("group");
         let version = spec.get("version");
-        let wanted = format!("{}.{}", version.text(), group.text());
+        let expected_name = format!("{}.{}", version.text(), group.text());
         if names::path_segment(meta::name(object)).is_empty()
             && !meta::name(object).is_empty()
-            && meta::name(object) != wanted
+            && meta::name(object) != expected_name
         {
-            root.get("metadata.name")
-                .invalid(format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"), errors);
+            root.get("metadata.name").invalid(
+                format!("must be `spec.version+\".\"+spec.group`: {expected_name:?}"),
+                errors,
+            );
         }
         if group.is_empty() && version.text() != "v1" {
             group.required("only v1 may have an empty group and it better be legacy kube", errors);
@@ -91,12 +95,12 @@ pub static API_SERVICE: Kind = Kind {
             true => "Local".to_owned(),
             false => format!("{}/{}", text(service, "/namespace"), text(service, "/name")),
         };
-        vec![name(object), json!(service), json!(available(object)), age(object, now)]
+        vec![name(object), json!(service), json!(format_availability(object)), age(object, now)]
     },
     ..Kind::WITH_STATUS
 };
 
-fn available(object: &Value) -> String {
+fn format_availability(object: &Value) -> String {
     match items(object, "/status/conditions").find(|condition| condition["type"] == "Available") {
         None => "Unknown".to_owned(),
         Some(condition) if condition["status"] == "True" => "True".to_owned(),

@@ -31,13 +31,13 @@ pub static CONTROLLER_REVISION: Kind = Kind {
     ],
     cells: |object, now| {
         let revision = object["revision"].as_i64().unwrap_or(0);
-        vec![name(object), json!(controller(object)), json!(revision), age(object, now)]
+        vec![name(object), json!(format_controller(object)), json!(revision), age(object, now)]
     },
     ..Kind::NEW
 };
 
 /// Formats the object's controller reference, such as `statefulset.apps/web`.
-fn controller(object: &Value) -> String {
+fn format_controller(object: &Value) -> String {
     let Some(owner) =
         items(object, "/metadata/ownerReferences").find(|owner| owner["controller"] == true)
     else {

@@ -5,17 +5,17 @@ use serde_json::{Value, json};
 use crate::{
     check::{At, Errors, validate},
     kinds::{
-        common::{AGE, NAME, age, column, default, map_of, map_text, name},
+        common::{AGE, NAME, age, column, default, ensure_map, format_map, name},
         deployment::template_cells,
         kind::Kind,
-        pod::{set_template_defaults, validate_lasting_template, warnings},
+        pod::{set_template_defaults, validate_long_running_template, warnings},
         status,
     },
     object::{Pointer, meta},
 };
 
 /// The annotation through which apps/v1 exposes the pod template's generation.
-const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
+const TEMPLATE_GENERATION_ANNOTATION: &str = "deprecated.daemonset.template.generation";
 
 pub static DAEMON_SET: Kind = Kind {
     defaults: |object| {
@@ -24,13 +24,13 @@ pub static DAEMON_SET: Kind = Kind {
         }
         // Set the annotation during defaulting, so that the writer's field manager owns it, as in
         // Kubernetes.
-        if let Some(metadata) = map_of(object, "metadata")
+        if let Some(metadata) = ensure_map(object, "metadata")
             && let Some(annotations) =
                 metadata.entry("annotations").or_insert_with(|| json!({})).as_object_mut()
         {
-            default(annotations, TEMPLATE_GENERATION, "0");
+            default(annotations, TEMPLATE_GENERATION_ANNOTATION, "0");
         }
-        let Some(spec) = map_of(object, "spec") else { return };
+        let Some(spec) = ensure_map(object, "spec") else { return };
         default(spec, "revisionHistoryLimit", 10);
         let Some(strategy) =
             spec.entry("updateStrategy").or_insert_with(|| json!({})).as_object_mut()
@@ -53,21 +53,22 @@ pub static DAEMON_SET: Kind = Kind {
             "desiredNumberScheduled": 0,
             "numberReady": 0,
         });
-        let counted = meta::annotation(object, TEMPLATE_GENERATION)
+        let generation = meta::annotation(object, TEMPLATE_GENERATION_ANNOTATION)
             .and_then(|text| text.parse().ok())
             .unwrap_or(0_i64);
-        object["metadata"]["annotations"][TEMPLATE_GENERATION] = json!(counted.max(1).to_string());
+        object["metadata"]["annotations"][TEMPLATE_GENERATION_ANNOTATION] =
+            json!(generation.max(1).to_string());
     },
     update: |new, old| {
-        let before: i64 = meta::annotation(old, TEMPLATE_GENERATION)
+        let old_generation: i64 = meta::annotation(old, TEMPLATE_GENERATION_ANNOTATION)
             .and_then(|text| text.parse().ok())
             .unwrap_or(1);
         let changed = new["spec"]["template"] != old["spec"]["template"];
-        new["metadata"]["annotations"][TEMPLATE_GENERATION] =
-            json!((before + i64::from(changed)).to_string());
+        new["metadata"]["annotations"][TEMPLATE_GENERATION_ANNOTATION] =
+            json!((old_generation + i64::from(changed)).to_string());
     },
     validate: check,
-    validated_once: true,
+    validate_on_create_only: true,
     validate_update: |new, old, errors| {
         At::root(new).get("spec.selector").immutable(&At::root(old).get("spec.selector"), errors);
         check(new, errors);
@@ -87,12 +88,12 @@ pub static DAEMON_SET: Kind = Kind {
         ] {
             status.get(field).not_negative(errors);
         }
-        status::check_collisions(new, old, errors);
+        status::check_collision_count(new, old, errors);
     },
     warnings: |object, old| {
         let template = At::root(object).get("spec.template");
-        let is_new = old.is_none_or(|old| old["spec"]["template"] != *template.value);
-        if is_new { warnings::of_template(&template) } else { Vec::new() }
+        let template_changed = old.is_none_or(|old| old["spec"]["template"] != *template.value);
+        if template_changed { warnings::for_pod_template(&template) } else { Vec::new() }
     },
     columns: &[
         NAME,
@@ -121,13 +122,13 @@ pub static DAEMON_SET: Kind = Kind {
             number("numberReady"),
             number("updatedNumberScheduled"),
             number("numberAvailable"),
-            json!(map_text(object.at("/spec/template/spec/nodeSelector"))),
+            json!(format_map(object.at("/spec/template/spec/nodeSelector"))),
             age(object, now),
         ];
         cells.extend(template_cells(object));
         cells
     },
-    ..Kind::COUNTED_WITH_STATUS
+    ..Kind::WITH_GENERATION_AND_STATUS
 };
 
 fn check(object: &Value, errors: &mut Errors) {
@@ -142,7 +143,7 @@ fn check(object: &Value, errors: &mut Errors) {
     {
         selector.invalid("empty selector is invalid for daemonset", errors);
     }
-    errors.extend(validate_lasting_template(
+    errors.extend(validate_long_running_template(
         &object["spec"]["template"],
         "spec.template",
         "DaemonSet",
@@ -183,7 +184,7 @@ mod tests {
     use super::*;
     use crate::strategy::Strategy;
 
-    fn set() -> Value {
+    fn daemon_set() -> Value {
         json!({
             "metadata": {"name": "agent"},
             "spec": {
@@ -198,7 +199,7 @@ mod tests {
 
     #[test]
     fn minimal_daemon_set_is_defaulted_and_validated() {
-        let mut object = set();
+        let mut object = daemon_set();
         DAEMON_SET.set_defaults(&mut object);
         assert_eq!(
             object["spec"]["updateStrategy"],
@@ -216,24 +217,24 @@ mod tests {
 
     #[test]
     fn collision_count_cannot_decrease() {
-        let counted = |count: i64| json!({"status": {"collisionCount": count}});
-        let errors = DAEMON_SET.validate_status_update(&counted(1), &counted(2));
+        let generation = |count: i64| json!({"status": {"collisionCount": count}});
+        let errors = DAEMON_SET.validate_status_update(&generation(1), &generation(2));
         assert_eq!(
             errors[0].to_string(),
             "status.collisionCount: Invalid value: 1: cannot be decremented"
         );
-        assert_eq!(DAEMON_SET.validate_status_update(&counted(2), &counted(1)), vec![]);
+        assert_eq!(DAEMON_SET.validate_status_update(&generation(2), &generation(1)), vec![]);
     }
 
     #[test]
     fn template_generation_increments_on_template_change() {
-        let mut old = set();
+        let mut old = daemon_set();
         DAEMON_SET.prepare_for_create(&mut old, jiff::Timestamp::UNIX_EPOCH);
         let mut new = old.clone();
         DAEMON_SET.prepare_for_update(&mut new, &old);
-        assert_eq!(new["metadata"]["annotations"][TEMPLATE_GENERATION], "1");
+        assert_eq!(new["metadata"]["annotations"][TEMPLATE_GENERATION_ANNOTATION], "1");
         new["spec"]["template"]["spec"]["containers"][0]["image"] = json!("a:2");
         DAEMON_SET.prepare_for_update(&mut new, &old);
-        assert_eq!(new["metadata"]["annotations"][TEMPLATE_GENERATION], "2");
+        assert_eq!(new["metadata"]["annotations"][TEMPLATE_GENERATION_ANNOTATION], "2");
     }
 }

@@ -8,21 +8,21 @@ use crate::{
     check::{At, Errors, specs_equal_except, validate},
     field::FieldError,
     kinds::{
-        common::{AGE, NAME, age, column, default, items_mut, map_of, name},
+        common::{AGE, NAME, age, column, default, ensure_map, items_mut, name},
         core::persistent_volume_claim,
         deployment::template_cells,
         kind::Kind,
-        pod::{set_template_defaults, validate_lasting_template, warnings},
-        status::check_collisions,
+        pod::{set_template_defaults, validate_long_running_template, warnings},
+        status::check_collision_count,
         volume::claim,
-        warnings::of_claim_spec,
+        warnings::for_pvc_spec,
     },
     names,
     object::Pointer,
 };
 
 /// Spec fields that an update may change.
-const MUTABLE: [&str; 7] = [
+const MUTABLE_SPEC_FIELDS: [&str; 7] = [
     "replicas",
     "ordinals",
     "template",
@@ -31,7 +31,7 @@ const MUTABLE: [&str; 7] = [
     "persistentVolumeClaimRetentionPolicy",
     "minReadySeconds",
 ];
-const FORBIDDEN: &str = "updates to statefulset spec for fields other than 'replicas', \
+const IMMUTABLE_SPEC_DETAIL: &str = "updates to statefulset spec for fields other than 'replicas', \
                          'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', \
                          'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are \
                          forbidden";
@@ -45,30 +45,30 @@ pub static STATEFUL_SET: Kind = Kind {
         errors.retain(applies_to_update);
         // A stored StatefulSet may predate template validation. It must remain possible to scale or
         // fix it.
-        if errors.iter().any(is_within_template) {
-            let mut before = Vec::new();
-            check(old, &mut before);
-            if before.iter().any(applies_to_update) {
-                errors.retain(|error| !is_within_template(error));
+        if errors.iter().any(is_pod_spec_error) {
+            let mut old_errors = Vec::new();
+            check(old, &mut old_errors);
+            if old_errors.iter().any(applies_to_update) {
+                errors.retain(|error| !is_pod_spec_error(error));
             }
         }
-        if !specs_equal_except(new, old, &MUTABLE) {
-            At::root(new).get("spec").forbidden(FORBIDDEN, errors);
+        if !specs_equal_except(new, old, &MUTABLE_SPEC_FIELDS) {
+            At::root(new).get("spec").forbidden(IMMUTABLE_SPEC_DETAIL, errors);
         }
     },
     validate_status: check_status,
     warnings: |object, _| {
-        let mut found = warnings::of_template(&At::root(object).get("spec.template"));
+        let mut all_warnings = warnings::for_pod_template(&At::root(object).get("spec.template"));
         let claims = At::root(object).get("spec").items("volumeClaimTemplates");
-        found.extend(
-            claims.flat_map(|claim| of_claim_spec(&At::new(claim.get("spec").value, claim.path))),
+        all_warnings.extend(
+            claims.flat_map(|claim| for_pvc_spec(&At::new(claim.get("spec").value, claim.path))),
         );
         if object["spec"]["revisionHistoryLimit"].as_i64().is_some_and(|limit| limit < 0) {
             let detail =
                 "a negative value retains all historical revisions; a value >= 0 is recommended";
-            found.push(format!("spec.revisionHistoryLimit: {detail}"));
+            all_warnings.push(format!("spec.revisionHistoryLimit: {detail}"));
         }
-        found
+        all_warnings
     },
     columns: &[
         NAME,
@@ -83,7 +83,7 @@ pub static STATEFUL_SET: Kind = Kind {
         let [containers, images, _] = template_cells(object);
         vec![name(object), json!(ready), age(object, now), containers, images]
     },
-    ..Kind::COUNTED_WITH_STATUS
+    ..Kind::WITH_GENERATION_AND_STATUS
 };
 
 /// Whether an error is also reported on update. Errors in `volumeClaimTemplates` and `serviceName`
@@ -96,9 +96,11 @@ fn applies_to_update(error: &FieldError) -> bool {
 
 /// Whether an error comes from pod spec validation, as opposed to the StatefulSet's own
 /// restrictions on the template.
-fn is_within_template(error: &FieldError) -> bool {
-    let ends = ["spec.template.spec.restartPolicy", "spec.template.spec.activeDeadlineSeconds"];
-    error.field.starts_with("spec.template.spec.") && !ends.contains(&error.field.as_str())
+fn is_pod_spec_error(error: &FieldError) -> bool {
+    let restricted_fields =
+        ["spec.template.spec.restartPolicy", "spec.template.spec.activeDeadlineSeconds"];
+    error.field.starts_with("spec.template.spec.")
+        && !restricted_fields.contains(&error.field.as_str())
 }
 
 fn set_defaults(object: &mut Value) {
@@ -111,7 +113,7 @@ fn set_defaults(object: &mut Value) {
         persistent_volume_claim::set_defaults(claim);
         claim["status"] = json!({"phase": "Pending"});
     }
-    let Some(spec) = map_of(object, "spec") else { return };
+    let Some(spec) = ensure_map(object, "spec") else { return };
     default(spec, "replicas", 1);
     default(spec, "revisionHistoryLimit", 10);
     default(spec, "podManagementPolicy", "OrderedReady");
@@ -159,24 +161,24 @@ fn check(object: &Value, errors: &mut Errors) {
         claim::check_spec(&template.get("spec"), errors);
     }
     let selector = spec.get("selector");
-    let mut is_selector = true;
+    let mut is_valid_selector = true;
     if !selector.must_be_set(errors) {
         validate::selector_matches_template(&spec, errors);
     } else {
-        is_selector = selector.is_label_selector(errors);
+        is_valid_selector = selector.is_label_selector(errors);
         if selector.get("matchLabels").is_empty() && selector.get("matchExpressions").is_empty() {
             selector.invalid("empty selector is invalid for statefulset", errors);
         }
-        if is_selector {
+        if is_valid_selector {
             validate::selector_matches_template(&spec, errors);
         } else {
             selector.invalid_selector("", errors);
         }
     }
     // Skip template validation if the selector is invalid.
-    if is_selector {
-        errors.extend(validate_lasting_template(
-            &with_claims(object),
+    if is_valid_selector {
+        errors.extend(validate_long_running_template(
+            &template_with_claim_volumes(object),
             "spec.template",
             "StatefulSet",
         ));
@@ -185,7 +187,7 @@ fn check(object: &Value, errors: &mut Errors) {
 
 /// Returns the pod template with a volume for each claim template, and without `hostname` and
 /// `subdomain`, which the controller sets.
-fn with_claims(object: &Value) -> Value {
+fn template_with_claim_volumes(object: &Value) -> Value {
     let mut template = object["spec"]["template"].clone();
     if let Some(spec) = template.get_mut("spec").and_then(Value::as_object_mut) {
         spec.retain(|field, _| !matches!(field.as_str(), "hostname" | "subdomain"));
@@ -196,13 +198,15 @@ fn with_claims(object: &Value) -> Value {
     if claims.is_empty() {
         return template;
     }
-    let own = template.at("/spec/volumes").and_then(Value::as_array).cloned().unwrap_or_default();
-    let own =
-        own.into_iter().filter(|volume| !claims.iter().any(|claim| volume["name"] == **claim));
-    let claimed = claims
+    let template_volumes =
+        template.at("/spec/volumes").and_then(Value::as_array).cloned().unwrap_or_default();
+    let template_volumes = template_volumes
+        .into_iter()
+        .filter(|volume| !claims.iter().any(|claim| volume["name"] == **claim));
+    let claim_volumes = claims
         .iter()
         .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
-    let volumes: Vec<Value> = claimed.chain(own).collect();
+    let volumes: Vec<Value> = claim_volumes.chain(template_volumes).collect();
     template["spec"]["volumes"] = volumes.into();
     template
 }
@@ -252,7 +256,7 @@ fn check_status(new: &Value, old: &Value, errors: &mut Errors) {
             .get("availableReplicas")
             .invalid("cannot be greater than status.readyReplicas", errors);
     }
-    check_collisions(new, old, errors);
+    check_collision_count(new, old, errors);
 }
 
 #[cfg(test)]
@@ -260,7 +264,7 @@ mod tests {
     use super::*;
     use crate::strategy::Strategy;
 
-    fn set() -> Value {
+    fn stateful_set() -> Value {
         let mut object = json!({
             "metadata": {"name": "db"},
             "spec": {
@@ -291,7 +295,7 @@ mod tests {
 
     #[test]
     fn stateful_set_is_defaulted_and_can_mount_claim_templates() {
-        let object = set();
+        let object = stateful_set();
         assert_eq!(STATEFUL_SET.validate(&object), vec![]);
         assert_eq!(
             object["spec"]["updateStrategy"],
@@ -302,22 +306,22 @@ mod tests {
 
     #[test]
     fn update_rejects_immutable_fields_and_new_template_errors() {
-        let old = set();
+        let old = stateful_set();
         let mut new = old.clone();
         new["spec"]["replicas"] = json!(3);
         assert_eq!(STATEFUL_SET.validate_update(&new, &old), vec![]);
         new["spec"]["serviceName"] = json!("other");
         let errors = STATEFUL_SET.validate_update(&new, &old);
-        assert_eq!(errors[0].to_string(), format!("spec: Forbidden: {FORBIDDEN}"));
-        let wrong = |replicas: i64| {
-            let mut wrong = old.clone();
-            wrong["spec"]["replicas"] = json!(replicas);
-            wrong["spec"]["template"]["spec"]["containers"][0]["name"] = json!("A");
-            wrong
+        assert_eq!(errors[0].to_string(), format!("spec: Forbidden: {IMMUTABLE_SPEC_DETAIL}"));
+        let invalid = |replicas: i64| {
+            let mut invalid = old.clone();
+            invalid["spec"]["replicas"] = json!(replicas);
+            invalid["spec"]["template"]["spec"]["containers"][0]["name"] = json!("A");
+            invalid
         };
-        assert_eq!(STATEFUL_SET.validate_update(&wrong(1), &old).len(), 1);
+        assert_eq!(STATEFUL_SET.validate_update(&invalid(1), &old).len(), 1);
         assert_eq!(
-            STATEFUL_SET.validate_update(&wrong(0), &wrong(1)),
+            STATEFUL_SET.validate_update(&invalid(0), &invalid(1)),
             vec![],
             "existing template errors are tolerated"
         );

@@ -7,7 +7,7 @@ use super::{metrics, reference};
 use crate::{
     check::{At, Errors},
     kinds::{
-        common::{AGE, NAME, age, column, default, map_of, name},
+        common::{AGE, NAME, age, column, default, ensure_map, name},
         kind::Kind,
     },
     object::text,
@@ -19,7 +19,7 @@ const PERIOD_SECONDS_MAX: i64 = 1800;
 /// v1 only applies defaults. Validation runs on the v2 object.
 pub static HORIZONTAL_POD_AUTOSCALER_V1: Kind = Kind {
     defaults: |object| {
-        if let Some(spec) = map_of(object, "spec") {
+        if let Some(spec) = ensure_map(object, "spec") {
             default(spec, "minReplicas", 1);
         }
     },
@@ -31,7 +31,7 @@ pub static HORIZONTAL_POD_AUTOSCALER: Kind = Kind {
     defaults: set_defaults,
     create: |object, _now| object["status"] = json!({"desiredReplicas": 0, "currentMetrics": null}),
     validate: |object, errors| check(object, &Value::Null, errors),
-    validated_once: true,
+    validate_on_create_only: true,
     validate_update: check,
     validate_status: |new, _old, errors| {
         for field in ["currentReplicas", "desiredReplicas"] {
@@ -50,13 +50,13 @@ pub static HORIZONTAL_POD_AUTOSCALER: Kind = Kind {
     cells: |object, now| {
         let spec = &object["spec"];
         let target = &object["spec"]["scaleTargetRef"];
-        let least =
+        let min_replicas =
             spec["minReplicas"].as_i64().map_or("<unset>".to_owned(), |number| number.to_string());
         vec![
             name(object),
             json!(format!("{}/{}", text(target, "/kind"), text(target, "/name"))),
             json!(metrics::format_metrics(object)),
-            json!(least),
+            json!(min_replicas),
             json!(spec["maxReplicas"].as_i64().unwrap_or(0)),
             json!(object["status"]["currentReplicas"].as_i64().unwrap_or(0)),
             age(object, now),
@@ -66,7 +66,7 @@ pub static HORIZONTAL_POD_AUTOSCALER: Kind = Kind {
 };
 
 fn set_defaults(object: &mut Value) {
-    let Some(spec) = map_of(object, "spec") else { return };
+    let Some(spec) = ensure_map(object, "spec") else { return };
     default(spec, "minReplicas", 1);
     if spec.get("metrics").and_then(Value::as_array).is_none_or(Vec::is_empty) {
         let target = json!({ "type": "Utilization", "averageUtilization": 80 });
@@ -99,21 +99,24 @@ fn policy(type_: &str, value: i64) -> Value {
 /// Validates an HPA. `old` is null on create.
 fn check(object: &Value, old: &Value, errors: &mut Errors) {
     let spec = At::root(object).get("spec");
-    let before = At::root(old).get("spec");
-    let least = spec.get("minReplicas");
-    let most = spec.get("maxReplicas");
-    let bound = i64::from(before.get("minReplicas").number() != Some(0));
-    if least.number().is_some_and(|number| number < bound) {
-        least.invalid(format!("must be greater than or equal to {bound}"), errors);
+    let old_spec = At::root(old).get("spec");
+    let min_replicas = spec.get("minReplicas");
+    let max_replicas = spec.get("maxReplicas");
+    let lower_bound = i64::from(old_spec.get("minReplicas").number() != Some(0));
+    if min_replicas.number().is_some_and(|number| number < lower_bound) {
+        min_replicas.invalid(format!("must be greater than or equal to {lower_bound}"), errors);
     }
-    match most.number().unwrap_or(0) {
-        0 => most.required("must be set and greater than 0", errors),
-        number if number < 0 => most.invalid("must be greater than or equal to 1", errors),
+    match max_replicas.number().unwrap_or(0) {
+        0 => max_replicas.required("must be set and greater than 0", errors),
+        number if number < 0 => max_replicas.invalid("must be greater than or equal to 1", errors),
         _ => {}
     }
-    if least.number().is_some_and(|least| most.number().unwrap_or(0) < least) {
-        most.quote(
-            &json!(most.number().unwrap_or(0)),
+    if min_replicas
+        .number()
+        .is_some_and(|min_replicas| max_replicas.number().unwrap_or(0) < min_replicas)
+    {
+        max_replicas.quote(
+            &json!(max_replicas.number().unwrap_or(0)),
             "must be greater than or equal to `minReplicas`",
             errors,
         );
@@ -122,11 +125,11 @@ fn check(object: &Value, old: &Value, errors: &mut Errors) {
     reference::check_names(&target, errors);
     // An unchanged target type is not revalidated, because the stored object may predate this
     // check.
-    let known = before.get("scaleTargetRef");
-    if known.is_absent()
+    let old_target = old_spec.get("scaleTargetRef");
+    if old_target.is_absent()
         || ["kind", "apiVersion"]
             .iter()
-            .any(|field| target.get(field).text() != known.get(field).text())
+            .any(|field| target.get(field).text() != old_target.get(field).text())
     {
         reference::check_version(&target, errors);
         let group = target.get("apiVersion").text().split_once('/').map_or("", |(group, _)| group);
@@ -136,21 +139,21 @@ fn check(object: &Value, old: &Value, errors: &mut Errors) {
         }
     }
     spec.items("metrics").for_each(|metric| metrics::check(&metric, errors));
-    let is_seen_without_pods =
+    let supports_scale_to_zero =
         |metric: At<'_>| matches!(metric.get("type").text(), "Object" | "External");
-    if least.number() == Some(0) && !spec.items("metrics").any(is_seen_without_pods) {
+    if min_replicas.number() == Some(0) && !spec.items("metrics").any(supports_scale_to_zero) {
         let detail = "must specify at least one Object or External metric to support scaling to \
                       zero replicas";
         spec.get("metrics").forbidden(detail, errors);
     }
     for direction in ["scaleUp", "scaleDown"].map(|direction| spec.get("behavior").get(direction)) {
         if direction.is_set() {
-            check_rules(&direction, errors);
+            check_scaling_rules(&direction, errors);
         }
     }
 }
 
-fn check_rules(rules: &At<'_>, errors: &mut Errors) {
+fn check_scaling_rules(rules: &At<'_>, errors: &mut Errors) {
     let window = rules.get("stabilizationWindowSeconds");
     match window.number() {
         Some(number) if number < 0 => {

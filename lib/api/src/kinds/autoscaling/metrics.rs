@@ -21,7 +21,7 @@ const SOURCES: [(&str, &str); 5] = [
 ];
 const TYPES: &[&str] = &["ContainerResource", "External", "Object", "Pods", "Resource"];
 /// Maximum number of metrics listed in a table cell. The rest appear as a count.
-const SHOWN_MAX: usize = 2;
+const CELL_ITEMS_MAX: usize = 2;
 
 /// Validates a `MetricSpec`.
 pub(super) fn check(metric: &At<'_>, errors: &mut Errors) {
@@ -30,16 +30,18 @@ pub(super) fn check(metric: &At<'_>, errors: &mut Errors) {
         type_.required("must specify a metric source type", errors);
     }
     type_.string_one_of(TYPES, errors);
-    let given: Vec<_> = SOURCES
+    let populated: Vec<_> = SOURCES
         .iter()
         .map(|(_, field)| (*field, metric.get(field)))
         .filter(|(_, at)| at.is_set())
         .collect();
-    if let Some((field, source)) = given.first() {
+    if let Some((field, source)) = populated.first() {
         check_source(field, source, errors);
     }
-    let expected =
-        SOURCES.iter().find(|(known, _)| *known == type_.text()).map(|(_, field)| *field);
+    let expected = SOURCES
+        .iter()
+        .find(|(source_type, _)| *source_type == type_.text())
+        .map(|(_, field)| *field);
     match expected {
         Some(field) if metric.get(field).is_absent() => {
             metric
@@ -49,7 +51,8 @@ pub(super) fn check(metric: &At<'_>, errors: &mut Errors) {
         Some(_) => {}
         None => type_.string_one_of(TYPES, errors),
     }
-    for (_, other) in given.iter().filter(|(field, _)| given.len() > 1 && Some(*field) != expected)
+    for (_, other) in
+        populated.iter().filter(|(field, _)| populated.len() > 1 && Some(*field) != expected)
     {
         other.forbidden("must populate the given metric source only", errors);
     }
@@ -66,7 +69,7 @@ fn check_source(field: &str, source: &At<'_>, errors: &mut Errors) {
             }
             if field == "containerResource" {
                 if !source.get("name").is_empty() {
-                    requirements::of_container(
+                    requirements::check_container_resource_name(
                         source.get("name").text(),
                         &source.get("name"),
                         errors,
@@ -149,37 +152,41 @@ pub(super) fn format_metrics(object: &Value) -> String {
         .map(|(index, metric)| {
             let source = SOURCES
                 .iter()
-                .find(|(known, _)| *known == text(metric, "/type"))
+                .find(|(source_type, _)| *source_type == text(metric, "/type"))
                 .map(|(_, field)| *field);
-            let seen = &object["status"]["currentMetrics"][index];
+            let current = &object["status"]["currentMetrics"][index];
             source.map_or_else(
                 || "<unknown type>".to_owned(),
-                |field| format_metric(field, &metric[field], &seen[field]["current"]),
+                |field| format_metric(field, &metric[field], &current[field]["current"]),
             )
         })
         .collect();
     match list.len() {
         0 => "<none>".to_owned(),
-        count if count > SHOWN_MAX => {
-            format!("{} + {} more...", list[..SHOWN_MAX].join(", "), count - SHOWN_MAX)
+        count if count > CELL_ITEMS_MAX => {
+            format!("{} + {} more...", list[..CELL_ITEMS_MAX].join(", "), count - CELL_ITEMS_MAX)
         }
         _ => list.join(", "),
     }
 }
 
-fn format_metric(field: &str, source: &Value, seen: &Value) -> String {
+fn format_metric(field: &str, source: &Value, current: &Value) -> String {
     let target = &source["target"];
-    let of_resource = field.ends_with("esource");
-    let written = |value: &Value, otherwise: &str| match value {
-        Value::Null => otherwise.to_owned(),
+    let is_resource_metric = field.ends_with("esource");
+    let format_value = |value: &Value, fallback: &str| match value {
+        Value::Null => fallback.to_owned(),
         Value::String(text) => text.clone(),
         other => format!("{other}%"),
     };
-    let pair = |field: &str, otherwise: &str| {
-        format!("{}/{}", written(&seen[field], "<unknown>"), written(&target[field], otherwise))
+    let pair = |field: &str, fallback: &str| {
+        format!(
+            "{}/{}",
+            format_value(&current[field], "<unknown>"),
+            format_value(&target[field], fallback)
+        )
     };
     let average = target.get("averageValue").is_some();
-    match (of_resource, average) {
+    match (is_resource_metric, average) {
         (true, true) => format!("{}: {}", text(source, "/name"), pair("averageValue", "")),
         (true, false) => {
             format!("{}: {}", text(source, "/name"), pair("averageUtilization", "<auto>"))
@@ -202,8 +209,9 @@ mod tests {
             "resource": {"name": "cpu", "target": {"averageUtilization": 80}},
         });
         let pods = json!({"type": "Pods", "pods": {"target": {"averageValue": "10"}}});
-        let seen = json!([{"resource": {"current": {"averageUtilization": 9}}}]);
-        let object = json!({"spec": {"metrics": [cpu, pods]}, "status": {"currentMetrics": seen}});
+        let current = json!([{"resource": {"current": {"averageUtilization": 9}}}]);
+        let object =
+            json!({"spec": {"metrics": [cpu, pods]}, "status": {"currentMetrics": current}});
         assert_eq!(format_metrics(&object), "cpu: 9%/80%, <unknown>/10");
     }
 

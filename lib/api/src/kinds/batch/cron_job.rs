@@ -7,7 +7,7 @@ use crate::{
     check::{At, Errors},
     cron, duration,
     kinds::{
-        common::{AGE, NAME, age, column, default, map_of, name},
+        common::{AGE, NAME, age, column, default, ensure_map, name},
         deployment::template_cells,
         gang,
         kind::Kind,
@@ -33,25 +33,25 @@ pub static CRON_JOB: Kind = Kind {
         if let Some(spec) = object.at_mut("/spec/jobTemplate/spec") {
             set_template_defaults(spec);
         }
-        let Some(spec) = map_of(object, "spec") else { return };
+        let Some(spec) = ensure_map(object, "spec") else { return };
         default(spec, "concurrencyPolicy", "Allow");
         default(spec, "suspend", false);
         default(spec, "successfulJobsHistoryLimit", 3);
         default(spec, "failedJobsHistoryLimit", 1);
     },
     validate: |object, errors| check(object, &Value::Null, errors),
-    validated_once: true,
+    validate_on_create_only: true,
     validate_update: check,
     warnings: |object, old| {
         let zone = "cannot use TZ or CRON_TZ in spec.spec.schedule, use timeZone instead, see \
                     https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/ for more \
                     details";
-        let has_zone = old.is_some() && text(object, "/spec/schedule").contains("TZ");
+        let has_inline_time_zone = old.is_some() && text(object, "/spec/schedule").contains("TZ");
         let spec = job::spec_warnings(&At::root(object).get("spec.jobTemplate.spec"));
-        warnings::of_name(object, old)
+        warnings::for_workload_name(object, old)
             .into_iter()
             .chain(spec)
-            .chain(has_zone.then(|| zone.to_owned()))
+            .chain(has_inline_time_zone.then(|| zone.to_owned()))
             .collect()
     },
     columns: &[
@@ -68,7 +68,7 @@ pub static CRON_JOB: Kind = Kind {
     ],
     cells: |object, now| {
         let zone = text(object, "/spec/timeZone");
-        let last = text(object, "/status/lastScheduleTime");
+        let last_schedule = text(object, "/status/lastScheduleTime");
         let suspend = object["spec"]["suspend"]
             .as_bool()
             .map_or("<unset>", |suspend| if suspend { "True" } else { "False" });
@@ -78,13 +78,17 @@ pub static CRON_JOB: Kind = Kind {
             json!(if zone.is_empty() { "<none>" } else { zone }),
             json!(suspend),
             json!(object["status"]["active"].as_array().map_or(0, Vec::len)),
-            json!(if last.is_empty() { "<none>".to_owned() } else { duration::since(last, now) }),
+            json!(if last_schedule.is_empty() {
+                "<none>".to_owned()
+            } else {
+                duration::since(last_schedule, now)
+            }),
             age(object, now),
         ];
         cells.extend(template_cells(&object["spec"]["jobTemplate"]));
         cells
     },
-    ..Kind::COUNTED_WITH_STATUS
+    ..Kind::WITH_GENERATION_AND_STATUS
 };
 
 /// Defaults only the pod template and the pod failure policy. The other Job fields stay unset in a
@@ -120,16 +124,16 @@ fn check(object: &Value, old: &Value, errors: &mut Errors) {
     spec.get("failedJobsHistoryLimit").not_negative(errors);
 }
 
-fn check_schedule(object: &Value, zone_allowed: bool, errors: &mut Errors) {
+fn check_schedule(object: &Value, allow_inline_time_zone: bool, errors: &mut Errors) {
     let at = At::root(object).get("spec.schedule");
     if !at.must_be_set(errors) {
         return;
     }
-    if let Some(problem) = cron::syntax_error(at.text()) {
-        at.invalid(problem, errors);
+    if let Some(detail) = cron::syntax_error(at.text()) {
+        at.invalid(detail, errors);
     }
     match at.text().contains("TZ") {
-        true if !zone_allowed => {
+        true if !allow_inline_time_zone => {
             at.invalid("cannot use TZ or CRON_TZ in schedule, use timeZone field instead", errors)
         }
         true if object["spec"].get("timeZone").is_some() => {
@@ -149,22 +153,22 @@ fn check_time_zone(at: &At<'_>, errors: &mut Errors) {
     if zone.is_empty() {
         return at.invalid("timeZone must be nil or non-empty string", errors);
     }
-    let letter = |byte: u8| byte.is_ascii_alphanumeric() || b".-_+".contains(&byte);
-    let good = |part: &str| {
+    let is_allowed_byte = |byte: u8| byte.is_ascii_alphanumeric() || b".-_+".contains(&byte);
+    let is_valid_component = |part: &str| {
         !matches!(part, "" | "." | "..")
             && !part.starts_with('-')
             && part.len() <= 14
-            && part.bytes().all(letter)
+            && part.bytes().all(is_allowed_byte)
     };
-    let is_well_written = zone.split('/').all(good);
-    if is_well_written && zone.eq_ignore_ascii_case("Local") {
+    let is_well_formed = zone.split('/').all(is_valid_component);
+    if is_well_formed && zone.eq_ignore_ascii_case("Local") {
         let detail =
             "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones";
         at.invalid(detail, errors);
     }
     // The lookup is case-insensitive, but Kubernetes requires the exact name.
-    let is_known = || time_zone::find(zone).is_some_and(|found| found.iana_name() == Some(zone));
-    if zone != "Local" && !(is_well_written && is_known()) {
+    let exists = || time_zone::find(zone).is_some_and(|tz| tz.iana_name() == Some(zone));
+    if zone != "Local" && !(is_well_formed && exists()) {
         at.invalid(format!("unknown time zone {zone}"), errors);
     }
 }
@@ -220,12 +224,12 @@ mod tests {
     fn tz_in_schedule_is_allowed_only_if_already_present() {
         let old = cron_job("TZ=UTC 0 0 * * *");
         let plain = cron_job("0 0 * * *");
-        let refused = "spec.schedule: Invalid value: \"TZ=UTC 0 0 * * *\": cannot use TZ or \
+        let expected_error = "spec.schedule: Invalid value: \"TZ=UTC 0 0 * * *\": cannot use TZ or \
                        CRON_TZ in schedule, use timeZone field instead";
         let texts =
             |errors: Vec<FieldError>| errors.iter().map(ToString::to_string).collect::<Vec<_>>();
-        assert_eq!(texts(CRON_JOB.validate(&old)), [refused]);
-        assert_eq!(texts(CRON_JOB.validate_update(&old, &plain)), [refused]);
+        assert_eq!(texts(CRON_JOB.validate(&old)), [expected_error]);
+        assert_eq!(texts(CRON_JOB.validate_update(&old, &plain)), [expected_error]);
         assert_eq!(CRON_JOB.validate_update(&old, &old), vec![]);
         assert!(CRON_JOB.warnings(&old, Some(&old))[0].starts_with("cannot use TZ"));
     }

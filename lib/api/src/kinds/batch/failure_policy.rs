@@ -1,6 +1,6 @@
 //! Validation of a Job's pod failure policy, success policy and pod replacement policy.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::RangeInclusive};
 
 use crate::{
     check::{At, Errors},
@@ -29,7 +29,7 @@ pub(super) fn check(spec: &At<'_>, errors: &mut Errors) {
     }
     if success.is_set() {
         if spec.get("completionMode").text() == "Indexed" {
-            check_success(spec, &success, errors);
+            check_success_policy(spec, &success, errors);
         } else {
             let detail = "requires indexed completion mode";
             errors.push(FieldError::invalid_as(
@@ -94,7 +94,9 @@ fn check_exit_codes(spec: &At<'_>, codes: &At<'_>, errors: &mut Errors) {
     let mut containers =
         items(template, "/spec/containers").chain(items(template, "/spec/initContainers"));
     let container = codes.get("containerName");
-    if container.is_set() && !containers.any(|known| text(known, "/name") == container.text()) {
+    if container.is_set()
+        && !containers.any(|candidate| text(candidate, "/name") == container.text())
+    {
         container.invalid(
             "must be one of the container or initContainer names in the pod template",
             errors,
@@ -124,7 +126,7 @@ fn check_exit_codes(spec: &At<'_>, codes: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn check_success(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
+fn check_success_policy(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
     let rules = policy.get("rules");
     if rules.is_empty() {
         rules.required(
@@ -144,8 +146,8 @@ fn check_success(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
             );
         }
         let total = match indexes.value.as_str().map(|text| count_indexes(text, completions)) {
-            Some(Err(problem)) => {
-                indexes.invalid(format!("error parsing succeededIndexes: {problem}"), errors);
+            Some(Err(error)) => {
+                indexes.invalid(format!("error parsing succeededIndexes: {error}"), errors);
                 None
             }
             Some(Ok(total)) => Some(total),
@@ -169,66 +171,77 @@ fn check_success(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
     }
 }
 
+/// The reason that an index list is invalid, with Kubernetes' message.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum IndexListError {
+    #[error("non-increasing order, previous: {previous}, current: {current}")]
+    NonIncreasing { previous: i64, current: i64 },
+    #[error(
+        "the fragment {0:?} violates the requirement that an index interval can have at most two \
+         parts separated by '-'"
+    )]
+    TooManyParts(String),
+    #[error("cannot convert string to integer for index: {0:?}")]
+    NotAnInteger(String),
+    #[error("too large index: {0:?}")]
+    TooLarge(String),
+}
+
 /// Counts the indexes in a string such as `1,3-5`. They must be strictly increasing and less than
 /// `completions`.
-pub(super) fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
+pub(super) fn count_indexes(text: &str, completions: i64) -> Result<i64, IndexListError> {
     let mut total = 0;
-    let mut last = None;
+    let mut previous = None;
     if text.is_empty() {
         return Ok(0);
     }
     for interval in text.split(',') {
-        let (first, end) = interval_of(interval, completions)?;
-        if let Some(last) = last.filter(|last| *last >= first) {
-            return Err(format!("non-increasing order, previous: {last}, current: {first}"));
+        let (first, last) = parse_interval(interval, completions)?.into_inner();
+        if let Some(previous) = previous.filter(|previous| *previous >= first) {
+            return Err(IndexListError::NonIncreasing { previous, current: first });
         }
-        last = Some(end);
-        total += end - first + 1;
+        previous = Some(last);
+        total += last - first + 1;
     }
     Ok(total)
 }
 
-/// Parses an interval such as `3-5` or `7` into its first and last index.
-fn interval_of(text: &str, completions: i64) -> Result<(i64, i64), String> {
-    let limits: Vec<&str> = text.split('-').collect();
-    if limits.len() > 2 {
-        return Err(format!(
-            "the fragment {text:?} violates the requirement that an index interval can have at \
-             most two parts separated by '-'"
-        ));
+/// Parses an interval such as `3-5` or `7`.
+fn parse_interval(text: &str, completions: i64) -> Result<RangeInclusive<i64>, IndexListError> {
+    let bounds: Vec<&str> = text.split('-').collect();
+    if bounds.len() > 2 {
+        return Err(IndexListError::TooManyParts(text.to_owned()));
     }
-    let parse = |text: &str| -> Result<i64, String> {
-        let number = text
-            .parse()
-            .map_err(|_| format!("cannot convert string to integer for index: {text:?}"))?;
-        if number >= completions { Err(format!("too large index: {text:?}")) } else { Ok(number) }
+    let parse = |text: &str| -> Result<i64, IndexListError> {
+        let index = text.parse().map_err(|_| IndexListError::NotAnInteger(text.to_owned()))?;
+        if index >= completions {
+            Err(IndexListError::TooLarge(text.to_owned()))
+        } else {
+            Ok(index)
+        }
     };
-    let first = parse(limits[0])?;
-    let end = limits.get(1).map_or(Ok(first), |text| parse(text))?;
-    if limits.len() == 2 && first >= end {
-        return Err(format!("non-increasing order, previous: {first}, current: {end}"));
+    let first = parse(bounds[0])?;
+    let last = bounds.get(1).map_or(Ok(first), |text| parse(text))?;
+    if bounds.len() == 2 && first >= last {
+        return Err(IndexListError::NonIncreasing { previous: first, current: last });
     }
-    Ok((first, end))
+    Ok(first..=last)
 }
 
 /// Returns the lowest index that occurs in both sorted index lists. Invalid intervals are skipped.
-pub(super) fn common_index(one: &str, other: &str, completions: i64) -> Option<i64> {
-    let intervals = |text: &str| -> Vec<(i64, i64)> {
-        text.split(',').filter_map(|interval| interval_of(interval, completions).ok()).collect()
-    };
-    let one = intervals(one);
-    let other = intervals(other);
-    let mut ones = one.iter().peekable();
-    let mut others = other.iter().peekable();
-    while let (Some(left), Some(right)) = (ones.peek(), others.peek()) {
-        if left.0 <= right.1 && right.0 <= left.1 {
-            return Some(left.0.max(right.0));
+pub(super) fn first_common_index(left: &str, right: &str, completions: i64) -> Option<i64> {
+    let parse = |interval: &str| parse_interval(interval, completions).ok();
+    let mut left_intervals = left.split(',').filter_map(parse).peekable();
+    let mut right_intervals = right.split(',').filter_map(parse).peekable();
+    while let (Some(left), Some(right)) = (left_intervals.peek(), right_intervals.peek()) {
+        if left.start() <= right.end() && right.start() <= left.end() {
+            return Some(*left.start().max(right.start()));
         }
-        if left.0 <= right.0 {
-            ones.next()
+        if left.start() <= right.start() {
+            left_intervals.next();
         } else {
-            others.next()
-        };
+            right_intervals.next();
+        }
     }
     None
 }
@@ -240,7 +253,7 @@ mod tests {
 
     #[test]
     fn index_lists_are_validated_counted_and_intersected() {
-        for (text, wanted) in [
+        for (text, expected) in [
             ("", Some(0)),
             ("1,3-5,7", Some(5)),
             ("3-1", None),
@@ -249,15 +262,15 @@ mod tests {
             ("a", None),
             ("1-2-3", None),
         ] {
-            assert_eq!(count_indexes(text, 8).ok(), wanted, "{text}");
+            assert_eq!(count_indexes(text, 8).ok(), expected, "{text}");
         }
-        for (one, other, wanted) in [
+        for (left, right, expected) in [
             ("0-2,5", "3-4,6", None),
             ("0-2,5", "3-5", Some(5)),
             ("1", "", None),
             ("0-4", "2-3", Some(2)),
         ] {
-            assert_eq!(common_index(one, other, 8), wanted, "{one} {other}");
+            assert_eq!(first_common_index(left, right, 8), expected, "{left} {right}");
         }
     }
 
@@ -283,12 +296,12 @@ mod tests {
         check(&At::new(&spec, "spec"), &mut errors);
         let fields: Vec<_> = errors.iter().map(|error| error.field.as_str()).collect();
         let codes = "spec.podFailurePolicy.rules[0].onExitCodes";
-        let wanted = [
+        let expected = [
             format!("{codes}.containerName"),
             format!("{codes}.values[0]"),
             format!("{codes}.values"),
             "spec.podFailurePolicy.rules[1]".into(),
         ];
-        assert_eq!(fields, wanted);
+        assert_eq!(fields, expected);
     }
 }

@@ -7,7 +7,9 @@ use crate::{
     check::{At, Errors, has_condition, selects, validate},
     duration,
     kinds::{
-        common::{AGE, NAME, age, column, default, default_text, items, items_mut, map_of, name},
+        common::{
+            AGE, NAME, age, column, default, default_if_empty, ensure_map, items, items_mut, name,
+        },
         deployment::template_cells,
         gang,
         kind::Kind,
@@ -23,8 +25,8 @@ const NAME_LABELS: [&str; 2] = ["job-name", "batch.kubernetes.io/job-name"];
 /// Limits of indexed jobs.
 const INDEXED_PARALLELISM_MAX: i64 = 100_000;
 const FAILED_INDEXES_MAX: i64 = 100_000;
-const MANY_COMPLETIONS: i64 = 100_000;
-const MANY_COMPLETIONS_MAX: i64 = 10_000;
+const COMPLETIONS_SOFT_LIMIT: i64 = 100_000;
+const HIGH_COMPLETIONS_FIELD_MAX: i64 = 10_000;
 
 pub static JOB: Kind = Kind {
     defaults: |object| {
@@ -33,7 +35,8 @@ pub static JOB: Kind = Kind {
             .filter(|labels| labels.is_object())
             .cloned();
         let is_generated = object["spec"]["manualSelector"] != true;
-        if let (Some(mut labels), Some(metadata)) = (labels, map_of(object, "metadata"))
+        if let Some(metadata) = ensure_map(object, "metadata")
+            && let Some(mut labels) = labels
             && metadata.get("labels").and_then(Value::as_object).is_none_or(Map::is_empty)
         {
             // The Job also gets the generated pod labels. Their values are filled in once its name
@@ -49,24 +52,24 @@ pub static JOB: Kind = Kind {
     },
     create: |object, _now| generate_selector(object),
     validate: |object, errors| {
-        check_generated(object, errors);
+        check_generated_selector(object, errors);
         let spec = At::root(object).get("spec");
         check_spec(&spec, errors);
         let selector = spec.get("selector");
         if !selector.must_be_set(errors) || selector.is_label_selector(errors) {
             validate::selector_matches_template(&spec, errors);
         }
-        check_host_names(object, errors);
+        check_pod_hostnames(object, errors);
     },
-    update: |new, old| gang::keep_scheduling_group(new, old, "/spec/template/spec"),
+    update: |new, old| gang::restore_scheduling_group(new, old, "/spec/template/spec"),
     validate_update: check_update,
-    validate_version: gang::check_job_write,
+    validate_version: gang::check_job_annotation,
     validate_status: job_status::check,
     fields: &["status.successful"],
     selected_parts: Some(&["status.succeeded"]),
     field_value: |object, _path| object["status"]["succeeded"].as_i64().unwrap_or(0).to_string(),
     warnings: |object, old| {
-        warnings::of_name(object, old)
+        warnings::for_workload_name(object, old)
             .into_iter()
             .chain(spec_warnings(&At::root(object).get("spec")))
             .collect()
@@ -88,22 +91,22 @@ pub static JOB: Kind = Kind {
     ],
     cells: |object, now| {
         let started = text(object, "/status/startTime");
-        let took = match text(object, "/status/completionTime").parse() {
+        let elapsed = match text(object, "/status/completionTime").parse() {
             _ if started.is_empty() => String::new(),
             Ok(completed) => duration::since(started, completed),
             Err(_) => duration::since(started, now),
         };
         let mut cells = vec![
             name(object),
-            json!(status(object)),
-            json!(completions(object)),
-            json!(took),
+            json!(format_status(object)),
+            json!(format_completions(object)),
+            json!(elapsed),
             age(object, now),
         ];
         cells.extend(template_cells(object));
         cells
     },
-    ..Kind::COUNTED_WITH_STATUS
+    ..Kind::WITH_GENERATION_AND_STATUS
 };
 
 pub(super) fn set_spec_defaults(spec: &mut Value) {
@@ -135,7 +138,7 @@ pub(super) fn set_spec_defaults(spec: &mut Value) {
 pub(super) fn set_policy_defaults(spec: &mut Value) {
     for rule in items_mut(spec, "/podFailurePolicy/rules") {
         let patterns = items_mut(rule, "/onPodConditions").filter_map(Value::as_object_mut);
-        patterns.for_each(|pattern| default_text(pattern, "status", "True"));
+        patterns.for_each(|pattern| default_if_empty(pattern, "status", "True"));
     }
 }
 
@@ -155,21 +158,24 @@ fn generate_selector(object: &mut Value) {
         if labels.get(label).is_none() {
             labels[label] = json!(value);
         }
-        let own = object.at_mut("/metadata/labels").and_then(|labels| labels.get_mut(label));
-        own.filter(|own| **own == "").into_iter().for_each(|own| *own = json!(value));
+        let job_label = object.at_mut("/metadata/labels").and_then(|labels| labels.get_mut(label));
+        job_label
+            .filter(|job_label| **job_label == "")
+            .into_iter()
+            .for_each(|job_label| *job_label = json!(value));
     }
     // A Job without labels inherits the pod template's labels.
     if meta::get(object, "labels").and_then(Value::as_object).is_none_or(Map::is_empty) {
         let labels = object["spec"]["template"]["metadata"]["labels"].clone();
         meta::set(object, "labels", labels);
     }
-    let own = UID_LABELS[1];
-    if object["spec"]["selector"]["matchLabels"].get(own).is_none() {
-        object["spec"]["selector"]["matchLabels"][own] = json!(uid);
+    let uid_label = UID_LABELS[1];
+    if object["spec"]["selector"]["matchLabels"].get(uid_label).is_none() {
+        object["spec"]["selector"]["matchLabels"][uid_label] = json!(uid);
     }
 }
 
-fn check_generated(object: &Value, errors: &mut Errors) {
+fn check_generated_selector(object: &Value, errors: &mut Errors) {
     let spec = At::root(object).get("spec");
     if *spec.get("manualSelector").value == json!(true) || spec.get("selector").is_absent() {
         return;
@@ -180,13 +186,13 @@ fn check_generated(object: &Value, errors: &mut Errors) {
     let expected: Vec<(&str, &str)> = UID_LABELS
         .iter()
         .zip(&NAME_LABELS)
-        .flat_map(|(of_uid, of_name)| [(*of_uid, uid), (*of_name, name)])
+        .flat_map(|(uid_label, name_label)| [(*uid_label, uid), (*name_label, name)])
         .collect();
     for (label, value) in &expected {
         let at = At::new(labels, format!("spec.template.metadata.labels[{label}]"));
         match labels[*label].as_str() {
             None => at.required(&format!("must be '{value}'"), errors),
-            Some(found) if found != *value => {
+            Some(actual) if actual != *value => {
                 At::new(labels, at.path).invalid(format!("must be '{value}'"), errors);
             }
             Some(_) => {}
@@ -263,7 +269,8 @@ fn check_indexed(spec: &At<'_>, errors: &mut Errors) {
         );
         spec.get("parallelism").invalid(detail, errors);
     }
-    if let (Some(completions), Some(count)) = (completions.number(), failed.number())
+    if let Some(completions) = completions.number()
+        && let Some(count) = failed.number()
         && count > completions
     {
         failed.invalid("must be less than or equal to completions", errors);
@@ -271,20 +278,20 @@ fn check_indexed(spec: &At<'_>, errors: &mut Errors) {
     if failed.number().is_some_and(|number| number > FAILED_INDEXES_MAX) {
         failed.invalid(format!("must be less than or equal to {FAILED_INDEXES_MAX}"), errors);
     }
-    if completions.number().is_some_and(|number| number > MANY_COMPLETIONS)
+    if completions.number().is_some_and(|number| number > COMPLETIONS_SOFT_LIMIT)
         && number("backoffLimitPerIndex").is_some()
     {
         if failed.is_absent() {
             failed.required(
-                &format!("must be specified when completions is above {MANY_COMPLETIONS}"),
+                &format!("must be specified when completions is above {COMPLETIONS_SOFT_LIMIT}"),
                 errors,
             );
         }
         for at in [spec.get("parallelism"), failed] {
-            if at.number().is_some_and(|number| number > MANY_COMPLETIONS_MAX) {
+            if at.number().is_some_and(|number| number > HIGH_COMPLETIONS_FIELD_MAX) {
                 let detail = format!(
-                    "must be less than or equal to {MANY_COMPLETIONS_MAX} when completions are \
-                     above {MANY_COMPLETIONS} and used with backoff limit per index"
+                    "must be less than or equal to {HIGH_COMPLETIONS_FIELD_MAX} when completions \
+                     are above {COMPLETIONS_SOFT_LIMIT} and used with backoff limit per index"
                 );
                 at.invalid(detail, errors);
             }
@@ -294,7 +301,7 @@ fn check_indexed(spec: &At<'_>, errors: &mut Errors) {
 
 /// Checks that the longest pod hostname of an indexed Job, `<name>-<last index>`, is a valid DNS
 /// label.
-fn check_host_names(object: &Value, errors: &mut Errors) {
+fn check_pod_hostnames(object: &Value, errors: &mut Errors) {
     let spec = &object["spec"];
     if spec["completionMode"] != "Indexed" {
         return;
@@ -316,77 +323,77 @@ fn check_host_names(object: &Value, errors: &mut Errors) {
 
 fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     let spec = At::root(new).get("spec");
-    let before = At::root(old).get("spec");
+    let old_spec = At::root(old).get("spec");
     let completions = spec.get("completions");
     if spec.get("completionMode").text() != "Indexed" {
-        completions.immutable(&before.get("completions"), errors);
-    } else if completions.value != before.get("completions").value
+        completions.immutable(&old_spec.get("completions"), errors);
+    } else if completions.value != old_spec.get("completions").value
         && completions.is_set()
         && completions.value != spec.get("parallelism").value
     {
         completions.invalid("can only be modified in tandem with spec.parallelism", errors);
     }
-    spec.get("selector").immutable(&before.get("selector"), errors);
-    check_template(new, old, errors);
-    for (field, shape) in [
+    spec.get("selector").immutable(&old_spec.get("selector"), errors);
+    check_template_update(new, old, errors);
+    for (field, go_type) in [
         ("completionMode", "*string"),
         ("podFailurePolicy", "*batch.PodFailurePolicy"),
         ("backoffLimitPerIndex", "*int"),
         ("managedBy", "*string"),
         ("successPolicy", "*batch.SuccessPolicy"),
     ] {
-        spec.get(field).immutable_as(shape, &before.get(field), errors);
+        spec.get(field).immutable_as(go_type, &old_spec.get(field), errors);
     }
 }
 
 /// The pod template is immutable, but a suspended Job without active pods may change its scheduling
 /// directives and resources.
-fn check_template(new: &Value, old: &Value, errors: &mut Errors) {
-    let mut compared = old["spec"]["template"]["spec"].clone();
+fn check_template_update(new: &Value, old: &Value, errors: &mut Errors) {
+    let mut expected = old["spec"]["template"]["spec"].clone();
     let template = &new["spec"]["template"]["spec"];
-    let never_ran = old["status"].get("startTime").is_none();
+    let never_started = old["status"].get("startTime").is_none();
     let has_pods = old["status"]["active"].as_i64().is_some_and(|active| active != 0);
-    let is_open = old["spec"]["suspend"] == true
-        && (never_ran || has_condition(old, "Suspended"))
+    let is_mutable = old["spec"]["suspend"] == true
+        && (never_started || has_condition(old, "Suspended"))
         && !has_pods;
-    if !is_open {
+    if !is_mutable {
         let new = At::root(new).get("spec.template");
         let old = At::root(old).get("spec.template");
         return new.immutable_as("core.PodTemplateSpec", &old, errors);
     }
     for pointer in ["/nodeSelector", "/tolerations", "/schedulingGates", "/affinity/nodeAffinity"] {
-        put(&mut compared, pointer, template.at(pointer));
+        set_or_remove(&mut expected, pointer, template.at(pointer));
     }
     // Treat an empty affinity, as left by removing `nodeAffinity`, as equal to an absent one.
-    let says_nothing =
+    let is_empty_affinity =
         |affinity: Option<&Value>| affinity.and_then(Value::as_object).is_none_or(Map::is_empty);
-    if says_nothing(compared.get("affinity")) && says_nothing(template.get("affinity")) {
-        put(&mut compared, "/affinity", template.get("affinity"));
+    if is_empty_affinity(expected.get("affinity")) && is_empty_affinity(template.get("affinity")) {
+        set_or_remove(&mut expected, "/affinity", template.get("affinity"));
     }
     for list in ["containers", "initContainers"] {
         let containers: Vec<_> = items(template, &format!("/{list}")).collect();
-        if compared[list].as_array().map_or(0, Vec::len) != containers.len() {
+        if expected[list].as_array().map_or(0, Vec::len) != containers.len() {
             continue;
         }
         for (index, container) in containers.into_iter().enumerate() {
-            if compared[list][index]["name"] == container["name"] {
-                compared[list][index]["resources"] = container["resources"].clone();
+            if expected[list][index]["name"] == container["name"] {
+                expected[list][index]["resources"] = container["resources"].clone();
             }
         }
     }
     At::root(new).get("spec.template.spec").immutable_as(
         "core.PodSpec",
-        &At::new(&compared, ""),
+        &At::new(&expected, ""),
         errors,
     );
 }
 
 /// Sets or removes the value at a JSON pointer of one or two segments.
-fn put(object: &mut Value, pointer: &str, value: Option<&Value>) {
+fn set_or_remove(object: &mut Value, pointer: &str, value: Option<&Value>) {
     let Some((parent, field)) = pointer.rsplit_once('/') else { return };
     match value {
         Some(value) => {
-            let parent = parent.split('/').skip(1).fold(object, |place, step| &mut place[step]);
+            let parent = parent.split('/').skip(1).fold(object, |node, segment| &mut node[segment]);
             parent[field] = value.clone();
         }
         None => {
@@ -400,10 +407,10 @@ fn put(object: &mut Value, pointer: &str, value: Option<&Value>) {
 pub(super) fn spec_warnings(spec: &At<'_>) -> Vec<String> {
     let is_above =
         |field: &str, limit: i64| spec.get(field).number().is_some_and(|number| number > limit);
-    let has_many = spec.get("completionMode").text() == "Indexed"
-        && is_above("completions", MANY_COMPLETIONS)
-        && is_above("parallelism", MANY_COMPLETIONS_MAX);
-    let many = has_many.then(|| {
+    let exceeds_soft_limits = spec.get("completionMode").text() == "Indexed"
+        && is_above("completions", COMPLETIONS_SOFT_LIMIT)
+        && is_above("parallelism", HIGH_COMPLETIONS_FIELD_MAX);
+    let size_warning = exceeds_soft_limits.then(|| {
         format!(
             "{}: In Indexed Jobs with a number of completions higher than 10^5 and a parallelism \
              higher than 10^4, Kubernetes might not be able to track completedIndexes when a big \
@@ -411,10 +418,10 @@ pub(super) fn spec_warnings(spec: &At<'_>) -> Vec<String> {
             spec.path
         )
     });
-    many.into_iter().chain(warnings::of_template(&spec.get("template"))).collect()
+    size_warning.into_iter().chain(warnings::for_pod_template(&spec.get("template"))).collect()
 }
 
-fn completions(object: &Value) -> String {
+fn format_completions(object: &Value) -> String {
     let succeeded = object["status"]["succeeded"].as_i64().unwrap_or(0);
     match (
         object["spec"]["completions"].as_i64(),
@@ -426,13 +433,13 @@ fn completions(object: &Value) -> String {
     }
 }
 
-fn status(object: &Value) -> &'static str {
-    const LATER: [&str; 3] = ["Suspended", "FailureTarget", "SuccessCriteriaMet"];
-    let first = ["Complete", "Failed"].into_iter().find(|type_| has_condition(object, type_));
+fn format_status(object: &Value) -> &'static str {
+    const NON_TERMINAL_CONDITIONS: [&str; 3] = ["Suspended", "FailureTarget", "SuccessCriteriaMet"];
+    let terminal = ["Complete", "Failed"].into_iter().find(|type_| has_condition(object, type_));
     let deleting = meta::is_deleting(object).then_some("Terminating");
-    first
+    terminal
         .or(deleting)
-        .or_else(|| LATER.into_iter().find(|type_| has_condition(object, type_)))
+        .or_else(|| NON_TERMINAL_CONDITIONS.into_iter().find(|type_| has_condition(object, type_)))
         .unwrap_or("Running")
 }
 
@@ -510,11 +517,11 @@ mod tests {
         let with =
             |status: Value| json!({"metadata": {}, "spec": {"completions": 3}, "status": status});
         assert_eq!(
-            (status(&with(json!({}))), completions(&with(json!({"succeeded": 2})))),
+            (format_status(&with(json!({}))), format_completions(&with(json!({"succeeded": 2})))),
             ("Running", "2/3".to_owned())
         );
         assert_eq!(
-            status(&with(json!({"conditions": [{"type": "Failed", "status": "True"}]}))),
+            format_status(&with(json!({"conditions": [{"type": "Failed", "status": "True"}]}))),
             "Failed"
         );
     }

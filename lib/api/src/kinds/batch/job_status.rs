@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::failure_policy::{common_index, count_indexes};
+use super::failure_policy::{count_indexes, first_common_index};
 use crate::{
     check::{At, Errors, has_condition},
     kinds::common::items,
 };
 
 pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
-    let update = Update { new, old, status: At::root(new).get("status") };
+    let update = StatusUpdate { new, old, status: At::root(new).get("status") };
     for field in ["active", "succeeded", "failed", "ready", "terminating"] {
         update.status.get(field).not_negative(errors);
     }
@@ -24,40 +24,40 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
 
 /// A status update. Most rules apply only to changed fields: existing violations are tolerated, and
 /// the status may lag behind a recent spec change.
-struct Update<'a> {
+struct StatusUpdate<'a> {
     new: &'a Value,
     old: &'a Value,
     status: At<'a>,
 }
 
-impl Update<'_> {
-    fn is(&self, condition: &str) -> bool {
+impl StatusUpdate<'_> {
+    fn new_has(&self, condition: &str) -> bool {
         has_condition(self.new, condition)
     }
 
-    fn was(&self, condition: &str) -> bool {
+    fn old_has(&self, condition: &str) -> bool {
         has_condition(self.old, condition)
     }
 
-    fn flips(&self, conditions: &[&str]) -> bool {
-        conditions.iter().any(|condition| self.is(condition) != self.was(condition))
+    fn conditions_changed(&self, conditions: &[&str]) -> bool {
+        conditions.iter().any(|condition| self.new_has(condition) != self.old_has(condition))
     }
 
     fn is_finished(&self) -> bool {
-        self.is("Complete") || self.is("Failed")
+        self.new_has("Complete") || self.new_has("Failed")
     }
 
-    fn finishes(&self) -> bool {
-        self.is_finished() != (self.was("Complete") || self.was("Failed"))
+    fn finished_changed(&self) -> bool {
+        self.is_finished() != (self.old_has("Complete") || self.old_has("Failed"))
     }
 
     /// Whether any of the fields changed. An absent field equals zero.
-    fn changes(&self, fields: &[&str]) -> bool {
-        let says_nothing = |value: &Value| value.is_null() || *value == 0;
+    fn fields_changed(&self, fields: &[&str]) -> bool {
+        let is_zero = |value: &Value| value.is_null() || *value == 0;
         fields.iter().any(|field| {
             let new = self.status.get(field).value;
             let old = &self.old["status"][*field];
-            new != old && !(says_nothing(new) && says_nothing(old))
+            new != old && !(is_zero(new) && is_zero(old))
         })
     }
 
@@ -71,10 +71,11 @@ impl Update<'_> {
                 uid.duplicate(errors);
             }
         }
-        let is_left = ["succeeded", "failed"].iter().any(|list| !uncounted.get(list).is_empty());
-        if is_left
+        let has_uncounted =
+            ["succeeded", "failed"].iter().any(|list| !uncounted.get(list).is_empty());
+        if has_uncounted
             && self.is_finished()
-            && (self.finishes() || self.changes(&["uncountedTerminatedPods"]))
+            && (self.finished_changed() || self.fields_changed(&["uncountedTerminatedPods"]))
         {
             uncounted.invalid("must be empty for finished job", errors);
         }
@@ -82,30 +83,33 @@ impl Update<'_> {
 
     fn check_conditions(&self, errors: &mut Errors) {
         let conditions = self.status.get("conditions");
-        let mut refuse = |detail: &str| conditions.invalid_without_value(detail, errors);
+        let mut reject = |detail: &str| conditions.invalid_without_value(detail, errors);
         for other in ["Failed", "FailureTarget"] {
-            if self.is("Complete") && self.is(other) && self.flips(&["Complete", other]) {
-                refuse(&format!("cannot set Complete=True and {other}=true conditions"));
+            if self.new_has("Complete")
+                && self.new_has(other)
+                && self.conditions_changed(&["Complete", other])
+            {
+                reject(&format!("cannot set Complete=True and {other}=true conditions"));
             }
-            if self.is("SuccessCriteriaMet") && self.is(other) {
-                refuse(&format!("cannot set SuccessCriteriaMet=True and {other}=true conditions"));
+            if self.new_has("SuccessCriteriaMet") && self.new_has(other) {
+                reject(&format!("cannot set SuccessCriteriaMet=True and {other}=true conditions"));
             }
         }
-        if self.is("Failed")
-            && !self.is("FailureTarget")
-            && (self.flips(&["Failed"]) || self.changes(&["failedIndexes"]))
+        if self.new_has("Failed")
+            && !self.new_has("FailureTarget")
+            && (self.conditions_changed(&["Failed"]) || self.fields_changed(&["failedIndexes"]))
         {
-            refuse("cannot set Failed=True condition without the FailureTarget=true condition");
+            reject("cannot set Failed=True condition without the FailureTarget=true condition");
         }
-        if self.is("Complete") && !self.is("SuccessCriteriaMet") {
-            if self.flips(&["Complete", "SuccessCriteriaMet"]) {
-                refuse(
+        if self.new_has("Complete") && !self.new_has("SuccessCriteriaMet") {
+            if self.conditions_changed(&["Complete", "SuccessCriteriaMet"]) {
+                reject(
                     "cannot set Complete=True condition without the SuccessCriteriaMet=true \
                      condition",
                 );
             }
             if !self.new["spec"]["successPolicy"].is_null() {
-                refuse(
+                reject(
                     "cannot set Complete=True for Job with SuccessPolicy unless \
                      SuccessCriteriaMet=True",
                 );
@@ -113,14 +117,14 @@ impl Update<'_> {
         }
         for type_ in ["Failed", "Complete", "FailureTarget"]
             .into_iter()
-            .filter(|type_| self.was(type_) && !self.is(type_))
+            .filter(|type_| self.old_has(type_) && !self.new_has(type_))
         {
-            refuse(&format!("cannot disable the terminal {type_}=True condition"));
+            reject(&format!("cannot disable the terminal {type_}=True condition"));
         }
-        match (self.was("SuccessCriteriaMet"), self.is("SuccessCriteriaMet")) {
-            (true, false) => refuse("cannot disable the SuccessCriteriaMet=True condition"),
-            (false, true) if self.was("Complete") => {
-                refuse(
+        match (self.old_has("SuccessCriteriaMet"), self.new_has("SuccessCriteriaMet")) {
+            (true, false) => reject("cannot disable the SuccessCriteriaMet=True condition"),
+            (false, true) if self.old_has("Complete") => {
+                reject(
                     "cannot set SuccessCriteriaMet=True for Job already has Complete=true \
                      conditions",
                 );
@@ -133,8 +137,8 @@ impl Update<'_> {
         let started = self.status.get("startTime");
         let completed = self.status.get("completionTime");
         let spec = &self.new["spec"];
-        if completed.is_set() != self.is("Complete")
-            && (self.flips(&["Complete"]) || self.changes(&["completionTime"]))
+        if completed.is_set() != self.new_has("Complete")
+            && (self.conditions_changed(&["Complete"]) || self.fields_changed(&["completionTime"]))
         {
             if completed.is_set() {
                 completed.invalid(
@@ -145,29 +149,34 @@ impl Update<'_> {
                 completed.required("completionTime is required for Complete jobs", errors);
             }
         }
-        let are_new = self.changes(&["startTime", "completionTime"]);
-        if are_new && started.is_set() && completed.is_set() && completed.text() < started.text() {
+        let times_changed = self.fields_changed(&["startTime", "completionTime"]);
+        if times_changed
+            && started.is_set()
+            && completed.is_set()
+            && completed.text() < started.text()
+        {
             completed.invalid("must be equal to or after `startTime`", errors);
         }
         // A suspended Job with zero completions finishes without ever starting.
-        let never_began = spec["suspend"] == true && spec["completions"] == 0;
+        let finishes_without_starting = spec["suspend"] == true && spec["completions"] == 0;
         if started.is_absent()
             && self.is_finished()
-            && (self.finishes() || self.changes(&["startTime"]))
-            && !never_began
+            && (self.finished_changed() || self.fields_changed(&["startTime"]))
+            && !finishes_without_starting
         {
             started.required("startTime is required for finished job", errors);
         }
-        let before = &self.old["status"];
+        let old_status = &self.old["status"];
         if completed.is_set()
-            && !before["completionTime"].is_null()
-            && *completed.value != before["completionTime"]
+            && !old_status["completionTime"].is_null()
+            && *completed.value != old_status["completionTime"]
         {
             completed.invalid("field is immutable", errors);
         }
-        let is_resumed = self.was("Suspended") && is_condition_false(self.new, "Suspended");
-        let is_moved = !before["startTime"].is_null() && *started.value != before["startTime"];
-        if is_moved && spec["suspend"] != true && !is_resumed {
+        let is_resumed = self.old_has("Suspended") && is_condition_false(self.new, "Suspended");
+        let start_time_changed =
+            !old_status["startTime"].is_null() && *started.value != old_status["startTime"];
+        if start_time_changed && spec["suspend"] != true && !is_resumed {
             started.invalid("field is immutable for unsuspended job once set", errors);
         }
     }
@@ -175,22 +184,24 @@ impl Update<'_> {
     fn check_counts(&self, errors: &mut Errors) {
         let count = |field: &str| self.status.get(field).number().unwrap_or(0);
         for field in ["active", "terminating"] {
-            if count(field) > 0 && self.is_finished() && (self.finishes() || self.changes(&[field]))
+            if count(field) > 0
+                && self.is_finished()
+                && (self.finished_changed() || self.fields_changed(&[field]))
             {
                 self.status
                     .get(field)
                     .invalid(format!("{field}>0 is invalid for finished job"), errors);
             }
         }
-        if count("ready") > count("active") && self.changes(&["ready", "active"]) {
+        if count("ready") > count("active") && self.fields_changed(&["ready", "active"]) {
             self.status.get("ready").invalid("cannot set more ready pods than active", errors);
         }
         let spec = &self.new["spec"];
         // An elastic indexed Job can be scaled down, which may decrease `succeeded`.
-        let shrinks =
+        let is_elastic =
             spec["completionMode"] == "Indexed" && spec["completions"] == spec["parallelism"];
         for field in
-            ["failed", "succeeded"].into_iter().filter(|field| *field == "failed" || !shrinks)
+            ["failed", "succeeded"].into_iter().filter(|field| *field == "failed" || !is_elastic)
         {
             if count(field) < self.old["status"][field].as_i64().unwrap_or(0) {
                 self.status
@@ -202,20 +213,22 @@ impl Update<'_> {
 
     fn check_indexes(&self, errors: &mut Errors) {
         let spec = &self.new["spec"];
-        let has_limits = !spec["backoffLimitPerIndex"].is_null();
-        for (field, is_parsed) in [("completedIndexes", true), ("failedIndexes", has_limits)] {
+        let has_backoff_limit_per_index = !spec["backoffLimitPerIndex"].is_null();
+        for (field, should_parse) in
+            [("completedIndexes", true), ("failedIndexes", has_backoff_limit_per_index)]
+        {
             let at = self.status.get(field);
-            if self.changes(&[field])
-                && is_parsed
+            if self.fields_changed(&[field])
+                && should_parse
                 && let Some(completions) = spec["completions"].as_i64()
-                && let Err(problem) = count_indexes(at.text(), completions)
+                && let Err(error) = count_indexes(at.text(), completions)
             {
-                at.invalid(format!("error parsing {field}: {problem}"), errors);
+                at.invalid(format!("error parsing {field}: {error}"), errors);
             }
         }
         let completed = self.status.get("completedIndexes");
         let failed = self.status.get("failedIndexes");
-        if self.changes(&["completedIndexes"])
+        if self.fields_changed(&["completedIndexes"])
             && !completed.is_empty()
             && spec["completionMode"] != "Indexed"
         {
@@ -224,15 +237,18 @@ impl Update<'_> {
                 errors,
             );
         }
-        if self.changes(&["failedIndexes"]) && failed.is_set() && !has_limits {
+        if self.fields_changed(&["failedIndexes"])
+            && failed.is_set()
+            && !has_backoff_limit_per_index
+        {
             failed.invalid(
                 "cannot set non-null failedIndexes when backoffLimitPerIndex is null",
                 errors,
             );
         }
-        if self.changes(&["completedIndexes", "failedIndexes"])
+        if self.fields_changed(&["completedIndexes", "failedIndexes"])
             && let Some(completions) = spec["completions"].as_i64()
-            && let Some(index) = common_index(completed.text(), failed.text(), completions)
+            && let Some(index) = first_common_index(completed.text(), failed.text(), completions)
         {
             failed.invalid(
                 format!("failedIndexes and completedIndexes overlap at index: {index}"),
@@ -297,7 +313,7 @@ mod tests {
 
     #[test]
     fn status_validation_applies_only_to_changed_fields() {
-        let over = json!({
+        let finished = json!({
             "conditions": [
                 {"type": "SuccessCriteriaMet", "status": "True"},
                 {"type": "Complete", "status": "True"},
@@ -305,17 +321,17 @@ mod tests {
             "completionTime": "2026-01-01T00:00:00Z",
         });
         assert_eq!(
-            texts(over.clone(), json!({})),
+            texts(finished.clone(), json!({})),
             ["status.startTime: Required value: startTime is required for finished job"]
         );
         assert_eq!(
-            texts(over.clone(), over.clone()),
+            texts(finished.clone(), finished.clone()),
             Vec::<String>::new(),
             "an existing violation is tolerated"
         );
         let mut errors = Vec::new();
         check(
-            &json!({"spec": {"suspend": true, "completions": 0}, "status": over}),
+            &json!({"spec": {"suspend": true, "completions": 0}, "status": finished}),
             &json!({}),
             &mut errors,
         );

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Maximum number of endpoints listed in a table cell. The rest appear as a count.
-const SHOWN_MAX: usize = 3;
+const CELL_ITEMS_MAX: usize = 3;
 
 pub static ENDPOINTS: Kind = Kind {
     defaults: |object| {
@@ -29,8 +29,8 @@ pub static ENDPOINTS: Kind = Kind {
     },
     validate: check,
     columns: &[NAME, column("Endpoints", "string", 0, "Addresses and ports."), AGE],
-    cells: |object, now| vec![name(object), json!(shown(object)), age(object, now)],
-    warnings: warnings::of_endpoints,
+    cells: |object, now| vec![name(object), json!(format_endpoints(object)), age(object, now)],
+    warnings: warnings::for_endpoints,
     ..Kind::NEW
 };
 
@@ -49,9 +49,9 @@ fn check(object: &Value, errors: &mut Errors) {
             }
             check_address(&ip, errors);
         }
-        let several = subset.get("ports").len() > 1;
+        let has_multiple_ports = subset.get("ports").len() > 1;
         for port in subset.items("ports") {
-            match several {
+            match has_multiple_ports {
                 true => port.get("name").require_valid_name(names::dns_label, errors),
                 false => port.get("name").named(names::dns_label, errors),
             }
@@ -93,7 +93,7 @@ pub fn check_address(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn shown(object: &Value) -> String {
+fn format_endpoints(object: &Value) -> String {
     let mut list = Vec::new();
     for subset in items(object, "/subsets") {
         let ports: Vec<_> = items(subset, "/ports").map(|port| port["port"].to_string()).collect();
@@ -110,8 +110,8 @@ fn shown(object: &Value) -> String {
     match list.len() {
         // If there are subsets but no ready addresses, the cell is empty instead of `<none>`.
         0 if items(object, "/subsets").next().is_none() => "<none>".to_owned(),
-        count if count > SHOWN_MAX => {
-            format!("{} + {} more...", list[..SHOWN_MAX].join(","), count - SHOWN_MAX)
+        count if count > CELL_ITEMS_MAX => {
+            format!("{} + {} more...", list[..CELL_ITEMS_MAX].join(","), count - CELL_ITEMS_MAX)
         }
         _ => list.join(","),
     }
@@ -127,10 +127,10 @@ mod tests {
         let addresses: Vec<_> =
             (1..=4).map(|last| json!({"ip": format!("10.0.0.{last}")})).collect();
         let object = json!({"subsets": [{"addresses": addresses, "ports": [{"port": 80}]}]});
-        assert_eq!(shown(&object), "10.0.0.1:80,10.0.0.2:80,10.0.0.3:80 + 1 more...");
-        assert_eq!(shown(&json!({})), "<none>");
+        assert_eq!(format_endpoints(&object), "10.0.0.1:80,10.0.0.2:80,10.0.0.3:80 + 1 more...");
+        assert_eq!(format_endpoints(&json!({})), "<none>");
         assert_eq!(
-            shown(&json!({
+            format_endpoints(&json!({
                 "subsets": [{
                     "notReadyAddresses": [{"ip": "10.0.0.1"}],
                     "ports": [{"port": 80}],

@@ -18,15 +18,15 @@ pub static LIMIT_RANGE: Kind = Kind {
     defaults: |object| {
         for limit in items_mut(object, "/spec/limits").filter(|limit| limit["type"] == "Container")
         {
-            fill(limit, "max", "default");
-            fill(limit, "default", "defaultRequest");
-            fill(limit, "min", "defaultRequest");
+            copy_missing(limit, "max", "default");
+            copy_missing(limit, "default", "defaultRequest");
+            copy_missing(limit, "min", "defaultRequest");
         }
     },
     create: |object, _| {
         if meta::name(object).is_empty() {
-            let unique = meta::uid(object).to_owned();
-            meta::set(object, "name", unique);
+            let uid = meta::uid(object).to_owned();
+            meta::set(object, "name", uid);
         }
     },
     validate: check,
@@ -44,9 +44,9 @@ pub static LIMIT_RANGE: Kind = Kind {
 };
 
 /// Copies the entries of the map `from` that are missing in the map `to`.
-fn fill(limit: &mut Value, from: &str, to: &str) {
-    let members: Map<_, _> = limit[from].as_object().cloned().unwrap_or_default();
-    for (name, value) in members {
+fn copy_missing(limit: &mut Value, from: &str, to: &str) {
+    let entries: Map<_, _> = limit[from].as_object().cloned().unwrap_or_default();
+    for (name, value) in entries {
         if limit[to].get(&name).is_none() {
             limit[to][name] = value;
         }
@@ -57,17 +57,20 @@ fn check(object: &Value, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for limit in At::root(object).items("spec.limits") {
         let type_ = limit.get("type");
-        let before = errors.len();
+        let errors_before = errors.len();
         names::qualified_name(type_.text())
             .into_iter()
             .for_each(|reason| type_.invalid(reason, errors));
-        if errors.len() == before && !type_.text().contains('/') && !TYPES.contains(&type_.text()) {
+        if errors.len() == errors_before
+            && !type_.text().contains('/')
+            && !TYPES.contains(&type_.text())
+        {
             type_.invalid("must be a standard limit type or fully qualified", errors);
         }
         if !seen.insert(type_.text().to_owned()) {
             type_.duplicate(errors);
         }
-        let names = |field: &str, errors: &mut Errors| check_names(&limit, field, errors);
+        let names = |field: &str, errors: &mut Errors| check_resource_names(&limit, field, errors);
         names("max", errors);
         names("min", errors);
         if type_.text() == "Pod" {
@@ -91,90 +94,146 @@ fn check(object: &Value, errors: &mut Errors) {
             limit.get("limits").required(detail, errors);
         }
         names("maxLimitRequestRatio", errors);
-        check_amounts(&limit, errors);
+        check_quantities(&limit, errors);
     }
 }
 
-fn check_names(limit: &At<'_>, field: &str, errors: &mut Errors) {
-    let of_containers = matches!(limit.get("type").text(), "Pod" | "Container");
+fn check_resource_names(limit: &At<'_>, field: &str, errors: &mut Errors) {
+    let is_compute_limit = matches!(limit.get("type").text(), "Pod" | "Container");
     for (name, at) in limit.members(field) {
-        if of_containers {
-            requirements::of_container(name, &at, errors);
+        if is_compute_limit {
+            requirements::check_container_resource_name(name, &at, errors);
         } else {
             requirements::check_name(name, &at, errors);
         }
     }
 }
 
-/// Ordering constraints. Each entry has the lower field, the upper field, the field that the error
-/// is reported on, and the descriptions of the lower and upper field in the error message.
-const ORDER: [(&str, &str, &str, &str, &str); 6] = [
-    ("min", "max", "min", "min value", "max value"),
-    ("min", "defaultRequest", "defaultRequest", "min value", "default request value"),
-    ("defaultRequest", "max", "defaultRequest", "default request value", "max value"),
-    ("defaultRequest", "default", "defaultRequest", "default request value", "default limit value"),
-    ("min", "default", "default", "min value", "default value"),
-    ("default", "max", "default", "default value", "max value"),
+/// Requires the quantity in the field `lower` not to exceed the quantity in the field `upper`.
+struct OrderConstraint {
+    lower: &'static str,
+    upper: &'static str,
+    /// The field that the error is reported on.
+    error_field: &'static str,
+    /// How the error message describes `lower`.
+    lower_label: &'static str,
+    /// How the error message describes `upper`.
+    upper_label: &'static str,
+}
+
+const ORDER_CONSTRAINTS: [OrderConstraint; 6] = [
+    OrderConstraint {
+        lower: "min",
+        upper: "max",
+        error_field: "min",
+        lower_label: "min value",
+        upper_label: "max value",
+    },
+    OrderConstraint {
+        lower: "min",
+        upper: "defaultRequest",
+        error_field: "defaultRequest",
+        lower_label: "min value",
+        upper_label: "default request value",
+    },
+    OrderConstraint {
+        lower: "defaultRequest",
+        upper: "max",
+        error_field: "defaultRequest",
+        lower_label: "default request value",
+        upper_label: "max value",
+    },
+    OrderConstraint {
+        lower: "defaultRequest",
+        upper: "default",
+        error_field: "defaultRequest",
+        lower_label: "default request value",
+        upper_label: "default limit value",
+    },
+    OrderConstraint {
+        lower: "min",
+        upper: "default",
+        error_field: "default",
+        lower_label: "min value",
+        upper_label: "default value",
+    },
+    OrderConstraint {
+        lower: "default",
+        upper: "max",
+        error_field: "default",
+        lower_label: "default value",
+        upper_label: "max value",
+    },
 ];
 
-fn check_amounts(limit: &At<'_>, errors: &mut Errors) {
+fn check_quantities(limit: &At<'_>, errors: &mut Errors) {
     let fields = ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"];
     let resources: BTreeSet<&str> =
         fields.iter().flat_map(|field| limit.members(field)).map(|(name, _)| name).collect();
     for resource in resources {
-        let amount = |field: &str| {
+        let quantity = |field: &str| {
             let value = limit.get(field).value.get(resource)?;
             Some((value, value.as_str()?.parse::<Quantity>().ok()?))
         };
         let at = |field: &str| format!("{}[{resource}]", limit.get(field).path);
-        for (less, more, field, lesser, greater) in ORDER {
-            if let (Some((less, small)), Some((more, large))) = (amount(less), amount(more))
-                && small > large
+        for OrderConstraint { lower, upper, error_field, lower_label, upper_label } in
+            ORDER_CONSTRAINTS
+        {
+            if let Some((lower_value, lower_quantity)) = quantity(lower)
+                && let Some((upper_value, upper_quantity)) = quantity(upper)
+                && lower_quantity > upper_quantity
             {
-                let detail =
-                    format!("{lesser} {} is greater than {greater} {}", shown(less), shown(more));
+                let detail = format!(
+                    "{lower_label} {} is greater than {upper_label} {}",
+                    quantity_text(lower_value),
+                    quantity_text(upper_value)
+                );
                 // For a default outside the bounds, Kubernetes v1.36 quotes the bound instead of
                 // the default.
-                let quoted = match (lesser, greater) {
-                    ("min value", "default value") => less,
-                    ("default value", "max value") => more,
-                    _ => amount(field).map_or(less, |(value, _)| value),
+                let bad_value = match (lower_label, upper_label) {
+                    ("min value", "default value") => lower_value,
+                    ("default value", "max value") => upper_value,
+                    _ => quantity(error_field).map_or(lower_value, |(value, _)| value),
                 };
-                At::new(quoted, at(field)).invalid(detail, errors);
+                At::new(bad_value, at(error_field)).invalid(detail, errors);
             }
         }
-        if let Some((value, ratio)) = amount("maxLimitRequestRatio")
+        if let Some((value, ratio)) = quantity("maxLimitRequestRatio")
             && ratio < Quantity::from_whole(1)
         {
             At::new(value, at("maxLimitRequestRatio"))
-                .invalid(format!("ratio {} is less than 1", shown(value)), errors);
+                .invalid(format!("ratio {} is less than 1", quantity_text(value)), errors);
         }
-        if let (Some((value, ratio)), Some((_, least)), Some((_, most))) =
-            (amount("maxLimitRequestRatio"), amount("min"), amount("max"))
+        if let Some((value, ratio)) = quantity("maxLimitRequestRatio")
+            && let Some((_, min)) = quantity("min")
+            && let Some((_, max)) = quantity("max")
         {
-            let possible = most.milli() as f64 / least.milli() as f64;
-            if ratio.milli() as f64 / 1000.0 > possible {
-                let detail =
-                    format!("ratio {} is greater than max/min = {possible:.6}", shown(value));
+            let max_ratio = max.milli() as f64 / min.milli() as f64;
+            if ratio.milli() as f64 / 1000.0 > max_ratio {
+                let detail = format!(
+                    "ratio {} is greater than max/min = {max_ratio:.6}",
+                    quantity_text(value)
+                );
                 At::new(value, at("maxLimitRequestRatio")).invalid(detail, errors);
             }
         }
-        if let (Some((value, all)), Some((request, part))) =
-            (amount("default"), amount("defaultRequest"))
-            && all != part
+        if let Some((value, default_limit)) = quantity("default")
+            && let Some((request, default_request)) = quantity("defaultRequest")
+            && default_limit != default_request
             && !requirements::may_be_overcommitted(resource)
         {
-            let all = shown(value);
-            let part = shown(request);
+            let default_limit = quantity_text(value);
+            let default_request = quantity_text(request);
             let detail = format!(
-                "default value {all} must equal to defaultRequest value {part} in {resource}"
+                "default value {default_limit} must equal to defaultRequest value \
+                 {default_request} in {resource}"
             );
             At::new(request, at("defaultRequest")).invalid(detail, errors);
         }
     }
 }
 
-fn shown(value: &Value) -> &str {
+fn quantity_text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 

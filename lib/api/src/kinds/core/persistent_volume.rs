@@ -3,13 +3,13 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::persistent_volume_claim::{access_modes, class, or_unset, phase};
+use super::persistent_volume_claim::{class, format_access_modes, or_unset, phase};
 use crate::{
     check::{At, Errors},
     field::FieldError,
     internal,
     kinds::{
-        common::{AGE, NAME, age, column, default, items, items_mut, keep, map_of, name},
+        common::{AGE, NAME, age, column, default, ensure_map, items, items_mut, keep, name},
         kind::Kind,
         pod::check_node_selector,
         volume::{claim, sources},
@@ -46,9 +46,9 @@ const SOURCES: [&str; 22] = [
 ];
 
 /// Legacy annotation, superseded by `spec.mountOptions`.
-const MOUNT_OPTIONS: &str = "volume.beta.kubernetes.io/mount-options";
+const MOUNT_OPTIONS_ANNOTATION: &str = "volume.beta.kubernetes.io/mount-options";
 /// Volume sources that support the mount options annotation.
-const MOUNTED_WITH_OPTIONS: [&str; 13] = [
+const SOURCES_WITH_MOUNT_OPTIONS: [&str; 13] = [
     "gcePersistentDisk",
     "awsElasticBlockStore",
     "glusterfs",
@@ -66,14 +66,14 @@ const MOUNTED_WITH_OPTIONS: [&str; 13] = [
 
 pub static PERSISTENT_VOLUME: Kind = Kind {
     defaults: |object| {
-        if let Some(spec) = map_of(object, "spec") {
+        if let Some(spec) = ensure_map(object, "spec") {
             default(spec, "persistentVolumeReclaimPolicy", "Retain");
             default(spec, "volumeMode", "Filesystem");
         }
-        if let Some(spec) = map_of(object, "spec") {
+        if let Some(spec) = ensure_map(object, "spec") {
             sources::set_defaults(spec);
         }
-        if let Some(status) = map_of(object, "status") {
+        if let Some(status) = ensure_map(object, "status") {
             default(status, "phase", "Pending");
         }
     },
@@ -112,7 +112,7 @@ pub static PERSISTENT_VOLUME: Kind = Kind {
         vec![
             name(object),
             json!(if capacity.is_empty() { "0" } else { capacity }),
-            json!(access_modes(object, "/spec/accessModes")),
+            json!(format_access_modes(object, "/spec/accessModes")),
             json!(text(object, "/spec/persistentVolumeReclaimPolicy")),
             phase(object),
             json!(claim),
@@ -123,27 +123,32 @@ pub static PERSISTENT_VOLUME: Kind = Kind {
             or_unset(object, "/spec/volumeMode"),
         ]
     },
-    warnings: warnings::of_persistent_volume,
+    warnings: warnings::for_persistent_volume,
     ..Kind::WITH_STATUS
 };
 
 /// Sets `lastPhaseTransitionTime` on a phase change, unless the client supplied a new value.
 fn set_phase_transition_time(new: &mut Value, old: &Value, now: Timestamp) {
-    const DATED: &str = "lastPhaseTransitionTime";
-    let is_same = text(new, "/status/phase") == text(old, "/status/phase");
-    let given = &new["status"][DATED];
-    let before = &old["status"][DATED];
-    if is_same && given.is_null() {
-        keep(&mut new["status"], &old["status"], DATED);
-    } else if !is_same && (given.is_null() || given == before) {
-        new["status"][DATED] = json!(meta::time(now));
+    const FIELD: &str = "lastPhaseTransitionTime";
+    let phase_unchanged = text(new, "/status/phase") == text(old, "/status/phase");
+    let new_time = &new["status"][FIELD];
+    let old_time = &old["status"][FIELD];
+    if phase_unchanged && new_time.is_null() {
+        keep(&mut new["status"], &old["status"], FIELD);
+    } else if !phase_unchanged && (new_time.is_null() || new_time == old_time) {
+        new["status"][FIELD] = json!(meta::time(now));
     }
 }
 
 fn check(object: &Value, errors: &mut Errors) {
     let spec = At::root(object).get("spec");
     let portal = spec.get("iscsi.targetPortal").with_path("spec.iscsi.targetportal");
-    sources::check_portal(text(object, "/metadata/name"), &spec.get("iscsi"), &portal, errors);
+    sources::check_iscsi_portal(
+        text(object, "/metadata/name"),
+        &spec.get("iscsi"),
+        &portal,
+        errors,
+    );
     spec.require_fields(&["accessModes"], errors);
     claim::check_access_modes(&spec.get("accessModes"), errors);
     let capacity = spec.get("capacity");
@@ -173,10 +178,10 @@ fn check(object: &Value, errors: &mut Errors) {
                 .required("has to be specified when using volumeAttributesClassName", errors);
         }
     }
-    if meta::annotation(object, MOUNT_OPTIONS).is_some()
-        && !MOUNTED_WITH_OPTIONS.iter().any(|source| spec.get(source).is_set())
+    if meta::annotation(object, MOUNT_OPTIONS_ANNOTATION).is_some()
+        && !SOURCES_WITH_MOUNT_OPTIONS.iter().any(|source| spec.get(source).is_set())
     {
-        At::new(&Value::Null, format!("metadata.annotations.{MOUNT_OPTIONS}"))
+        At::new(&Value::Null, format!("metadata.annotations.{MOUNT_OPTIONS_ANNOTATION}"))
             .forbidden("may not specify mount options for this volume type", errors);
     }
 }
@@ -193,41 +198,41 @@ fn check_affinity(spec: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_sources(spec: &At<'_>, errors: &mut Errors) {
-    let mut given =
+    let mut set_sources =
         SOURCES.iter().map(|kind| (*kind, spec.get(kind))).filter(|(_, source)| source.is_set());
-    let Some((kind, source)) = given.next() else {
+    let Some((kind, source)) = set_sources.next() else {
         return spec.required("must specify a volume type", errors);
     };
-    let shown = if kind == "gcePersistentDisk" {
+    let error_path = if kind == "gcePersistentDisk" {
         spec.path.field("persistentDisk")
     } else {
         source.path.clone()
     };
-    sources::check(kind, &source.with_path(shown), true, errors);
+    sources::check(kind, &source.with_path(error_path), true, errors);
     if kind == "local" && spec.get("nodeAffinity").is_absent() {
         spec.get("nodeAffinity").required("Local volume requires node affinity", errors);
     }
     // A `flexVolume` after the first source is validated instead of being rejected as a second
     // source.
-    for (kind, source) in given {
+    for (kind, source) in set_sources {
         if kind == "flexVolume" {
             sources::check(kind, &source, true, errors);
             continue;
         }
-        spec.get(sources::name_of_second(kind))
+        spec.get(sources::duplicate_source_field(kind))
             .forbidden("may not specify more than 1 volume type", errors);
     }
     let path = spec.get("hostPath.path");
     let policy = spec.get("persistentVolumeReclaimPolicy");
-    let is_root =
-        path.text().starts_with('/') && path.text().split('/').all(|step| matches!(step, "" | "."));
+    let is_root = path.text().starts_with('/')
+        && path.text().split('/').all(|segment| matches!(segment, "" | "."));
     if is_root && policy.text() == "Recycle" {
         policy.forbidden("may not be 'recycle' for a hostPath mount of '/'", errors);
     }
 }
 
 /// Beta node labels and their GA replacements.
-const NEWER_LABELS: [(&str, &str); 5] = [
+const BETA_TO_GA_LABELS: [(&str, &str); 5] = [
     ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
     ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
     ("beta.kubernetes.io/os", "kubernetes.io/os"),
@@ -235,19 +240,19 @@ const NEWER_LABELS: [(&str, &str); 5] = [
     ("beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type"),
 ];
 
-/// Returns `affinity` with beta label keys replaced wherever `changed` has the GA key at the same
+/// Returns `affinity` with beta label keys replaced wherever `updated` has the GA key at the same
 /// position.
-fn with_newer_labels(affinity: &Value, changed: &Value) -> Value {
+fn with_ga_labels(affinity: &Value, updated: &Value) -> Value {
     const TERMS: &str = "/required/nodeSelectorTerms";
     let mut affinity = affinity.clone();
-    for (term, changed) in items_mut(&mut affinity, TERMS).zip(items(changed, TERMS)) {
+    for (term, updated) in items_mut(&mut affinity, TERMS).zip(items(updated, TERMS)) {
         for list in ["/matchExpressions", "/matchFields"] {
-            for (rule, changed) in items_mut(term, list).zip(items(changed, list)) {
-                if NEWER_LABELS
+            for (rule, updated) in items_mut(term, list).zip(items(updated, list)) {
+                if BETA_TO_GA_LABELS
                     .iter()
-                    .any(|(older, newer)| rule["key"] == *older && changed["key"] == *newer)
+                    .any(|(beta, ga)| rule["key"] == *beta && updated["key"] == *ga)
                 {
-                    rule["key"] = changed["key"].clone();
+                    rule["key"] = updated["key"].clone();
                 }
             }
         }
@@ -276,13 +281,13 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     At::new(&new["spec"]["volumeMode"], "volumeMode")
         .immutable(&At::new(&old["spec"]["volumeMode"], ""), errors);
     let affinity = &old["spec"]["nodeAffinity"];
-    let changed = &new["spec"]["nodeAffinity"];
-    if !affinity.is_null() && with_newer_labels(affinity, changed) != *changed {
+    let updated = &new["spec"]["nodeAffinity"];
+    if !affinity.is_null() && with_ga_labels(affinity, updated) != *updated {
         let detail = "field is immutable, except for updating from beta label to GA";
         errors.push(FieldError::invalid_as(
             "*core.VolumeNodeAffinity",
             "nodeAffinity",
-            changed,
+            updated,
             detail,
         ));
     }
@@ -306,15 +311,15 @@ mod tests {
             })
         };
         let old = volume("Available", Some("1969-01-01T00:00:00Z"));
-        for (phase, sent, expected) in [
+        for (phase, submitted, expected) in [
             ("Available", None, "1969-01-01T00:00:00Z"),
             ("Bound", None, NOW),
             ("Bound", Some("1969-01-01T00:00:00Z"), NOW),
             ("Bound", Some("1969-06-01T00:00:00Z"), "1969-06-01T00:00:00Z"),
         ] {
-            let mut new = volume(phase, sent);
+            let mut new = volume(phase, submitted);
             PERSISTENT_VOLUME.complete_status(&mut new, &old, Timestamp::UNIX_EPOCH);
-            assert_eq!(new["status"]["lastPhaseTransitionTime"], expected, "{phase} {sent:?}");
+            assert_eq!(new["status"]["lastPhaseTransitionTime"], expected, "{phase} {submitted:?}");
         }
     }
 
@@ -344,9 +349,9 @@ mod tests {
 
     #[test]
     fn mount_options_annotation_requires_a_supporting_volume_source() {
-        let refused = |source: &str, value: Value| {
+        let rejected = |source: &str, value: Value| {
             let mut volume = json!({
-                "metadata": {"name": "pv", "annotations": {MOUNT_OPTIONS: "ro"}},
+                "metadata": {"name": "pv", "annotations": {MOUNT_OPTIONS_ANNOTATION: "ro"}},
                 "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"]},
             });
             volume["spec"][source] = value;
@@ -356,10 +361,10 @@ mod tests {
                 .map(|error| error.field)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(refused("nfs", json!({"server": "s", "path": "/"})), Vec::<String>::new());
+        assert_eq!(rejected("nfs", json!({"server": "s", "path": "/"})), Vec::<String>::new());
         assert_eq!(
-            refused("hostPath", json!({"path": "/data"})),
-            [format!("metadata.annotations.{MOUNT_OPTIONS}")]
+            rejected("hostPath", json!({"path": "/data"})),
+            [format!("metadata.annotations.{MOUNT_OPTIONS_ANNOTATION}")]
         );
     }
 

@@ -8,7 +8,7 @@ use crate::{
     field::FieldError,
     internal,
     kinds::{
-        common::{AGE, NAME, age, column, default, items, map_of, name},
+        common::{AGE, NAME, age, column, default, ensure_map, items, name},
         kind::Kind,
         volume::claim,
         warnings,
@@ -26,7 +26,7 @@ const ACCESS_MODES: [(&str, &str); 4] = [
     ("ReadWriteOncePod", "RWOP"),
 ];
 /// Valid values in `status.allocatedResourceStatuses`.
-const RESIZES: [&str; 5] = [
+const RESIZE_STATUSES: [&str; 5] = [
     "ControllerResizeInProgress",
     "ControllerResizeInfeasible",
     "NodeResizeInProgress",
@@ -41,7 +41,7 @@ const IMMUTABLE_SPEC: &str = "spec is immutable after creation except resources.
 pub static PERSISTENT_VOLUME_CLAIM: Kind = Kind {
     defaults: |object| {
         set_defaults(object);
-        if let Some(status) = map_of(object, "status") {
+        if let Some(status) = ensure_map(object, "status") {
             default(status, "phase", "Pending");
         }
     },
@@ -69,7 +69,7 @@ pub static PERSISTENT_VOLUME_CLAIM: Kind = Kind {
         let (capacity, modes) = match bound {
             true => (
                 text(object, "/status/capacity/storage").to_owned(),
-                access_modes(object, "/status/accessModes"),
+                format_access_modes(object, "/status/accessModes"),
             ),
             false => (String::new(), String::new()),
         };
@@ -85,13 +85,13 @@ pub static PERSISTENT_VOLUME_CLAIM: Kind = Kind {
             or_unset(object, "/spec/volumeMode"),
         ]
     },
-    warnings: warnings::of_persistent_volume_claim,
+    warnings: warnings::for_persistent_volume_claim,
     ..Kind::WITH_STATUS
 };
 
 /// Applies the spec defaults of a PVC or a claim template.
 pub fn set_defaults(claim: &mut Value) {
-    if let Some(spec) = map_of(claim, "spec") {
+    if let Some(spec) = ensure_map(claim, "spec") {
         default(spec, "volumeMode", "Filesystem");
     }
 }
@@ -103,19 +103,19 @@ pub fn set_defaults(claim: &mut Value) {
 /// both here. An update drops them if the stored claim lacks them, so that the manifest of such a
 /// claim still applies.
 fn normalize_data_source(claim: &mut Value, old: Option<&Value>) {
-    let is_elsewhere = !text(claim, "/spec/dataSourceRef/namespace").is_empty();
-    if is_elsewhere && old.is_some_and(|old| old["spec"].get("dataSourceRef").is_none()) {
+    let is_cross_namespace = !text(claim, "/spec/dataSourceRef/namespace").is_empty();
+    if is_cross_namespace && old.is_some_and(|old| old["spec"].get("dataSourceRef").is_none()) {
         claim["spec"]
             .as_object_mut()
             .into_iter()
             .for_each(|spec| drop(spec.remove("dataSourceRef")));
     }
     let source = claim["spec"].get("dataSource").cloned();
-    let newer = claim["spec"].get("dataSourceRef").cloned();
-    let had_none = old.is_some_and(|old| {
+    let source_ref = claim["spec"].get("dataSourceRef").cloned();
+    let old_has_no_source = old.is_some_and(|old| {
         ["dataSource", "dataSourceRef"].iter().all(|field| old["spec"].get(field).is_none())
     });
-    let is_known = |source: &Value| {
+    let is_supported = |source: &Value| {
         let group = text(source, "/apiGroup");
         let kind = text(source, "/kind");
         matches!(
@@ -123,16 +123,16 @@ fn normalize_data_source(claim: &mut Value, old: Option<&Value>) {
             ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot")
         )
     };
-    match (source, newer) {
-        (Some(source), None) if had_none && !is_known(&source) => {
+    match (source, source_ref) {
+        (Some(source), None) if old_has_no_source && !is_supported(&source) => {
             claim["spec"]
                 .as_object_mut()
                 .into_iter()
                 .for_each(|spec| drop(spec.remove("dataSource")));
         }
         (Some(source), None) => claim["spec"]["dataSourceRef"] = source,
-        (None, Some(newer)) if text(&newer, "/namespace").is_empty() => {
-            claim["spec"]["dataSource"] = newer
+        (None, Some(source_ref)) if text(&source_ref, "/namespace").is_empty() => {
+            claim["spec"]["dataSource"] = source_ref
         }
         _ => {}
     }
@@ -141,24 +141,24 @@ fn normalize_data_source(claim: &mut Value, old: Option<&Value>) {
 fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     let spec = At::root(new).get("spec");
     let bound = text(new, "/status/phase") == "Bound";
-    let mut compared = old.clone();
+    let mut expected = old.clone();
     if text(old, "/spec/volumeName").is_empty() {
-        copy(&mut compared, new, "volumeName");
+        copy_spec_field(&mut expected, new, "volumeName");
     }
     if may_set_storage_class(new, old, errors) {
-        copy(&mut compared, new, "storageClassName");
+        copy_spec_field(&mut expected, new, "storageClassName");
     }
-    let mut changed = new.clone();
+    let mut updated = new.clone();
     if bound {
-        changed["spec"]["resources"]["requests"]["storage"] =
+        updated["spec"]["resources"]["requests"]["storage"] =
             old["spec"]["resources"]["requests"]["storage"].clone();
-        copy(&mut compared, new, "volumeAttributesClassName");
+        copy_spec_field(&mut expected, new, "volumeAttributesClassName");
     }
-    if !specs_equal_except(&changed, &compared, &[]) {
+    if !specs_equal_except(&updated, &expected, &[]) {
         let difference = internal::difference(
             "core.PersistentVolumeClaimSpec",
-            &compared["spec"],
-            &changed["spec"],
+            &expected["spec"],
+            &updated["spec"],
         );
         spec.forbidden(format!("{IMMUTABLE_SPEC}\n{difference}"), errors);
     }
@@ -196,19 +196,20 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
 /// Returns whether the update may set `storageClassName`: to assign a default class retroactively,
 /// or to migrate the legacy annotation to the field. Reports any other change to the annotation.
 fn may_set_storage_class(new: &Value, old: &Value, errors: &mut Errors) -> bool {
-    let [annotated, before] = [new, old].map(|claim| meta::annotation(claim, CLASS_ANNOTATION));
+    let [new_annotation, old_annotation] =
+        [new, old].map(|claim| meta::annotation(claim, CLASS_ANNOTATION));
     let class = new["spec"].get("storageClassName").and_then(Value::as_str);
-    let is_first = class.is_some() && old["spec"].get("storageClassName").is_none();
-    let is_moved = is_first && class == before && annotated.is_none();
-    if !is_moved && annotated.unwrap_or_default() != before.unwrap_or_default() {
+    let is_newly_set = class.is_some() && old["spec"].get("storageClassName").is_none();
+    let is_migrated = is_newly_set && class == old_annotation && new_annotation.is_none();
+    if !is_migrated && new_annotation.unwrap_or_default() != old_annotation.unwrap_or_default() {
         let field = format!("metadata.annotations.{CLASS_ANNOTATION}");
         errors.push(FieldError::invalid(
             field,
-            &json!(annotated.unwrap_or_default()),
+            &json!(new_annotation.unwrap_or_default()),
             validate::IMMUTABLE,
         ));
     }
-    is_first && (before.is_none() || class == before)
+    is_newly_set && (old_annotation.is_none() || class == old_annotation)
 }
 
 /// Validates the capacity and resize fields of a PVC's status.
@@ -216,13 +217,17 @@ fn check_status(status: &At<'_>, errors: &mut Errors) {
     status.members("capacity").for_each(|(_, quantity)| claim::check_capacity(&quantity, errors));
     let statuses = status.get("allocatedResourceStatuses");
     for (resource, resize) in status.members("allocatedResourceStatuses") {
-        check_resource(resource, &statuses, errors);
-        if !RESIZES.contains(&resize.text()) {
-            errors.push(FieldError::not_supported(&statuses.path, &json!(resource), &RESIZES));
+        check_resource_name(resource, &statuses, errors);
+        if !RESIZE_STATUSES.contains(&resize.text()) {
+            errors.push(FieldError::not_supported(
+                &statuses.path,
+                &json!(resource),
+                &RESIZE_STATUSES,
+            ));
         }
     }
     for (resource, quantity) in status.members("allocatedResources") {
-        if check_resource(resource, &status.get("allocatedResources"), errors) {
+        if check_resource_name(resource, &status.get("allocatedResources"), errors) {
             claim::check_capacity(&quantity, errors);
         }
     }
@@ -230,21 +235,21 @@ fn check_status(status: &At<'_>, errors: &mut Errors) {
 
 /// Requires a resource name to be `storage` or to have a third-party domain prefix. Returns whether
 /// it is valid.
-fn check_resource(name: &str, at: &At<'_>, errors: &mut Errors) -> bool {
-    let before = errors.len();
+fn check_resource_name(name: &str, at: &At<'_>, errors: &mut Errors) -> bool {
+    let errors_before = errors.len();
     names::qualified_name(name)
         .into_iter()
         .for_each(|reason| at.quote(&json!(name), reason, errors));
-    if errors.len() == before
+    if errors.len() == errors_before
         && name != "storage"
         && (!name.contains('/') || name.contains("kubernetes.io/"))
     {
         errors.push(FieldError::not_supported(&at.path, &json!(name), &["storage"]));
     }
-    errors.len() == before
+    errors.len() == errors_before
 }
 
-fn copy(to: &mut Value, from: &Value, field: &str) {
+fn copy_spec_field(to: &mut Value, from: &Value, field: &str) {
     match from["spec"].get(field) {
         Some(value) => to["spec"][field] = value.clone(),
         None => to["spec"].as_object_mut().into_iter().for_each(|spec| drop(spec.remove(field))),
@@ -257,10 +262,11 @@ pub(super) fn phase(object: &Value) -> Value {
 }
 
 /// Abbreviates a list of access modes, such as `RWO,ROX`.
-pub(super) fn access_modes(object: &Value, pointer: &str) -> String {
+pub(super) fn format_access_modes(object: &Value, pointer: &str) -> String {
     let has = |mode: &str| items(object, pointer).any(|item| item == mode);
-    let letters = ACCESS_MODES.iter().filter(|(mode, _)| has(mode)).map(|(_, letters)| *letters);
-    letters.collect::<Vec<_>>().join(",")
+    let abbreviations =
+        ACCESS_MODES.iter().filter(|(mode, _)| has(mode)).map(|(_, abbreviations)| *abbreviations);
+    abbreviations.collect::<Vec<_>>().join(",")
 }
 
 /// The StorageClass name of a PVC or PV. The legacy annotation takes precedence over the field.
@@ -313,9 +319,9 @@ mod tests {
         let mut object = claim();
         object["spec"]["dataSource"] = source("a");
         object["spec"]["dataSourceRef"] = source("b");
-        let found: Vec<_> =
+        let actual: Vec<_> =
             PERSISTENT_VOLUME_CLAIM.validate(&object).iter().map(ToString::to_string).collect();
-        assert_eq!(found, ["spec: Invalid value: {}: must match dataSourceRef"]);
+        assert_eq!(actual, ["spec: Invalid value: {}: must match dataSourceRef"]);
     }
 
     #[test]
@@ -349,7 +355,7 @@ mod tests {
             claim
         };
         let old = with(Some("fast"), None);
-        for (new, wanted) in [
+        for (new, expected) in [
             (with(Some("fast"), Some("fast")), &[][..]),
             (with(None, Some("fast")), &[]),
             (
@@ -363,7 +369,7 @@ mod tests {
                 .into_iter()
                 .map(|error| error.field)
                 .collect();
-            assert_eq!(fields, wanted, "{new}");
+            assert_eq!(fields, expected, "{new}");
         }
     }
 
@@ -376,16 +382,16 @@ mod tests {
         });
         let errors =
             PERSISTENT_VOLUME_CLAIM.validate_status_update(&json!({ "status": status }), &claim());
-        let found: Vec<_> = errors.iter().map(ToString::to_string).collect();
+        let actual: Vec<_> = errors.iter().map(ToString::to_string).collect();
         assert_eq!(
-            found[0],
+            actual[0],
             "status.capacity[storage]: Invalid value: -1: must be a valid resource quantity"
         );
-        assert!(found[1].starts_with(
+        assert!(actual[1].starts_with(
             "status.allocatedResourceStatuses: Unsupported value: \"storage\": supported values: "
         ));
         assert_eq!(
-            found[2..],
+            actual[2..],
             [
                 "status.allocatedResources: Unsupported value: \"cpu\": supported values: \"storage\""
             ]

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use crate::check::At;
 use crate::kinds::{
-    common::{NAME, column, items, joined, map_text, name},
+    common::{NAME, column, format_map, items, join_or_none, name},
     kind::Kind,
     pod::{set_template_defaults, validate_template, warnings},
 };
@@ -17,7 +17,7 @@ pub static POD_TEMPLATE: Kind = Kind {
         }
     },
     validate: |object, errors| errors.extend(validate_template(&object["template"], "template")),
-    warnings: |object, _| warnings::of_template(&At::root(object).get("template")),
+    warnings: |object, _| warnings::for_pod_template(&At::root(object).get("template")),
     columns: &[
         NAME,
         column("Containers", "string", 0, "Names of the template's containers."),
@@ -26,13 +26,13 @@ pub static POD_TEMPLATE: Kind = Kind {
     ],
     cells: |object, _now| {
         let containers = |field: &str| {
-            joined(
+            join_or_none(
                 items(object, "/template/spec/containers")
                     .map(|container| text(container, field).to_owned()),
             )
         };
-        let labels = map_text(object.at("/template/metadata/labels"));
+        let labels = format_map(object.at("/template/metadata/labels"));
         vec![name(object), json!(containers("/name")), json!(containers("/image")), json!(labels)]
     },
-    ..Kind::COUNTED
+    ..Kind::WITH_GENERATION
 };

@@ -4,7 +4,7 @@
 use crate::check::{At, Errors};
 use crate::kinds::pod::requirements;
 
-const STANDARD: [&str; 7] = [
+const STANDARD_SCOPES: [&str; 7] = [
     "Terminating",
     "NotTerminating",
     "BestEffort",
@@ -13,17 +13,17 @@ const STANDARD: [&str; 7] = [
     "CrossNamespacePodAffinity",
     "VolumeAttributesClass",
 ];
-const CONFLICTS: [[&str; 2]; 2] =
+const CONFLICTING_SCOPES: [[&str; 2]; 2] =
     [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]];
 /// Compute resources that pod scopes can track in addition to the pod count.
-const COMPUTE: [&str; 6] =
+const COMPUTE_RESOURCES: [&str; 6] =
     ["cpu", "memory", "limits.cpu", "limits.memory", "requests.cpu", "requests.memory"];
 
 /// Validates `scopes` and `scopeSelector`.
 pub(super) fn check(spec: &At<'_>, errors: &mut Errors) {
     let scopes = spec.get("scopes");
     for scope in scopes.each() {
-        if !STANDARD.contains(&scope.text()) {
+        if !STANDARD_SCOPES.contains(&scope.text()) {
             scopes.invalid("unsupported scope", errors);
         }
         check_resources(spec, scope.text(), &scopes, errors);
@@ -39,26 +39,28 @@ pub(super) fn is_standard(resource: &str) -> bool {
 }
 
 fn check_conflicts(names: &[&str], at: &At<'_>, errors: &mut Errors) {
-    if CONFLICTS.iter().any(|pair| pair.iter().all(|scope| names.contains(scope))) {
+    if CONFLICTING_SCOPES.iter().any(|pair| pair.iter().all(|scope| names.contains(scope))) {
         at.invalid("conflicting scopes", errors);
     }
 }
 
 fn check_resources(spec: &At<'_>, scope: &str, at: &At<'_>, errors: &mut Errors) {
     for (resource, _) in spec.members("hard") {
-        let counted = match scope {
+        let is_tracked = match scope {
             "Terminating"
             | "NotTerminating"
             | "NotBestEffort"
             | "PriorityClass"
-            | "CrossNamespacePodAffinity" => resource == "pods" || COMPUTE.contains(&resource),
+            | "CrossNamespacePodAffinity" => {
+                resource == "pods" || COMPUTE_RESOURCES.contains(&resource)
+            }
             "BestEffort" => resource == "pods",
             "VolumeAttributesClass" => {
                 matches!(resource, "persistentvolumeclaims" | "requests.storage")
             }
             _ => true,
         };
-        if !counted && is_standard(resource) {
+        if !is_tracked && is_standard(resource) {
             at.invalid("unsupported scope applied to resource", errors);
         }
     }
@@ -74,7 +76,7 @@ fn check_selector(spec: &At<'_>, errors: &mut Errors) {
         let scope = field("scopeName");
         let operator = field("operator");
         let values = field("values");
-        if !STANDARD.contains(&scope.text()) {
+        if !STANDARD_SCOPES.contains(&scope.text()) {
             scope.invalid("unsupported scope", errors);
         }
         check_resources(
@@ -83,7 +85,8 @@ fn check_selector(spec: &At<'_>, errors: &mut Errors) {
             &At::new(spec.get("scopeSelector").value, &at.path),
             errors,
         );
-        if STANDARD[..4].contains(&scope.text()) | (scope.text() == "CrossNamespacePodAffinity")
+        if STANDARD_SCOPES[..4].contains(&scope.text())
+            | (scope.text() == "CrossNamespacePodAffinity")
             && operator.text() != "Exists"
         {
             let detail = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, \

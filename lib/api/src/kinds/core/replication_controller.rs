@@ -5,10 +5,10 @@ use serde_json::{Value, json};
 use crate::{
     check::{At, Errors, selects},
     kinds::{
-        common::{AGE, NAME, age, column, default, map_of, map_text, name},
+        common::{AGE, NAME, age, column, default, ensure_map, format_map, name},
         deployment::template_cells,
         kind::Kind,
-        pod::{set_template_defaults, validate_lasting_template, warnings},
+        pod::{set_template_defaults, validate_long_running_template, warnings},
         replica_set,
     },
     object::Pointer,
@@ -25,11 +25,11 @@ pub static REPLICATION_CONTROLLER: Kind = Kind {
             .at("/spec/template/metadata/labels")
             .filter(|labels| labels.is_object())
             .cloned();
-        let Some(spec) = map_of(object, "spec") else { return };
+        let Some(spec) = ensure_map(object, "spec") else { return };
         default(spec, "replicas", 1);
         let Some(labels) = labels else { return };
         default(spec, "selector", labels.clone());
-        if let Some(metadata) = map_of(object, "metadata") {
+        if let Some(metadata) = ensure_map(object, "metadata") {
             default(metadata, "labels", labels);
         }
     },
@@ -38,7 +38,7 @@ pub static REPLICATION_CONTROLLER: Kind = Kind {
     validate_status: |new, _old, errors| replica_set::check_status(new, errors),
     fields: &["status.replicas"],
     field_value: |object, _path| object["status"]["replicas"].as_i64().unwrap_or(0).to_string(),
-    warnings: |object, old| warnings::of_workload(object, old, "spec.template"),
+    warnings: |object, old| warnings::for_workload(object, old, "spec.template"),
     columns: &[
         NAME,
         column("Desired", "integer", 0, "Desired number of pods."),
@@ -52,7 +52,7 @@ pub static REPLICATION_CONTROLLER: Kind = Kind {
     cells: |object, now| {
         let number = |pointer: &str| json!(object.at(pointer).and_then(Value::as_i64).unwrap_or(0));
         let [containers, images, _] = template_cells(object);
-        let selector = json!(map_text(object.at("/spec/selector")));
+        let selector = json!(format_map(object.at("/spec/selector")));
         vec![
             name(object),
             number("/spec/replicas"),
@@ -64,7 +64,7 @@ pub static REPLICATION_CONTROLLER: Kind = Kind {
             selector,
         ]
     },
-    ..Kind::COUNTED_WITH_STATUS
+    ..Kind::WITH_GENERATION_AND_STATUS
 };
 
 fn check(object: &Value, errors: &mut Errors) {
@@ -83,7 +83,7 @@ fn check(object: &Value, errors: &mut Errors) {
     if !selector.is_empty() && !selects(&json!({ "matchLabels": selector.value }), labels.value) {
         labels.invalid("`selector` does not match template `labels`", errors);
     }
-    errors.extend(validate_lasting_template(
+    errors.extend(validate_long_running_template(
         template.value,
         &template.path,
         "ReplicationController",

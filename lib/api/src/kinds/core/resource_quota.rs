@@ -32,7 +32,7 @@ const INTEGER_RESOURCES: [&str; 9] = [
 pub static RESOURCE_QUOTA: Kind = Kind {
     validate: |object, errors| {
         let spec = At::root(object).get("spec");
-        check_amounts(&spec, "hard", errors);
+        check_resource_list(&spec, "hard", errors);
         quota_scopes::check(&spec, errors);
     },
     validate_update: |new, old, errors| {
@@ -45,8 +45,8 @@ pub static RESOURCE_QUOTA: Kind = Kind {
     },
     validate_status: |new, _old, errors| {
         let status = At::root(new).get("status");
-        check_amounts(&status, "hard", errors);
-        check_amounts(&status, "used", errors);
+        check_resource_list(&status, "hard", errors);
+        check_resource_list(&status, "used", errors);
     },
     columns: &[
         NAME,
@@ -56,29 +56,30 @@ pub static RESOURCE_QUOTA: Kind = Kind {
     ],
     cells: |object, now| {
         let (limits, requests): (Vec<String>, Vec<String>) =
-            amounts(object).partition(|text| text.starts_with("limits."));
+            format_usage(object).partition(|text| text.starts_with("limits."));
         vec![name(object), json!(requests.join(", ")), json!(limits.join(", ")), age(object, now)]
     },
-    warnings: warnings::of_resource_quota,
+    warnings: warnings::for_resource_quota,
     ..Kind::WITH_STATUS
 };
 
-fn check_amounts(part: &At<'_>, field: &str, errors: &mut Errors) {
-    for (resource, amount) in part.members(field) {
-        requirements::check_name(resource, &amount, errors);
+fn check_resource_list(parent: &At<'_>, field: &str, errors: &mut Errors) {
+    for (resource, value) in parent.members(field) {
+        requirements::check_name(resource, &value, errors);
         if !resource.contains('/') && !quota_scopes::is_standard(resource) {
-            amount.quote(&json!(resource), "must be a standard resource for quota", errors);
+            value.quote(&json!(resource), "must be a standard resource for quota", errors);
         }
-        let parsed = validate::quantity(amount.value, &amount.path, errors);
-        let is_whole = INTEGER_RESOURCES.contains(&resource) || requirements::is_extended(resource);
-        if is_whole && parsed.is_some_and(|quantity| quantity.milli() % 1000 != 0) {
-            amount.invalid("must be an integer", errors);
+        let parsed = validate::quantity(value.value, &value.path, errors);
+        let must_be_integer =
+            INTEGER_RESOURCES.contains(&resource) || requirements::is_extended(resource);
+        if must_be_integer && parsed.is_some_and(|quantity| quantity.milli() % 1000 != 0) {
+            value.invalid("must be an integer", errors);
         }
     }
 }
 
 /// Formats usage and hard limit for each resource, such as `pods: 1/10`, sorted by name.
-fn amounts(object: &Value) -> impl Iterator<Item = String> {
+fn format_usage(object: &Value) -> impl Iterator<Item = String> {
     let hard = object.at("/status/hard").and_then(Value::as_object);
     let mut resources: Vec<_> = hard.into_iter().flatten().collect();
     resources.sort_by_key(|(resource, _)| *resource);
@@ -96,23 +97,23 @@ mod tests {
     #[test]
     fn unknown_resources_fractional_counts_and_conflicting_scopes_are_rejected() {
         let quota = |hard: Value, scopes: Value| json!({"spec": {"hard": hard, "scopes": scopes}});
-        let known = json!({
+        let valid = json!({
             "pods": "5",
             "count/jobs.batch": "1",
             "requests.hugepages-2Mi": "4Mi",
             "requests.example.com/gpu": "1",
         });
-        assert_eq!(RESOURCE_QUOTA.validate(&quota(known, json!([]))), vec![]);
+        assert_eq!(RESOURCE_QUOTA.validate(&quota(valid, json!([]))), vec![]);
         let errors =
             RESOURCE_QUOTA.validate(&quota(json!({"apples": "1", "pods": "1500m"}), json!([])));
         let texts: Vec<_> = errors.iter().map(ToString::to_string).collect();
-        let wanted = [
+        let expected = [
             "spec.hard[apples]: Invalid value: \"apples\": must be a standard resource type or \
              fully qualified",
             "spec.hard[apples]: Invalid value: \"apples\": must be a standard resource for quota",
             "spec.hard[pods]: Invalid value: \"1500m\": must be an integer",
         ];
-        assert_eq!(texts, wanted);
+        assert_eq!(texts, expected);
         let errors = RESOURCE_QUOTA
             .validate(&quota(json!({"pods": "1"}), json!(["BestEffort", "NotBestEffort"])));
         assert!(errors[0].to_string().ends_with("conflicting scopes"));
@@ -122,6 +123,6 @@ mod tests {
     fn table_shows_used_and_hard_amounts_sorted_by_name() {
         let object =
             json!({"status": {"hard": {"pods": "10", "limits.cpu": "4"}, "used": {"pods": "1"}}});
-        assert_eq!(amounts(&object).collect::<Vec<_>>(), ["limits.cpu: 0/4", "pods: 1/10"]);
+        assert_eq!(format_usage(&object).collect::<Vec<_>>(), ["limits.cpu: 0/4", "pods: 1/10"]);
     }
 }

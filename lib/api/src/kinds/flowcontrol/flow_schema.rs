@@ -6,7 +6,7 @@ use crate::{
     check::{At, Errors},
     field::FieldError,
     kinds::{
-        common::{AGE, NAME, age, column, items, map_of, name},
+        common::{AGE, NAME, age, column, ensure_map, items, name},
         kind::Kind,
         status::check_condition_types,
     },
@@ -21,15 +21,15 @@ const VERBS: &[&str] =
 const SUBJECTS: [(&str, &str); 3] =
     [("Group", "group"), ("ServiceAccount", "serviceAccount"), ("User", "user")];
 
-const METHODS: &[&str] = &["ByNamespace", "ByUser"];
+const DISTINGUISHER_METHODS: &[&str] = &["ByNamespace", "ByUser"];
 
 pub static FLOW_SCHEMA: Kind = Kind {
-    status_keeps: crate::strategy::USER_METADATA,
+    metadata_kept_by_status: crate::strategy::USER_METADATA,
     validate_status: |new, _old, errors| {
         check_condition_types(&At::root(new).get("status.conditions"), errors)
     },
     defaults: |object| {
-        let Some(spec) = map_of(object, "spec") else { return };
+        let Some(spec) = ensure_map(object, "spec") else { return };
         if spec.get("matchingPrecedence").is_none_or(|precedence| *precedence == 0) {
             spec.insert("matchingPrecedence".into(), json!(1000));
         }
@@ -51,11 +51,13 @@ pub static FLOW_SCHEMA: Kind = Kind {
             _ => {}
         }
         let method = spec.get("distinguisherMethod.type");
-        if spec.get("distinguisherMethod").is_set() && !METHODS.contains(&method.text()) {
+        if spec.get("distinguisherMethod").is_set()
+            && !DISTINGUISHER_METHODS.contains(&method.text())
+        {
             errors.push(FieldError::not_supported(
                 &method.path,
                 &json!({ "Type": method.text() }),
-                METHODS,
+                DISTINGUISHER_METHODS,
             ));
         }
         let level = spec.get("priorityLevelConfiguration.name");
@@ -93,7 +95,7 @@ pub static FLOW_SCHEMA: Kind = Kind {
     },
     // Sort rows in the order in which schemas are matched against requests.
     rank: precedence,
-    ..Kind::COUNTED_WITH_STATUS
+    ..Kind::WITH_GENERATION_AND_STATUS
 };
 
 fn precedence(object: &Value) -> i64 {
@@ -133,7 +135,7 @@ fn check_rule(rule: &At<'_>, errors: &mut Errors) {
             check_wildcard_list(&namespaces, detail, "namespaces", errors);
             for namespace in namespaces
                 .each()
-                .filter(|namespace| !has_all(&namespaces) && !namespace.is_absent())
+                .filter(|namespace| !has_wildcard(&namespaces) && !namespace.is_absent())
             {
                 for reason in names::dns_label(namespace.text()) {
                     let detail = format!(
@@ -153,7 +155,7 @@ fn check_rule(rule: &At<'_>, errors: &mut Errors) {
             "non-resource URLs",
             errors,
         );
-        urls.each().filter(|_| !has_all(&urls)).for_each(|url| check_url(&url, errors));
+        urls.each().filter(|_| !has_wildcard(&urls)).for_each(|url| check_url(&url, errors));
     }
 }
 
@@ -163,9 +165,9 @@ fn check_subject(subject: &At<'_>, errors: &mut Errors) {
         return subject.get("kind").string_one_of(KINDS, errors);
     }
     for (kind, field) in SUBJECTS {
-        let own = subject.get("kind").text() == kind;
+        let is_subject_kind = subject.get("kind").text() == kind;
         let at = subject.get(field);
-        match (own, at.is_set()) {
+        match (is_subject_kind, at.is_set()) {
             (true, false) => {
                 at.required(&format!("{field} is required when subject kind is '{kind}'"), errors)
             }
@@ -183,9 +185,9 @@ fn check_subject(subject: &At<'_>, errors: &mut Errors) {
 }
 
 /// Validates a ServiceAccount subject. The name `*` matches every ServiceAccount in the namespace.
-fn check_service_account(account: &At<'_>, errors: &mut Errors) {
-    let name = account.get("name");
-    let namespace = account.get("namespace");
+fn check_service_account(service_account: &At<'_>, errors: &mut Errors) {
+    let name = service_account.get("name");
+    let namespace = service_account.get("namespace");
     if name.text() != "*" {
         name.require_valid_name(names::dns_subdomain, errors);
     }
@@ -198,20 +200,20 @@ fn check_service_account(account: &At<'_>, errors: &mut Errors) {
 fn check_verbs(rule: &At<'_>, errors: &mut Errors) {
     let verbs = rule.get("verbs");
     check_wildcard_list(&verbs, "verbs must contain at least one value", "verbs", errors);
-    let known = |verb: &At<'_>| verb.text() == "*" || VERBS.contains(&verb.text());
-    if !has_all(&verbs) && !verbs.each().all(|verb| known(&verb)) {
+    let is_supported = |verb: &At<'_>| verb.text() == "*" || VERBS.contains(&verb.text());
+    if !has_wildcard(&verbs) && !verbs.each().all(|verb| is_supported(&verb)) {
         errors.push(FieldError::not_supported(&verbs.path, verbs.value, VERBS));
     }
 }
 
-fn has_all(words: &At<'_>) -> bool {
-    words.each().any(|word| word.text() == "*")
+fn has_wildcard(list: &At<'_>) -> bool {
+    list.each().any(|item| item.text() == "*")
 }
 
 /// Validates a non-resource URL: an exact path, or a prefix followed by `/*`.
 fn check_url(url: &At<'_>, errors: &mut Errors) {
     let path = url.text();
-    let problem = match path {
+    let detail = match path {
         "" => "must not be empty",
         "/" => return,
         _ if !path.starts_with('/') => "must start with slash",
@@ -222,15 +224,20 @@ fn check_url(url: &At<'_>, errors: &mut Errors) {
         }
         _ => return,
     };
-    url.invalid(problem, errors);
+    url.invalid(detail, errors);
 }
 
 /// Requires a non-empty list in which `*`, if present, is the only entry.
-fn check_wildcard_list(words: &At<'_>, missing: &str, what: &str, errors: &mut Errors) {
-    if words.is_empty() {
-        words.required(missing, errors);
-    } else if words.len() > 1 && words.each().any(|word| word.text() == "*") {
-        words.invalid(format!("if '*' is present, must not specify other {what}"), errors);
+fn check_wildcard_list(
+    list: &At<'_>,
+    missing_detail: &str,
+    description: &str,
+    errors: &mut Errors,
+) {
+    if list.is_empty() {
+        list.required(missing_detail, errors);
+    } else if list.len() > 1 && list.each().any(|item| item.text() == "*") {
+        list.invalid(format!("if '*' is present, must not specify other {description}"), errors);
     }
 }
 
@@ -259,9 +266,11 @@ mod tests {
         assert_eq!(FLOW_SCHEMA.validate(&schema), vec![]);
         schema["spec"]["rules"][0]["subjects"][0] =
             json!({"kind": "ServiceAccount", "serviceAccount": {"name": "A b"}});
-        let account = "spec.rules[0].subjects[0].serviceAccount";
+        let service_account = "spec.rules[0].subjects[0].serviceAccount";
         let errors = FLOW_SCHEMA.validate(&schema).into_iter().map(|error| error.field);
-        assert!(errors.eq([format!("{account}.name"), format!("{account}.namespace")]));
+        assert!(
+            errors.eq([format!("{service_account}.name"), format!("{service_account}.namespace")])
+        );
         schema["spec"]["rules"][0]["subjects"][0] = json!({"kind": "User", "group": {"name": "x"}});
         schema["spec"]["matchingPrecedence"] = json!(1);
         let fields: Vec<_> =

@@ -19,10 +19,11 @@ const HASH_BITS: f64 = 60.0;
 const QUEUES_MAX: i64 = 10_000_000;
 /// Annotation that marked an explicit zero for `nominalConcurrencyShares` in v1beta3. Forbidden in
 /// v1.
-const PRESERVE_ZERO: &str = "flowcontrol.k8s.io/v1beta3-preserve-zero-concurrency-shares";
+const PRESERVE_ZERO_ANNOTATION: &str =
+    "flowcontrol.k8s.io/v1beta3-preserve-zero-concurrency-shares";
 
 pub static PRIORITY_LEVEL_CONFIGURATION: Kind = Kind {
-    status_keeps: crate::strategy::USER_METADATA,
+    metadata_kept_by_status: crate::strategy::USER_METADATA,
     validate_status: |new, _old, errors| {
         check_condition_types(&At::root(new).get("status.conditions"), errors)
     },
@@ -39,16 +40,17 @@ pub static PRIORITY_LEVEL_CONFIGURATION: Kind = Kind {
             object.at_mut("/spec/limited/limitResponse/queuing").and_then(Value::as_object_mut)
         {
             for (field, value) in [("handSize", 8), ("queues", 64), ("queueLengthLimit", 50)] {
-                if queuing.get(field).is_none_or(|given| *given == 0) {
+                if queuing.get(field).is_none_or(|current| *current == 0) {
                     queuing.insert(field.to_owned(), value.into());
                 }
             }
         }
     },
     validate: |object, errors| {
-        if meta::annotation(object, PRESERVE_ZERO).is_some() {
+        if meta::annotation(object, PRESERVE_ZERO_ANNOTATION).is_some() {
             let annotations = At::root(object).get("metadata.annotations");
-            annotations.forbidden(format!("annotation '{PRESERVE_ZERO}' is forbidden"), errors);
+            annotations
+                .forbidden(format!("annotation '{PRESERVE_ZERO_ANNOTATION}' is forbidden"), errors);
         }
         let spec = At::root(object).get("spec");
         let type_ = spec.get("type");
@@ -97,18 +99,18 @@ pub static PRIORITY_LEVEL_CONFIGURATION: Kind = Kind {
     cells: |object, now| {
         let limited = &object["spec"]["limited"];
         let queuing = &limited["limitResponse"]["queuing"];
-        let none = |value: &Value| if value.is_null() { json!("<none>") } else { value.clone() };
+        let or_none = |value: &Value| if value.is_null() { json!("<none>") } else { value.clone() };
         vec![
             name(object),
             json!(text(object, "/spec/type")),
-            none(&limited["nominalConcurrencyShares"]),
-            none(&queuing["queues"]),
-            none(&queuing["handSize"]),
-            none(&queuing["queueLengthLimit"]),
+            or_none(&limited["nominalConcurrencyShares"]),
+            or_none(&queuing["queues"]),
+            or_none(&queuing["handSize"]),
+            or_none(&queuing["queueLengthLimit"]),
             age(object, now),
         ]
     },
-    ..Kind::COUNTED_WITH_STATUS
+    ..Kind::WITH_GENERATION_AND_STATUS
 };
 
 /// Validates `nominalConcurrencyShares` and `lendablePercent`.
@@ -146,9 +148,9 @@ fn check_limited(limited: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_queuing(queuing: &At<'_>, errors: &mut Errors) {
-    let [length, queues, hand] =
+    let [length_limit, queues, hand_size] =
         ["queueLengthLimit", "queues", "handSize"].map(|field| queuing.get(field));
-    for at in [&length, &queues, &hand] {
+    for at in [&length_limit, &queues, &hand_size] {
         if at.number().unwrap_or(0) <= 0 {
             at.invalid("must be positive", errors);
         }
@@ -156,15 +158,17 @@ fn check_queuing(queuing: &At<'_>, errors: &mut Errors) {
     if queues.number().is_some_and(|number| number > QUEUES_MAX) {
         queues.invalid(format!("must not be greater than {QUEUES_MAX}"), errors);
     }
-    if let (Some(hand_size @ 1..), Some(count @ 1..)) = (hand.number(), queues.number()) {
-        if hand_size > count {
-            hand.invalid(format!("should not be greater than queues ({count})"), errors);
-        } else if ((count as f64).log2() * hand_size as f64).ceil() > HASH_BITS {
+    if let Some(size @ 1..) = hand_size.number()
+        && let Some(count @ 1..) = queues.number()
+    {
+        if size > count {
+            hand_size.invalid(format!("should not be greater than queues ({count})"), errors);
+        } else if ((count as f64).log2() * size as f64).ceil() > HASH_BITS {
             let detail = format!(
-                "required entropy bits of deckSize {count} and handSize {hand_size} should not be \
+                "required entropy bits of deckSize {count} and handSize {size} should not be \
                  greater than {HASH_BITS}"
             );
-            hand.invalid(detail, errors);
+            hand_size.invalid(detail, errors);
         }
     }
 }

@@ -19,10 +19,10 @@ use crate::{
 
 /// Legacy annotation, superseded by `spec.ingressClassName`.
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
-const FORBIDDEN_IN_PATHS: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
-const FORBIDDEN_ENDS: [&str; 2] = ["/..", "/."];
+const INVALID_PATH_SEQUENCES: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
+const INVALID_PATH_SUFFIXES: [&str; 2] = ["/..", "/."];
 /// Maximum number of hosts listed in a table cell. The rest appear as a count.
-const HOSTS_MAX: usize = 3;
+const CELL_HOSTS_MAX: usize = 3;
 
 pub static INGRESS: Kind = Kind {
     create: |object, _now| object["status"] = json!({"loadBalancer": {}}),
@@ -30,17 +30,17 @@ pub static INGRESS: Kind = Kind {
         check(object, errors);
         check_annotation(object, errors);
     },
-    validated_once: true,
+    validate_on_create_only: true,
     // On update, the class annotation and the field may differ, to allow migrating to the field.
     validate_update: |new, _old, errors| check(new, errors),
     validate_status: |new, old, errors| {
-        let had = |address: &str| {
+        let is_in_old_status = |address: &str| {
             items(old, "/status/loadBalancer/ingress").any(|entry| text(entry, "/ip") == address)
         };
         for entry in At::root(new).items("status.loadBalancer.ingress") {
             let address = entry.get("ip");
             let host = entry.get("hostname");
-            if !address.is_empty() && !had(address.text()) {
+            if !address.is_empty() && !is_in_old_status(address.text()) {
                 cidr::check_address(&address, errors);
             }
             host.named(names::dns_subdomain, errors);
@@ -59,27 +59,27 @@ pub static INGRESS: Kind = Kind {
     ],
     cells: |object, now| {
         let class = text(object, "/spec/ingressClassName");
-        let encrypted = items(object, "/spec/tls").next().is_some();
+        let has_tls = items(object, "/spec/tls").next().is_some();
         vec![
             name(object),
             json!(if class.is_empty() { "<none>" } else { class }),
-            json!(hosts(object)),
-            json!(addresses(object)),
-            json!(if encrypted { "80, 443" } else { "80" }),
+            json!(format_hosts(object)),
+            json!(format_addresses(object)),
+            json!(if has_tls { "80, 443" } else { "80" }),
             age(object, now),
         ]
     },
     warnings: |object, old| {
         let has_field = object["spec"].get("ingressClassName").is_some();
-        let is_told =
+        let should_warn =
             old.is_none() && meta::annotation(object, CLASS_ANNOTATION).is_some() && !has_field;
         let text = format!(
             "annotation {CLASS_ANNOTATION:?} is deprecated, please use 'spec.ingressClassName' \
              instead"
         );
-        is_told.then_some(text).into_iter().collect()
+        should_warn.then_some(text).into_iter().collect()
     },
-    ..Kind::COUNTED_WITH_STATUS
+    ..Kind::WITH_GENERATION_AND_STATUS
 };
 
 fn check(object: &Value, errors: &mut Errors) {
@@ -125,11 +125,11 @@ fn check(object: &Value, errors: &mut Errors) {
 
 fn check_annotation(object: &Value, errors: &mut Errors) {
     let class = At::root(object).get("spec.ingressClassName");
-    if let Some(older) = meta::annotation(object, CLASS_ANNOTATION)
+    if let Some(annotation_class) = meta::annotation(object, CLASS_ANNOTATION)
         && class.is_set()
-        && older != class.text()
+        && annotation_class != class.text()
     {
-        At::new(&json!(older), format!("annotations.{CLASS_ANNOTATION}"))
+        At::new(&json!(annotation_class), format!("annotations.{CLASS_ANNOTATION}"))
             .invalid("must match `ingressClassName` when both are specified", errors);
     }
 }
@@ -148,16 +148,19 @@ fn check_path(path: &At<'_>, errors: &mut Errors) {
     if type_.is_absent() {
         return type_.required("pathType must be specified", errors);
     }
-    let exact = matches!(type_.text(), "Exact" | "Prefix");
-    if !text.text().starts_with('/') && (exact || !text.is_empty()) {
+    let is_exact_or_prefix = matches!(type_.text(), "Exact" | "Prefix");
+    if !text.text().starts_with('/') && (is_exact_or_prefix || !text.is_empty()) {
         At::new(&json!(text.text()), &text.path).invalid("must be an absolute path", errors);
     }
-    if exact {
-        for part in FORBIDDEN_IN_PATHS.iter().filter(|part| text.text().contains(**part)) {
-            text.invalid(format!("must not contain '{part}'"), errors);
+    if is_exact_or_prefix {
+        for sequence in
+            INVALID_PATH_SEQUENCES.iter().filter(|sequence| text.text().contains(**sequence))
+        {
+            text.invalid(format!("must not contain '{sequence}'"), errors);
         }
-        for end in FORBIDDEN_ENDS.iter().filter(|end| text.text().ends_with(**end)) {
-            text.invalid(format!("cannot end with '{end}'"), errors);
+        for suffix in INVALID_PATH_SUFFIXES.iter().filter(|suffix| text.text().ends_with(**suffix))
+        {
+            text.invalid(format!("cannot end with '{suffix}'"), errors);
         }
     } else {
         type_.one_of(&["Exact", "ImplementationSpecific", "Prefix"], errors);
@@ -187,33 +190,33 @@ fn check_backend(backend: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Formats the Hosts cell: up to `HOSTS_MAX` hosts, then a count of the other rules, including
+/// Formats the Hosts cell: up to `CELL_HOSTS_MAX` hosts, then a count of the other rules, including
 /// rules without a host.
-fn hosts(object: &Value) -> String {
+fn format_hosts(object: &Value) -> String {
     let mut rules = items(object, "/spec/rules");
-    let named = rules.by_ref().map(|rule| text(rule, "/host")).filter(|host| !host.is_empty());
-    let named: Vec<&str> = named.take(HOSTS_MAX).collect();
-    match (named.len(), rules.count()) {
+    let hosts = rules.by_ref().map(|rule| text(rule, "/host")).filter(|host| !host.is_empty());
+    let hosts: Vec<&str> = hosts.take(CELL_HOSTS_MAX).collect();
+    match (hosts.len(), rules.count()) {
         (0, _) => "*".to_owned(),
-        (_, 0) => named.join(","),
+        (_, 0) => hosts.join(","),
         (_, _) => format!(
             "{} + {} more...",
-            named.join(","),
-            items(object, "/spec/rules").count() - HOSTS_MAX
+            hosts.join(","),
+            items(object, "/spec/rules").count() - CELL_HOSTS_MAX
         ),
     }
 }
 
-fn addresses(object: &Value) -> String {
+fn format_addresses(object: &Value) -> String {
     let address = |entry: &Value| {
         let text = [text(entry, "/ip"), text(entry, "/hostname")]
             .into_iter()
             .find(|text| !text.is_empty());
         text.map(str::to_owned)
     };
-    let all: BTreeSet<String> =
+    let addresses: BTreeSet<String> =
         items(object, "/status/loadBalancer/ingress").filter_map(address).collect();
-    all.into_iter().collect::<Vec<_>>().join(",")
+    addresses.into_iter().collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]
@@ -282,16 +285,20 @@ mod tests {
     #[test]
     fn table_lists_at_most_three_hosts() {
         let rules: Vec<_> = ["a", "b", "c", "d"].map(|host| json!({"host": host})).into();
-        assert_eq!(hosts(&json!({"spec": {"rules": rules}})), "a,b,c + 1 more...");
+        assert_eq!(format_hosts(&json!({"spec": {"rules": rules}})), "a,b,c + 1 more...");
         assert_eq!(
-            hosts(&json!({"spec": {"rules": [{"host": "a"}, {"host": "b"}, {"host": "c"}, {}]}})),
+            format_hosts(
+                &json!({"spec": {"rules": [{"host": "a"}, {"host": "b"}, {"host": "c"}, {}]}})
+            ),
             "a,b,c + 1 more..."
         );
         assert_eq!(
-            hosts(&json!({"spec": {"rules": [{"host": "a"}, {}, {"host": "b"}, {"host": "c"}]}})),
+            format_hosts(
+                &json!({"spec": {"rules": [{"host": "a"}, {}, {"host": "b"}, {"host": "c"}]}})
+            ),
             "a,b,c"
         );
-        assert_eq!(hosts(&json!({})), "*");
+        assert_eq!(format_hosts(&json!({})), "*");
     }
 
     #[test]
@@ -303,6 +310,6 @@ mod tests {
                 },
             },
         });
-        assert_eq!(addresses(&object), "192.0.2.1,balancer.example.com");
+        assert_eq!(format_addresses(&object), "192.0.2.1,balancer.example.com");
     }
 }

@@ -12,7 +12,7 @@ use crate::{
     object::{Pointer, meta, text},
 };
 
-const CONTROLLER_MAX: usize = 250;
+const CONTROLLER_BYTES_MAX: usize = 250;
 
 pub static INGRESS_CLASS: Kind = Kind {
     defaults: |object| {
@@ -21,7 +21,7 @@ pub static INGRESS_CLASS: Kind = Kind {
         }
     },
     validate: check,
-    validated_once: true,
+    validate_on_create_only: true,
     validate_update: |new, old, errors| {
         let controller = At::root(new).get("spec.controller");
         if controller.text() != text(old, "/spec/controller") {
@@ -43,17 +43,17 @@ pub static INGRESS_CLASS: Kind = Kind {
         vec![
             json!(name),
             json!(text(object, "/spec/controller")),
-            json!(parameters(object)),
+            json!(format_parameters(object)),
             age(object, now),
         ]
     },
-    ..Kind::COUNTED
+    ..Kind::WITH_GENERATION
 };
 
 fn check(object: &Value, errors: &mut Errors) {
     let spec = At::root(object).get("spec");
     let controller = spec.get("controller");
-    controller.max_bytes(CONTROLLER_MAX, errors);
+    controller.max_bytes(CONTROLLER_BYTES_MAX, errors);
     controller.domain_path(errors);
     let parameters = spec.get("parameters");
     if parameters.is_set() {
@@ -95,7 +95,7 @@ fn check_scope(parameters: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn parameters(object: &Value) -> String {
+fn format_parameters(object: &Value) -> String {
     let parameters = &object["spec"]["parameters"];
     if parameters.is_null() {
         return "<none>".to_owned();

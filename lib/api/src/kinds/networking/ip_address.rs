@@ -29,12 +29,12 @@ pub static IP_ADDRESS: Kind = Kind {
         At::root(new).get("spec.parentRef").immutable(&At::root(old).get("spec.parentRef"), errors);
     },
     columns: &[NAME, column("ParentRef", "string", 0, "Object that the address is allocated to.")],
-    cells: |object, _now| vec![name(object), json!(parent(object))],
+    cells: |object, _now| vec![name(object), json!(format_parent_ref(object))],
     ..Kind::NEW
 };
 
 /// Formats the parent reference, such as `services/default/kubernetes`.
-fn parent(object: &Value) -> String {
+fn format_parent_ref(object: &Value) -> String {
     let parent = &object["spec"]["parentRef"];
     if parent.is_null() {
         return "<none>".to_owned();
@@ -67,6 +67,6 @@ mod tests {
                 "parentRef": {"resource": "services", "namespace": "default", "name": "kubernetes"},
             },
         });
-        assert_eq!(parent(&object), "services/default/kubernetes");
+        assert_eq!(format_parent_ref(&object), "services/default/kubernetes");
     }
 }

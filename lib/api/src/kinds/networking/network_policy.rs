@@ -6,8 +6,8 @@ use crate::{
     check::{At, Errors},
     cidr,
     kinds::{
-        common::{AGE, NAME, age, column, default, items, items_mut, map_of, name},
-        deployment::selector_text,
+        common::{AGE, NAME, age, column, default, ensure_map, items, items_mut, name},
+        deployment::format_selector,
         kind::Kind,
         warnings,
     },
@@ -23,12 +23,12 @@ pub static NETWORK_POLICY: Kind = Kind {
                     .for_each(|port| default(port, "protocol", "TCP"));
             }
         }
-        let leaves = items(object, "/spec/egress").next().is_some();
-        if let Some(spec) = map_of(object, "spec") {
+        let has_egress = items(object, "/spec/egress").next().is_some();
+        if let Some(spec) = ensure_map(object, "spec") {
             default(
                 spec,
                 "policyTypes",
-                if leaves { json!(["Ingress", "Egress"]) } else { json!(["Ingress"]) },
+                if has_egress { json!(["Ingress", "Egress"]) } else { json!(["Ingress"]) },
             );
             default(spec, "podSelector", json!({}));
         }
@@ -48,21 +48,21 @@ pub static NETWORK_POLICY: Kind = Kind {
         }
         types.each().for_each(|type_| type_.one_of(&["Ingress", "Egress"], errors));
     },
-    validate_update: |_, old, errors| cidr::ratchet(errors, ranges(old)),
+    validate_update: |_, old, errors| cidr::ratchet(errors, ip_block_cidrs(old)),
     columns: &[
         NAME,
         column("Pod-Selector", "string", 0, "Selector for the pods that the policy applies to."),
         AGE,
     ],
     cells: |object, now| {
-        vec![name(object), json!(selector_text(&object["spec"]["podSelector"])), age(object, now)]
+        vec![name(object), json!(format_selector(&object["spec"]["podSelector"])), age(object, now)]
     },
-    warnings: warnings::of_network_policy,
-    ..Kind::COUNTED
+    warnings: warnings::for_network_policy,
+    ..Kind::WITH_GENERATION
 };
 
 /// All CIDRs in the policy's IP blocks, including exceptions.
-fn ranges(policy: &Value) -> impl Iterator<Item = &str> {
+fn ip_block_cidrs(policy: &Value) -> impl Iterator<Item = &str> {
     let peers = [("/spec/ingress", "/from"), ("/spec/egress", "/to")].into_iter().flat_map(
         move |(rules, peers)| items(policy, rules).flat_map(move |rule| items(rule, peers)),
     );
@@ -106,7 +106,7 @@ fn check_peer(peer: &At<'_>, errors: &mut Errors) {
     pods.label_selector(errors);
     namespaces.label_selector(errors);
     if block.is_set() {
-        check_block(&block, errors);
+        check_ip_block(&block, errors);
         if pods.is_set() || namespaces.is_set() {
             peer.forbidden("may not specify both ipBlock and another peer", errors);
         }
@@ -115,13 +115,15 @@ fn check_peer(peer: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn check_block(block: &At<'_>, errors: &mut Errors) {
+fn check_ip_block(block: &At<'_>, errors: &mut Errors) {
     if !block.get("cidr").must_be_set(errors) {
         return;
     }
-    let Some(whole) = cidr::check(&block.get("cidr"), errors) else { return };
+    let Some(block_cidr) = cidr::check(&block.get("cidr"), errors) else { return };
     for except in block.items("except") {
-        if cidr::check(&except, errors).is_some_and(|part| !whole.strictly_contains(part)) {
+        if cidr::check(&except, errors)
+            .is_some_and(|excluded| !block_cidr.strictly_contains(excluded))
+        {
             except.invalid("must be a strict subset of `cidr`", errors);
         }
     }
@@ -139,14 +141,14 @@ mod tests {
                 "spec": {"podSelector": {}, "ingress": [{"from": [peer], "ports": [{"port": 80}]}]},
             })
         };
-        let mut good =
+        let mut valid =
             policy(json!({"ipBlock": {"cidr": "10.0.0.0/8", "except": ["10.1.0.0/16"]}}));
-        NETWORK_POLICY.set_defaults(&mut good);
+        NETWORK_POLICY.set_defaults(&mut valid);
         assert_eq!(
-            (&good["spec"]["policyTypes"], &good["spec"]["ingress"][0]["ports"][0]["protocol"]),
+            (&valid["spec"]["policyTypes"], &valid["spec"]["ingress"][0]["ports"][0]["protocol"]),
             (&json!(["Ingress"]), &json!("TCP"))
         );
-        assert_eq!(NETWORK_POLICY.validate(&good), vec![]);
+        assert_eq!(NETWORK_POLICY.validate(&valid), vec![]);
         let from = "spec.ingress[0].from[0]";
         for (peer, error) in [
             (json!({}), format!("{from}: Required value: must specify a peer")),
@@ -175,10 +177,10 @@ mod tests {
         };
         let old = policy("10.0.0.0/08");
         let other = policy("10.0.0.0/09");
-        let refusal = "spec.egress[0].to[0].ipBlock.cidr: Invalid value: \"10.0.0.0/08\": must \
-                       not have leading 0s in IP or prefix length";
-        assert_eq!(NETWORK_POLICY.validate(&old)[0].to_string(), refusal);
+        let expected_error = "spec.egress[0].to[0].ipBlock.cidr: Invalid value: \"10.0.0.0/08\": \
+                              must not have leading 0s in IP or prefix length";
+        assert_eq!(NETWORK_POLICY.validate(&old)[0].to_string(), expected_error);
         assert_eq!(NETWORK_POLICY.validate_update(&old, &old), vec![]);
-        assert_eq!(NETWORK_POLICY.validate_update(&old, &other)[0].to_string(), refusal);
+        assert_eq!(NETWORK_POLICY.validate_update(&old, &other)[0].to_string(), expected_error);
     }
 }

@@ -6,15 +6,15 @@ use crate::{
     check::{At, Errors},
     cidr,
     kinds::{
-        common::{AGE, NAME, age, column, items, joined, name},
+        common::{AGE, NAME, age, column, items, join_or_none, name},
         kind::Kind,
     },
 };
 
 pub static SERVICE_CIDR: Kind = Kind {
-    status_keeps: crate::strategy::USER_METADATA,
+    metadata_kept_by_status: crate::strategy::USER_METADATA,
     validate: |object, errors| check(&At::root(object).get("spec.cidrs"), errors),
-    validated_once: true,
+    validate_on_create_only: true,
     validate_update: |new, old, errors| {
         let new = At::root(new).get("spec.cidrs");
         let old = At::root(old).get("spec.cidrs");
@@ -35,7 +35,7 @@ pub static SERVICE_CIDR: Kind = Kind {
     ],
     cells: |object, now| {
         let ranges = items(object, "/spec/cidrs").filter_map(Value::as_str).map(str::to_owned);
-        vec![name(object), json!(joined(ranges)), age(object, now)]
+        vec![name(object), json!(join_or_none(ranges)), age(object, now)]
     },
     ..Kind::WITH_STATUS
 };
@@ -49,10 +49,10 @@ fn check(cidrs: &At<'_>, errors: &mut Errors) {
     }
     let mut parsed = Vec::new();
     for at in cidrs.each() {
-        let found = errors.len();
+        let errors_before = errors.len();
         let Some(range) = cidr::check(&at, errors) else { continue };
         let canonical = range.to_string();
-        if errors.len() == found && at.text() != canonical {
+        if errors.len() == errors_before && at.text() != canonical {
             at.invalid(format!("must be in canonical form ({canonical:?})"), errors);
         }
         parsed.push(range);
@@ -77,14 +77,14 @@ mod tests {
     fn cidrs_are_immutable_except_for_dual_stack_upgrade() {
         let object = |cidrs: Value| json!({"spec": {"cidrs": cidrs}});
         assert_eq!(SERVICE_CIDR.validate(&object(json!(["10.96.0.0/16", "fd00::/112"]))), vec![]);
-        for wrong in [
+        for invalid in [
             json!([]),
             json!(["10.96.0.1/16"]),
             json!(["FD00::/112"]),
             json!(["10.0.0.0/16", "10.1.0.0/16"]),
             json!(["x"]),
         ] {
-            assert_eq!(SERVICE_CIDR.validate(&object(wrong)).len(), 1);
+            assert_eq!(SERVICE_CIDR.validate(&object(invalid)).len(), 1);
         }
         let old = object(json!(["10.96.0.0/16"]));
         assert_eq!(

@@ -23,7 +23,7 @@ pub const COLUMNS: &[Column] = &[
 ];
 
 /// Every field that this module reads. Only these need to be decoded to build a row.
-pub const SHOWN: &[&str] = &[
+pub const TABLE_PATHS: &[&str] = &[
     "metadata.name",
     "metadata.creationTimestamp",
     "metadata.deletionTimestamp",
@@ -47,25 +47,25 @@ pub const SHOWN: &[&str] = &[
 ];
 
 pub fn cells(pod: &Value, now: Timestamp) -> Vec<Value> {
-    let none = |value: &str| json!(if value.is_empty() { "<none>" } else { value });
-    let restartable = items(pod, "/spec/initContainers")
+    let or_none = |value: &str| json!(if value.is_empty() { "<none>" } else { value });
+    let sidecar_count = items(pod, "/spec/initContainers")
         .filter(|container| container["restartPolicy"] == "Always")
         .count();
-    let summary = Summary::of(pod);
+    let summary = Summary::from_pod(pod);
     vec![
         name(pod),
         json!(format!(
             "{}/{}",
             summary.ready,
-            items(pod, "/spec/containers").count() + restartable
+            items(pod, "/spec/containers").count() + sidecar_count
         )),
         json!(summary.status),
-        json!(summary.restarts.shown(now)),
+        json!(summary.restarts.format(now)),
         age(pod, now),
-        none(text(pod, "/status/podIP")),
-        none(text(pod, "/spec/nodeName")),
-        none(text(pod, "/status/nominatedNodeName")),
-        json!(open_gates(pod)),
+        or_none(text(pod, "/status/podIP")),
+        or_none(text(pod, "/spec/nodeName")),
+        or_none(text(pod, "/status/nominatedNodeName")),
+        json!(format_readiness_gates(pod)),
     ]
 }
 
@@ -80,17 +80,17 @@ pub fn row_conditions(pod: &Value) -> Option<Value> {
 }
 
 /// Formats the readiness gates as `satisfied/total`.
-fn open_gates(pod: &Value) -> String {
+fn format_readiness_gates(pod: &Value) -> String {
     let gates: Vec<_> =
         items(pod, "/spec/readinessGates").map(|gate| &gate["conditionType"]).collect();
     if gates.is_empty() {
         return "<none>".into();
     }
-    let is_open = |gate: &&&Value| {
+    let is_satisfied = |gate: &&&Value| {
         items(pod, "/status/conditions")
             .any(|condition| condition["type"] == ***gate && condition["status"] == "True")
     };
-    format!("{}/{}", gates.iter().filter(is_open).count(), gates.len())
+    format!("{}/{}", gates.iter().filter(is_satisfied).count(), gates.len())
 }
 
 /// The total restart count and the time of the latest restart.
@@ -106,12 +106,18 @@ impl<'a> Restarts<'a> {
         self.last = self.last.max(text(status, "/lastState/terminated/finishedAt"));
     }
 
-    fn shown(self, now: Timestamp) -> String {
+    fn format(self, now: Timestamp) -> String {
         if self.count == 0 || self.last.is_empty() {
             return self.count.to_string();
         }
         format!("{} ({} ago)", self.count, duration::since(self.last, now))
     }
+}
+
+/// What the init container statuses contribute to the summary of the regular containers.
+struct InitProgress<'a> {
+    is_initializing: bool,
+    sidecar_restarts: Restarts<'a>,
 }
 
 /// Aggregated container statuses. Covers the init containers during initialization, and the regular
@@ -123,26 +129,27 @@ struct Summary<'a> {
 }
 
 impl<'a> Summary<'a> {
-    fn of(pod: &'a Value) -> Self {
+    fn from_pod(pod: &'a Value) -> Self {
         let condition = |type_: &str| {
             items(pod, "/status/conditions").find(|condition| condition["type"] == type_)
         };
         let is_gated = condition("PodScheduled")
             .is_some_and(|condition| condition["reason"] == "SchedulingGated");
-        let known = [
+        let candidates = [
             if is_gated { "SchedulingGated" } else { "" },
             text(pod, "/status/reason"),
             text(pod, "/status/phase"),
         ];
-        let status = known.into_iter().find(|text| !text.is_empty()).unwrap_or_default().to_owned();
+        let status =
+            candidates.into_iter().find(|text| !text.is_empty()).unwrap_or_default().to_owned();
         let mut summary = Self { ready: 0, status, restarts: Restarts::default() };
-        let (is_initializing, beside) = summary.add_init_containers(pod);
+        let InitProgress { is_initializing, sidecar_restarts } = summary.add_init_containers(pod);
         if !is_initializing
             || condition("Initialized").is_some_and(|condition| condition["status"] == "True")
         {
             let is_ready =
                 condition("Ready").is_some_and(|condition| condition["status"] == "True");
-            summary.restarts = beside;
+            summary.restarts = sidecar_restarts;
             summary.add_containers(pod, is_ready);
         }
         match text(pod, "/status/reason") {
@@ -154,42 +161,41 @@ impl<'a> Summary<'a> {
         summary
     }
 
-    /// Adds the init container statuses. Returns whether the pod is still initializing, and the
-    /// restarts of its sidecars.
-    fn add_init_containers(&mut self, pod: &'a Value) -> (bool, Restarts<'a>) {
-        let mut beside = Restarts::default();
+    /// Adds the init container statuses, up to the first container that blocks initialization.
+    fn add_init_containers(&mut self, pod: &'a Value) -> InitProgress<'a> {
+        let mut sidecar_restarts = Restarts::default();
         for (index, status) in items(pod, "/status/initContainerStatuses").enumerate() {
             let mut containers = items(pod, "/spec/initContainers");
-            let goes_on = containers.any(|container| {
+            let is_sidecar = containers.any(|container| {
                 container["name"] == status["name"] && container["restartPolicy"] == "Always"
             });
             self.restarts.add(status);
-            if goes_on {
-                beside.add(status);
+            if is_sidecar {
+                sidecar_restarts.add(status);
             }
             let terminated = status.at("/state/terminated");
             if terminated.is_some_and(|state| state["exitCode"] == 0) {
                 continue;
             }
-            if goes_on && status["started"] == true {
+            if is_sidecar && status["started"] == true {
                 self.ready += usize::from(status["ready"] == true);
                 continue;
             }
             let waiting = text(status, "/state/waiting/reason");
             self.status = match terminated {
-                Some(state) => format!("Init:{}", ended(state)),
+                Some(state) => format!("Init:{}", termination_reason(state)),
                 None if !waiting.is_empty() && waiting != "PodInitializing" => {
                     format!("Init:{waiting}")
                 }
                 None => format!("Init:{index}/{}", items(pod, "/spec/initContainers").count()),
             };
-            return (true, beside);
+            return InitProgress { is_initializing: true, sidecar_restarts };
         }
-        (false, beside)
+        InitProgress { is_initializing: false, sidecar_restarts }
     }
 
     fn add_containers(&mut self, pod: &'a Value, is_ready: bool) {
-        let mut runs = false;
+        let mut has_running = false;
         let mut error = None;
         for status in items(pod, "/status/containerStatuses").collect::<Vec<_>>().into_iter().rev()
         {
@@ -198,18 +204,18 @@ impl<'a> Summary<'a> {
             if !waiting.is_empty() {
                 self.status = waiting.to_owned();
             } else if let Some(state) = status.at("/state/terminated") {
-                self.status = ended(state);
+                self.status = termination_reason(state);
                 error = if state["exitCode"] == 0 { error } else { Some(self.status.clone()) };
             } else if status["ready"] == true && status.at("/state/running").is_some() {
-                runs = true;
+                has_running = true;
                 self.ready += 1;
             }
         }
         if self.status == "Completed" {
             self.status = match error {
-                _ if runs && is_ready => "Running".into(),
+                _ if has_running && is_ready => "Running".into(),
                 Some(error) => error,
-                None if runs => "NotReady".into(),
+                None if has_running => "NotReady".into(),
                 None => return,
             };
         }
@@ -217,7 +223,7 @@ impl<'a> Summary<'a> {
 }
 
 /// The termination reason, falling back to the signal or exit code.
-fn ended(state: &Value) -> String {
+fn termination_reason(state: &Value) -> String {
     let reason = text(state, "/reason");
     let signal = state["signal"].as_i64().unwrap_or(0);
     match signal {
@@ -234,7 +240,7 @@ mod tests {
     use super::*;
     use crate::object::Parts;
 
-    const THEN: &str = "2026-01-01T00:00:00Z";
+    const CREATED_AT: &str = "2026-01-01T00:00:00Z";
 
     /// Generates objects in which each field is either absent or has one of the listed values.
     fn with(fields: Value) -> impl Strategy<Value = Value> {
@@ -254,16 +260,16 @@ mod tests {
     }
 
     fn pod() -> impl Strategy<Value = Value> {
-        let ended = |code: i64, reason: &str| {
+        let terminated_state = |code: i64, reason: &str| {
             json!({
-                "terminated": {"exitCode": code, "reason": reason, "finishedAt": THEN},
+                "terminated": {"exitCode": code, "reason": reason, "finishedAt": CREATED_AT},
             })
         };
         let states = json!([
             {"running": {}},
             {"waiting": {"reason": "Why"}},
-            ended(0, "Completed"),
-            ended(1, ""),
+            terminated_state(0, "Completed"),
+            terminated_state(1, ""),
         ]);
         let status = json!({
             "name": ["a", "b"],
@@ -281,8 +287,11 @@ mod tests {
         });
         let lists = [container.clone(), container, status.clone(), status, condition]
             .map(|item| vec(with(item), 0..3));
-        let metadata =
-            with(json!({"name": ["p"], "creationTimestamp": [THEN], "deletionTimestamp": [THEN]}));
+        let metadata = with(json!({
+            "name": ["p"],
+            "creationTimestamp": [CREATED_AT],
+            "deletionTimestamp": [CREATED_AT],
+        }));
         let spec =
             with(json!({"nodeName": ["n"], "readinessGates": [[{"conditionType": "Gate"}]]}));
         let status = with(json!({
@@ -306,7 +315,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(1000))]
         #[test]
         fn partially_decoded_pod_gives_the_same_row_as_full_pod(pod in pod()) {
-            let parts = Parts::Only(&[SHOWN]).decode(pod.to_string().as_bytes())?;
+            let parts = Parts::Only(&[TABLE_PATHS]).decode(pod.to_string().as_bytes())?;
             let now = "2026-01-01T00:05:00Z".parse()?;
             prop_assert_eq!(
                 (cells(&parts, now), row_conditions(&parts)),
@@ -371,7 +380,7 @@ mod tests {
                 "Error",
             ),
         ] {
-            assert_eq!(Summary::of(&pod).status, expected, "{pod}");
+            assert_eq!(Summary::from_pod(&pod).status, expected, "{pod}");
         }
     }
 
@@ -409,7 +418,7 @@ mod tests {
         let gates = json!([{"conditionType": "a"}, {"conditionType": "b"}]);
         let conditions = json!([{"type": "a", "status": "True"}, {"type": "b", "status": "False"}]);
         assert_eq!(
-            open_gates(
+            format_readiness_gates(
                 &json!({"spec": {"readinessGates": gates}, "status": {"conditions": conditions}})
             ),
             "1/2"
@@ -427,6 +436,6 @@ mod tests {
                 }],
             },
         });
-        assert_eq!(Summary::of(&pod).restarts.shown(now), "2 (5m ago)");
+        assert_eq!(Summary::from_pod(&pod).restarts.format(now), "2 (5m ago)");
     }
 }

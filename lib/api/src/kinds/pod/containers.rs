@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use super::{environment, handlers, requirements, security, volumes::Usable};
+use super::{environment, handlers, requirements, security, volumes::ValidVolumes};
 use crate::{
     check::{At, Errors},
     kinds::volume::paths,
@@ -16,7 +16,7 @@ use crate::{
 const PULL_POLICIES: &[&str] = &["Always", "IfNotPresent", "Never"];
 const PROTOCOLS: &[&str] = &["SCTP", "TCP", "UDP"];
 /// Fields forbidden in ephemeral containers, in the order that Kubernetes reports them.
-const NOT_EPHEMERAL: [&str; 9] = [
+const FORBIDDEN_EPHEMERAL_FIELDS: [&str; 9] = [
     "ports",
     "resources",
     "resizePolicy",
@@ -32,21 +32,21 @@ const RESTART_RULES_MAX: usize = 20;
 const EXIT_CODES_MAX: usize = 255;
 
 /// Pod-level context for validating containers.
-pub(super) struct Pod<'a> {
+pub(super) struct PodContext<'a> {
     pub spec: &'a At<'a>,
     /// Volumes that containers may reference.
-    pub volumes: Usable<'a>,
+    pub volumes: ValidVolumes<'a>,
     /// Names in `spec.resourceClaims`.
     pub claims: BTreeSet<&'a str>,
 }
 
-impl Pod<'_> {
-    fn grace(&self) -> Option<i64> {
+impl PodContext<'_> {
+    fn grace_period_seconds(&self) -> Option<i64> {
         self.spec.get("terminationGracePeriodSeconds").number()
     }
 }
 
-pub(super) fn check(pod: &Pod<'_>, errors: &mut Errors) {
+pub(super) fn check(pod: &PodContext<'_>, errors: &mut Errors) {
     let containers = pod.spec.get("containers");
     if containers.is_empty() {
         containers.required("", errors);
@@ -55,7 +55,7 @@ pub(super) fn check(pod: &Pod<'_>, errors: &mut Errors) {
     for container in containers.each() {
         check_common(&container, pod, errors);
         check_name(&container, &mut seen, errors);
-        handlers::check(&container, pod.grace(), errors);
+        handlers::check(&container, pod.grace_period_seconds(), errors);
         check_restart(&container, errors);
     }
     check_host_ports(containers.each(), errors);
@@ -76,7 +76,7 @@ fn check_name<'a>(container: &At<'a>, seen: &mut BTreeSet<&'a str>, errors: &mut
 /// Validates an init container. Only sidecars may have lifecycle hooks and probes.
 fn check_init<'a>(
     container: &At<'a>,
-    pod: &Pod<'_>,
+    pod: &PodContext<'_>,
     seen: &mut BTreeSet<&'a str>,
     errors: &mut Errors,
 ) {
@@ -94,7 +94,7 @@ fn check_init<'a>(
         errors,
     );
     if is_sidecar {
-        return handlers::check(container, pod.grace(), errors);
+        return handlers::check(container, pod.grace_period_seconds(), errors);
     }
     for field in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"]
         .map(|field| container.get(field))
@@ -116,31 +116,35 @@ fn check_init<'a>(
     }
 }
 
-fn check_ephemeral(pod: &Pod<'_>, errors: &mut Errors) {
+fn check_ephemeral(pod: &PodContext<'_>, errors: &mut Errors) {
     const DETAIL: &str = "cannot be set for an Ephemeral Container";
-    let others = ["containers", "initContainers"].into_iter().flat_map(|list| pod.spec.items(list));
-    let others: BTreeSet<&str> = others.map(|container| container.get("name").text()).collect();
-    let mut seen = others.clone();
+    let other_names =
+        ["containers", "initContainers"].into_iter().flat_map(|list| pod.spec.items(list));
+    let other_names: BTreeSet<&str> =
+        other_names.map(|container| container.get("name").text()).collect();
+    let mut seen = other_names.clone();
     for container in pod.spec.items("ephemeralContainers") {
         check_common(&container, pod, errors);
         check_image(&container, errors);
         check_name(&container, &mut seen, errors);
         let target = container.get("targetContainerName");
-        if !target.is_empty() && !others.contains(target.text()) {
+        if !target.is_empty() && !other_names.contains(target.text()) {
             target.not_found(errors);
         }
-        let is_given = |field: &At<'_>| {
+        let is_specified = |field: &At<'_>| {
             field.is_set() && !(field.path.ends_with(".resources") && *field.value == json!({}))
         };
-        NOT_EPHEMERAL
+        FORBIDDEN_EPHEMERAL_FIELDS
             .iter()
             .map(|field| container.get(field))
-            .filter(is_given)
+            .filter(is_specified)
             .for_each(|field| field.forbidden(DETAIL, errors));
-        let parts = container
+        let sub_paths = container
             .items("volumeMounts")
-            .flat_map(|mount| ["subPath", "subPathExpr"].map(|part| mount.get(part)));
-        parts.filter(|part| !part.is_empty()).for_each(|part| part.forbidden(DETAIL, errors));
+            .flat_map(|mount| ["subPath", "subPathExpr"].map(|sub_path| mount.get(sub_path)));
+        sub_paths
+            .filter(|sub_path| !sub_path.is_empty())
+            .for_each(|sub_path| sub_path.forbidden(DETAIL, errors));
     }
 }
 
@@ -152,7 +156,7 @@ pub(super) fn check_image(container: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn check_common(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
+fn check_common(container: &At<'_>, pod: &PodContext<'_>, errors: &mut Errors) {
     container.get("name").require_valid_name(names::dns_label, errors);
     container.require_fields(&["image"], errors);
     container.get("terminationMessagePolicy").one_of(&["File", "FallbackToLogsOnError"], errors);
@@ -164,7 +168,7 @@ fn check_common(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
     requirements::check(
         &container.get("resources"),
         &pod.claims,
-        requirements::of_container,
+        requirements::check_container_resource_name,
         errors,
     );
     check_resize(container, pod, errors);
@@ -182,19 +186,19 @@ pub(super) fn check_pull_policy(policy: &At<'_>, errors: &mut Errors) {
 fn check_ports(container: &At<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for port in container.items("ports") {
-        let [name, inside, host, protocol] =
+        let [name, container_port, host_port, protocol] =
             ["name", "containerPort", "hostPort", "protocol"].map(|field| port.get(field));
-        let before = errors.len();
+        let errors_before = errors.len();
         name.named(names::port_name, errors);
-        if errors.len() == before && !name.is_empty() && !seen.insert(name.text()) {
+        if errors.len() == errors_before && !name.is_empty() && !seen.insert(name.text()) {
             name.duplicate(errors);
         }
-        match inside.number() {
-            None | Some(0) => inside.required("", errors),
-            Some(_) => inside.port(errors),
+        match container_port.number() {
+            None | Some(0) => container_port.required("", errors),
+            Some(_) => container_port.port(errors),
         }
-        if host.number().is_some_and(|number| number != 0) {
-            host.port(errors);
+        if host_port.number().is_some_and(|number| number != 0) {
+            host_port.port(errors);
         }
         protocol.one_of(PROTOCOLS, errors);
     }
@@ -202,14 +206,14 @@ fn check_ports(container: &At<'_>, errors: &mut Errors) {
 
 /// Rejects duplicate combinations of protocol, host IP and host port.
 fn check_host_ports<'a>(containers: impl Iterator<Item = At<'a>>, errors: &mut Errors) {
-    let mut taken = BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for port in containers.flat_map(|container| container.items("ports")) {
-        let host = port.get("hostPort");
-        if let Some(number) = host.number().filter(|number| *number != 0) {
-            let place =
+        let host_port = port.get("hostPort");
+        if let Some(number) = host_port.number().filter(|number| *number != 0) {
+            let key =
                 format!("{}/{}/{number}", port.get("protocol").text(), port.get("hostIP").text());
-            if !taken.insert(place.clone()) {
-                At { value: &json!(place), path: host.path }.duplicate(errors);
+            if !seen.insert(key.clone()) {
+                At { value: &json!(key), path: host_port.path }.duplicate(errors);
             }
         }
     }
@@ -220,19 +224,19 @@ fn volume_paths<'a>(container: &At<'a>, list: &str, path: &str) -> Vec<(&'a str,
     container.items(list).map(|item| (item.get("name").text(), item.get(path).text())).collect()
 }
 
-fn check_mounts(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
-    let all = container.get("volumeMounts");
+fn check_mounts(container: &At<'_>, pod: &PodContext<'_>, errors: &mut Errors) {
+    let mounts = container.get("volumeMounts");
     let devices = volume_paths(container, "volumeDevices", "devicePath");
-    let mut taken = BTreeSet::new();
-    for mount in all.each() {
-        let [name, path, part, expression] =
+    let mut seen_paths = BTreeSet::new();
+    for mount in mounts.each() {
+        let [name, path, sub_path, sub_path_expr] =
             ["name", "mountPath", "subPath", "subPathExpr"].map(|field| mount.get(field));
         mount.require_fields(&["name"], errors);
         if !pod.volumes.contains_key(name.text()) {
             At { value: &json!(name.text()), ..name.clone() }.not_found(errors);
         }
         mount.require_fields(&["mountPath"], errors);
-        if !taken.insert(path.text()) {
+        if !seen_paths.insert(path.text()) {
             path.invalid_string("must be unique", errors);
         }
         if devices.iter().any(|(device, _)| *device == name.text()) {
@@ -242,17 +246,18 @@ fn check_mounts(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
             path.invalid_string("must not already exist as a path in volumeDevices", errors);
         }
         // Here and below, Kubernetes omits the list index from the error path.
-        paths::relative(&part.with_path(all.path.field("subPath")), errors);
-        if !expression.is_empty() && !part.is_empty() {
-            expression.invalid("subPathExpr and subPath are mutually exclusive", errors);
+        paths::check_relative(&sub_path.with_path(mounts.path.field("subPath")), errors);
+        if !sub_path_expr.is_empty() && !sub_path.is_empty() {
+            sub_path_expr.invalid("subPathExpr and subPath are mutually exclusive", errors);
         }
-        paths::relative(&expression.with_path(all.path.field("subPathExpr")), errors);
-        check_propagation(&mount, &all, container, errors);
+        paths::check_relative(&sub_path_expr.with_path(mounts.path.field("subPathExpr")), errors);
+        check_propagation(&mount, &mounts, container, errors);
     }
 }
 
-fn check_propagation(mount: &At<'_>, all: &At<'_>, container: &At<'_>, errors: &mut Errors) {
-    let propagation = mount.get("mountPropagation").with_path(all.path.field("mountPropagation"));
+fn check_propagation(mount: &At<'_>, mounts: &At<'_>, container: &At<'_>, errors: &mut Errors) {
+    let propagation =
+        mount.get("mountPropagation").with_path(mounts.path.field("mountPropagation"));
     propagation.one_of(&["Bidirectional", "HostToContainer", "None"], errors);
     if propagation.text() == "Bidirectional"
         && *container.get("securityContext.privileged").value != json!(true)
@@ -262,7 +267,8 @@ fn check_propagation(mount: &At<'_>, all: &At<'_>, container: &At<'_>, errors: &
             errors,
         );
     }
-    let recursive = mount.get("recursiveReadOnly").with_path(all.path.field("recursiveReadOnly"));
+    let recursive =
+        mount.get("recursiveReadOnly").with_path(mounts.path.field("recursiveReadOnly"));
     recursive.one_of(&["Disabled", "Enabled", "IfPossible"], errors);
     if matches!(recursive.text(), "Enabled" | "IfPossible") {
         if *mount.get("readOnly").value != json!(true) {
@@ -277,10 +283,10 @@ fn check_propagation(mount: &At<'_>, all: &At<'_>, container: &At<'_>, errors: &
     }
 }
 
-fn check_devices(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
+fn check_devices(container: &At<'_>, pod: &PodContext<'_>, errors: &mut Errors) {
     let mounts = volume_paths(container, "volumeMounts", "mountPath");
     let mut names = BTreeSet::new();
-    let mut taken = BTreeSet::new();
+    let mut seen_paths = BTreeSet::new();
     for device in container.items("volumeDevices") {
         let name = device.get("name");
         let path = device.get("devicePath");
@@ -304,13 +310,13 @@ fn check_devices(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
             Some(_) => {}
         }
         device.require_fields(&["devicePath"], errors);
-        if taken.contains(path.text()) {
+        if seen_paths.contains(path.text()) {
             path.invalid_string("must be unique", errors);
         }
-        if path.text().split('/').any(|step| step == "..") {
+        if path.text().split('/').any(|segment| segment == "..") {
             path.invalid("can not contain backsteps ('..')", errors);
         } else {
-            taken.insert(path.text());
+            seen_paths.insert(path.text());
         }
         if mounts.iter().any(|(mount, _)| *mount == name.text()) {
             name.invalid_string("must not already exist in volumeMounts", errors);
@@ -322,19 +328,19 @@ fn check_devices(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
 }
 
 /// <https://kubernetes.io/docs/tasks/configure-pod-container/resize-container-resources/#container-resize-policies>
-fn check_resize(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
-    let all = container.get("resizePolicy");
-    let never = pod.spec.get("restartPolicy").text() == "Never";
+fn check_resize(container: &At<'_>, pod: &PodContext<'_>, errors: &mut Errors) {
+    let policies = container.get("resizePolicy");
+    let never_restarts = pod.spec.get("restartPolicy").text() == "Never";
     let mut seen = BTreeSet::new();
-    for policy in all.each() {
-        let [resource, restart] =
-            ["resourceName", "restartPolicy"].map(|field| policy.get(field).with_path(&all.path));
+    for policy in policies.each() {
+        let [resource, restart] = ["resourceName", "restartPolicy"]
+            .map(|field| policy.get(field).with_path(&policies.path));
         if !seen.insert(resource.text()) {
             resource.with_path(&policy.path).duplicate(errors);
         }
         resource.required_one_of(&["cpu", "memory"], errors);
         restart.required_one_of(&["NotRequired", "RestartContainer"], errors);
-        if never && restart.text() != "NotRequired" {
+        if never_restarts && restart.text() != "NotRequired" {
             restart.invalid_string(
                 "must be 'NotRequired' when pod `restartPolicy` is 'Never'",
                 errors,
@@ -371,18 +377,18 @@ mod tests {
 
     #[test]
     fn container_validation_errors_match_kubernetes() {
-        let first = |container: Value| {
-            let mut whole = json!({"name": "a", "image": "b"});
-            whole
+        let first_error = |container: Value| {
+            let mut merged = json!({"name": "a", "image": "b"});
+            merged
                 .as_object_mut()
                 .into_iter()
                 .for_each(|to| to.extend(container.as_object().cloned().unwrap_or_default()));
-            let spec = json!({ "containers": [whole] });
+            let spec = json!({ "containers": [merged] });
             let mut errors = Vec::new();
             let spec = At::new(&spec, "spec");
             let volume = json!({"name": "v", "emptyDir": {}});
             let volumes = [("v", At::new(&volume, "spec.volumes[0]"))].into();
-            check(&Pod { spec: &spec, volumes, claims: BTreeSet::new() }, &mut errors);
+            check(&PodContext { spec: &spec, volumes, claims: BTreeSet::new() }, &mut errors);
             errors.first().map(ToString::to_string).unwrap_or_default()
         };
         let at = "spec.containers[0]";
@@ -438,7 +444,7 @@ mod tests {
                 ),
             ),
         ] {
-            assert_eq!(first(container), error);
+            assert_eq!(first_error(container), error);
         }
     }
 }

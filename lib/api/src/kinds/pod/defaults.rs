@@ -6,24 +6,24 @@ use regex::Regex;
 use serde_json::{Map, Value, json};
 
 use super::{
-    requirements::HUGE_PAGES,
+    requirements::HUGE_PAGES_PREFIX,
     resources::{self, is_pod_level},
 };
 use crate::{
     kinds::{
-        common::{default, items_mut, map_of},
+        common::{default, ensure_map, items_mut},
         volume::sources,
     },
     object::Pointer,
 };
 
-const CONTAINERS: [&str; 2] = ["/spec/initContainers", "/spec/containers"];
+const CONTAINER_LISTS: [&str; 2] = ["/spec/initContainers", "/spec/containers"];
 
 /// Applies the template defaults and the additional defaults that apply only to pods.
 pub fn set_spec_defaults(pod: &mut Value) {
     set_template_defaults(pod);
     let host_network = pod["spec"]["hostNetwork"] == true;
-    for list in CONTAINERS {
+    for list in CONTAINER_LISTS {
         for container in items_mut(pod, list) {
             set_requests(container);
             items_mut(container, "/ports").filter(|_| host_network).for_each(set_host_port);
@@ -33,7 +33,7 @@ pub fn set_spec_defaults(pod: &mut Value) {
         set_pod_limits(spec);
         set_pod_requests(spec);
     }
-    if let Some(spec) = map_of(pod, "spec") {
+    if let Some(spec) = ensure_map(pod, "spec") {
         default(spec, "enableServiceLinks", true);
         if spec
             .get("terminationGracePeriodSeconds")
@@ -57,7 +57,7 @@ fn set_requests(container: &mut Value) {
     let limits = container.at("/resources/limits").and_then(Value::as_object).cloned();
     if let Some(limits) = limits.filter(|limits| !limits.is_empty())
         && let Some(requests) =
-            container.get_mut("resources").and_then(|resources| map_of(resources, "requests"))
+            container.get_mut("resources").and_then(|resources| ensure_map(resources, "requests"))
     {
         limits.into_iter().for_each(|(name, value)| default(requests, &name, value));
     }
@@ -66,26 +66,26 @@ fn set_requests(container: &mut Value) {
 /// If pod-level resources are set, defaults the pod's hugepages limits to the containers'
 /// aggregate.
 fn set_pod_limits(spec: &mut Value) {
-    let named = |spec: &Value, field: &str| {
+    let resource_list = |spec: &Value, field: &str| {
         spec["resources"][field].as_object().cloned().unwrap_or_default()
     };
-    let requests = named(spec, "requests");
-    if requests.is_empty() && named(spec, "limits").is_empty() {
+    let requests = resource_list(spec, "requests");
+    if requests.is_empty() && resource_list(spec, "limits").is_empty() {
         return;
     }
-    let pages = resources::of_containers(spec, "limits").into_iter();
-    let pages: Vec<_> = pages
-        .filter(|(name, _)| name.starts_with(HUGE_PAGES) && !requests.contains_key(name))
+    let huge_pages = resources::of_containers(spec, "limits").into_iter();
+    let huge_pages: Vec<_> = huge_pages
+        .filter(|(name, _)| name.starts_with(HUGE_PAGES_PREFIX) && !requests.contains_key(name))
         .collect();
-    if pages.is_empty() {
+    if huge_pages.is_empty() {
         return;
     }
     if let Some(limits) =
-        spec.get_mut("resources").and_then(|resources| map_of(resources, "limits"))
+        spec.get_mut("resources").and_then(|resources| ensure_map(resources, "limits"))
     {
-        pages
-            .into_iter()
-            .for_each(|(name, amount)| default(limits, &name, resources::shown(&name, amount)));
+        huge_pages.into_iter().for_each(|(name, amount)| {
+            default(limits, &name, resources::format_quantity(&name, amount))
+        });
     }
 }
 
@@ -98,37 +98,37 @@ fn set_pod_requests(spec: &mut Value) {
     if limits.is_empty() {
         return;
     }
-    let of_containers = resources::of_containers(spec, "requests").into_iter();
-    let wanted: Vec<_> = of_containers
+    let container_requests = resources::of_containers(spec, "requests").into_iter();
+    let defaults: Vec<_> = container_requests
         .filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory"))
-        .map(|(name, amount)| (name.clone(), json!(resources::shown(&name, amount))))
+        .map(|(name, amount)| (name.clone(), json!(resources::format_quantity(&name, amount))))
         .chain(limits.into_iter().filter(|(name, _)| is_pod_level(name)))
         .collect();
     if let Some(requests) =
-        spec.get_mut("resources").and_then(|resources| map_of(resources, "requests"))
+        spec.get_mut("resources").and_then(|resources| ensure_map(resources, "requests"))
     {
-        wanted.into_iter().for_each(|(name, value)| default(requests, &name, value));
+        defaults.into_iter().for_each(|(name, value)| default(requests, &name, value));
     }
 }
 
 /// Applies the defaults shared by pods and pod templates.
-pub fn set_template_defaults(holder: &mut Value) {
-    let Some(spec) = map_of(holder, "spec") else { return };
+pub fn set_template_defaults(pod_or_template: &mut Value) {
+    let Some(spec) = ensure_map(pod_or_template, "spec") else { return };
     default(spec, "restartPolicy", "Always");
     default(spec, "dnsPolicy", "ClusterFirst");
     default(spec, "terminationGracePeriodSeconds", 30);
     default(spec, "schedulerName", "default-scheduler");
     default(spec, "securityContext", Map::new());
-    if let Some(account) =
+    if let Some(service_account) =
         spec.get("serviceAccountName").or_else(|| spec.get("serviceAccount")).cloned()
     {
-        spec.insert("serviceAccountName".into(), account.clone());
-        spec.insert("serviceAccount".into(), account);
+        spec.insert("serviceAccountName".into(), service_account.clone());
+        spec.insert("serviceAccount".into(), service_account);
     }
-    for list in CONTAINERS.iter().chain(&["/spec/ephemeralContainers"]) {
-        items_mut(holder, list).for_each(set_container_defaults);
+    for list in CONTAINER_LISTS.iter().chain(&["/spec/ephemeralContainers"]) {
+        items_mut(pod_or_template, list).for_each(set_container_defaults);
     }
-    items_mut(holder, "/spec/volumes").for_each(set_volume_defaults);
+    items_mut(pod_or_template, "/spec/volumes").for_each(set_volume_defaults);
 }
 
 fn set_container_defaults(container: &mut Value) {
@@ -167,7 +167,7 @@ fn set_container_defaults(container: &mut Value) {
 
 /// The grammar of an image reference: registry, name, tag and digest.
 /// <https://github.com/distribution/reference>
-static REFERENCE: LazyLock<Option<Regex>> = LazyLock::new(|| {
+static IMAGE_REFERENCE: LazyLock<Option<Regex>> = LazyLock::new(|| {
     let part = "[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*";
     let host = "[a-zA-Z0-9](?:[-a-zA-Z0-9]*[a-zA-Z0-9])?";
     let registry = format!(r"(?:{host}(?:\.{host})*|\[[a-fA-F0-9:]+\])(?::[0-9]+)?");
@@ -184,7 +184,7 @@ const IMAGE_NAME_MAX: usize = 255;
 /// Whether an image has the tag `latest`, or neither tag nor digest. False for an invalid
 /// reference.
 fn is_latest(image: &str) -> bool {
-    let parts = REFERENCE.as_ref().and_then(|expression| expression.captures(image));
+    let parts = IMAGE_REFERENCE.as_ref().and_then(|regex| regex.captures(image));
     parts.filter(|parts| parts["name"].len() <= IMAGE_NAME_MAX).is_some_and(|parts| {
         match parts.name("tag") {
             Some(tag) => tag.as_str() == "latest",
@@ -237,12 +237,12 @@ fn set_volume_defaults(volume: &mut Value) {
         if let Some(token) = source.get_mut("serviceAccountToken").and_then(Value::as_object_mut) {
             default(token, "expirationSeconds", 3600);
         }
-        items_mut(source, "/downwardAPI/items").for_each(set_field_version);
+        items_mut(source, "/downwardAPI/items").for_each(set_field_ref_defaults);
     }
-    items_mut(volume, "/downwardAPI/items").for_each(set_field_version);
+    items_mut(volume, "/downwardAPI/items").for_each(set_field_ref_defaults);
 }
 
-fn set_field_version(item: &mut Value) {
+fn set_field_ref_defaults(item: &mut Value) {
     if let Some(source) = item.get_mut("fieldRef").and_then(Value::as_object_mut) {
         default(source, "apiVersion", "v1");
     }
@@ -297,18 +297,18 @@ mod tests {
             "resources": {"limits": {"cpu": "1"}},
             "ports": [{"containerPort": 80}],
         });
-        let mut holder = json!({"spec": {"hostNetwork": true, "containers": [container]}});
-        set_template_defaults(&mut holder);
-        let shown = |holder: &Value| {
-            let container = &holder["spec"]["containers"][0];
+        let mut pod_or_template = json!({"spec": {"hostNetwork": true, "containers": [container]}});
+        set_template_defaults(&mut pod_or_template);
+        let defaulted_fields = |pod_or_template: &Value| {
+            let container = &pod_or_template["spec"]["containers"][0];
             (
                 container["resources"].get("requests").is_some(),
                 container["ports"][0].get("hostPort").is_some(),
             )
         };
-        assert_eq!(shown(&holder), (false, false));
-        set_spec_defaults(&mut holder);
-        assert_eq!(shown(&holder), (true, true));
+        assert_eq!(defaulted_fields(&pod_or_template), (false, false));
+        set_spec_defaults(&mut pod_or_template);
+        assert_eq!(defaulted_fields(&pod_or_template), (true, true));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Field paths supported in downward API volumes.
-pub(super) const FIELDS_OF_FILES: &[&str] = &[
+pub(super) const VOLUME_FIELD_PATHS: &[&str] = &[
     "metadata.annotations",
     "metadata.labels",
     "metadata.name",
@@ -21,7 +21,7 @@ pub(super) const FIELDS_OF_FILES: &[&str] = &[
     "metadata.uid",
 ];
 /// Field paths supported in environment variables.
-const FIELDS_OF_VARIABLES: &[&str] = &[
+const ENV_FIELD_PATHS: &[&str] = &[
     "metadata.name",
     "metadata.namespace",
     "metadata.uid",
@@ -33,7 +33,7 @@ const FIELDS_OF_VARIABLES: &[&str] = &[
     "status.podIPs",
 ];
 /// Other recognized pod field labels. Unsupported and unknown labels produce different errors.
-const OTHER_FIELDS: &[&str] = &[
+const OTHER_FIELD_PATHS: &[&str] = &[
     "metadata.annotations",
     "metadata.labels",
     "spec.restartPolicy",
@@ -58,21 +58,23 @@ const SOURCES: &[&str] =
 pub(super) fn check(container: &At<'_>, errors: &mut Errors) {
     for variable in container.items("env") {
         variable.get("name").require_valid_name(names::environment_variable, errors);
-        check_source(&variable, errors);
+        check_value_from(&variable, errors);
     }
-    let all = container.get("envFrom");
-    for from in all.each() {
+    let env_from = container.get("envFrom");
+    for from in env_from.each() {
         from.get("prefix").named(names::environment_variable, errors);
-        let given = ["configMapRef", "secretRef"].map(|field| from.get(field));
-        for source in given.iter().filter(|source| source.is_set()) {
+        let sources = ["configMapRef", "secretRef"].map(|field| from.get(field));
+        for source in sources.iter().filter(|source| source.is_set()) {
             source.get("name").require_valid_name(names::dns_subdomain, errors);
         }
-        match given.iter().filter(|source| source.is_set()).count() {
-            0 => {
-                all.quote(&json!(""), "must specify one of: `configMapRef` or `secretRef`", errors)
-            }
+        match sources.iter().filter(|source| source.is_set()).count() {
+            0 => env_from.quote(
+                &json!(""),
+                "must specify one of: `configMapRef` or `secretRef`",
+                errors,
+            ),
             1 => {}
-            _ => all.quote(
+            _ => env_from.quote(
                 &json!(""),
                 "may not have more than one field specified at a time",
                 errors,
@@ -81,17 +83,17 @@ pub(super) fn check(container: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn check_source(variable: &At<'_>, errors: &mut Errors) {
+fn check_value_from(variable: &At<'_>, errors: &mut Errors) {
     let source = variable.get("valueFrom");
     if source.is_absent() {
         return;
     }
     let [field, resource] = ["fieldRef", "resourceFieldRef"].map(|field| source.get(field));
     if field.is_set() {
-        check_field(&field, FIELDS_OF_VARIABLES, errors);
+        check_field_ref(&field, ENV_FIELD_PATHS, errors);
     }
     if resource.is_set() {
-        check_resource(&resource, false, errors);
+        check_resource_field_ref(&resource, false, errors);
     }
     for key in ["configMapKeyRef", "secretKeyRef"]
         .map(|field| source.get(field))
@@ -101,8 +103,8 @@ fn check_source(variable: &At<'_>, errors: &mut Errors) {
         key.get("name").validate_with(names::dns_subdomain, errors);
         key.get("key").require_valid_name(names::config_map_key, errors);
     }
-    check_file(&source.get("fileKeyRef"), errors);
-    let wrong = match SOURCES.iter().filter(|field| source.get(field).is_set()).count() {
+    check_file_key_ref(&source.get("fileKeyRef"), errors);
+    let detail = match SOURCES.iter().filter(|field| source.get(field).is_set()).count() {
         0 => {
             "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, \
              `secretKeyRef` or `fileKeyRef`"
@@ -111,16 +113,16 @@ fn check_source(variable: &At<'_>, errors: &mut Errors) {
         1 => return,
         _ => "may not have more than one field specified at a time",
     };
-    source.quote(&json!(""), wrong, errors);
+    source.quote(&json!(""), detail, errors);
 }
 
 /// Validates a `fileKeyRef`, which selects a key from an env file in a volume.
-fn check_file(file: &At<'_>, errors: &mut Errors) {
+fn check_file_key_ref(file: &At<'_>, errors: &mut Errors) {
     if file.is_set() {
         file.get("key").require_valid_name(names::environment_variable, errors);
         file.get("volumeName").require_valid_name(names::dns_label, errors);
         if file.get("path").must_be_set(errors) {
-            paths::no_back_steps(&file.get("path"), errors);
+            paths::check_no_backsteps(&file.get("path"), errors);
         }
     }
 }
@@ -145,13 +147,13 @@ pub(super) fn check_file_volumes(spec: &At<'_>, errors: &mut Errors) {
 }
 
 /// Splits a subscripted path such as `metadata.labels['app']` into path and key.
-fn split(path: &str) -> Option<(&str, &str)> {
+fn split_subscript(path: &str) -> Option<(&str, &str)> {
     let (path, key) = path.strip_suffix("']")?.split_once("['")?;
     (!path.is_empty()).then_some((path, key))
 }
 
 /// Validates a `fieldRef`.
-pub(super) fn check_field(field: &At<'_>, supported: &[&str], errors: &mut Errors) {
+pub(super) fn check_field_ref(field: &At<'_>, supported: &[&str], errors: &mut Errors) {
     let version = field.get("apiVersion");
     let path = field.get("fieldPath");
     if !version.must_be_set(errors) || !path.must_be_set(errors) {
@@ -164,25 +166,25 @@ pub(super) fn check_field(field: &At<'_>, supported: &[&str], errors: &mut Error
         );
     }
     let is_known = |path: &str| {
-        [FIELDS_OF_VARIABLES, OTHER_FIELDS].iter().any(|fields| fields.contains(&path))
+        [ENV_FIELD_PATHS, OTHER_FIELD_PATHS].iter().any(|fields| fields.contains(&path))
     };
-    match split(path.text()) {
+    match split_subscript(path.text()) {
         Some(("metadata.annotations", key)) => {
             names::qualified_name(&key.to_lowercase())
                 .into_iter()
-                .for_each(|why| field.quote(&json!(key), why, errors));
+                .for_each(|detail| field.quote(&json!(key), detail, errors));
         }
         Some(("metadata.labels", key)) => {
             names::qualified_name(key)
                 .into_iter()
-                .for_each(|why| field.quote(&json!(key), why, errors));
+                .for_each(|detail| field.quote(&json!(key), detail, errors));
         }
         Some(_) => {
-            let why = format!(
+            let detail = format!(
                 "error converting fieldPath: field label does not support subscript: {}",
                 path.text()
             );
-            path.invalid(why, errors);
+            path.invalid(detail, errors);
         }
         None if !is_known(path.text()) => {
             path.invalid(
@@ -195,38 +197,39 @@ pub(super) fn check_field(field: &At<'_>, supported: &[&str], errors: &mut Error
     }
 }
 
-/// Validates a `resourceFieldRef` and its divisor. In a volume (`is_file`), `containerName` is
+/// Validates a `resourceFieldRef` and its divisor. In a volume (`is_volume`), `containerName` is
 /// required.
-pub(super) fn check_resource(source: &At<'_>, is_file: bool, errors: &mut Errors) {
+pub(super) fn check_resource_field_ref(source: &At<'_>, is_volume: bool, errors: &mut Errors) {
     let container = source.get("containerName");
     let resource = source.get("resource");
     let divisor = source.get("divisor");
-    let pages = |name: &str| {
+    let is_huge_pages = |name: &str| {
         name.starts_with("requests.hugepages-") || name.starts_with("limits.hugepages-")
     };
     let name = resource.text();
-    if is_file && container.is_empty() {
+    if is_volume && container.is_empty() {
         container.required("", errors);
     } else if name.is_empty() {
         resource.required("", errors);
-    } else if !RESOURCES.contains(&name) && !pages(name) {
+    } else if !RESOURCES.contains(&name) && !is_huge_pages(name) {
         errors.push(FieldError::not_supported(&resource.path, resource.value, RESOURCES));
     }
     if matches!(divisor.text(), "" | "0") {
         return;
     }
-    let (known, what) = match name.split_once('.').map_or("", |(_, what)| what) {
-        "cpu" => (&["1m", "1"][..], "cpu"),
-        "memory" => (DIVISORS, "memory"),
-        "ephemeral-storage" => (DIVISORS, "local ephemeral storage"),
-        _ if pages(name) => (DIVISORS, "hugepages"),
-        _ => return,
-    };
-    if !known.contains(&divisor.text()) {
-        let list = if what == "cpu" { "1m and 1".to_owned() } else { DIVISORS.join(", ") };
+    let (divisors, resource_kind) =
+        match name.split_once('.').map_or("", |(_, resource_kind)| resource_kind) {
+            "cpu" => (&["1m", "1"][..], "cpu"),
+            "memory" => (DIVISORS, "memory"),
+            "ephemeral-storage" => (DIVISORS, "local ephemeral storage"),
+            _ if is_huge_pages(name) => (DIVISORS, "hugepages"),
+            _ => return,
+        };
+    if !divisors.contains(&divisor.text()) {
+        let list = if resource_kind == "cpu" { "1m and 1".to_owned() } else { DIVISORS.join(", ") };
         divisor.quote(
             &json!(name),
-            format!("only divisor's values {list} are supported with the {what} resource"),
+            format!("only divisor's values {list} are supported with the {resource_kind} resource"),
             errors,
         );
     }
@@ -239,7 +242,7 @@ mod tests {
 
     #[test]
     fn value_from_requires_one_valid_source() {
-        let first = |variable: Value| {
+        let first_error = |variable: Value| {
             let container = json!({ "env": [variable] });
             let mut errors = Vec::new();
             check(&At::new(&container, "c"), &mut errors);
@@ -280,7 +283,7 @@ mod tests {
                 ),
             ),
         ] {
-            assert_eq!(first(variable), error);
+            assert_eq!(first_error(variable), error);
         }
     }
 
@@ -290,18 +293,18 @@ mod tests {
             "name": "A",
             "valueFrom": {"fileKeyRef": {"key": "K", "path": "f", "volumeName": "v"}},
         }]);
-        let first = |volumes: Value| {
+        let first_error = |volumes: Value| {
             let spec = json!({"containers": [{ "env": env }], "volumes": volumes});
             let mut errors = Vec::new();
             check_file_volumes(&At::new(&spec, "spec"), &mut errors);
             errors.first().map(ToString::to_string).unwrap_or_default()
         };
         let at = "spec.containers[0].env[0].valueFrom.fileKeyRef.volumeName";
-        assert_eq!(first(json!([])), format!("{at}: Not found: \"v\""));
+        assert_eq!(first_error(json!([])), format!("{at}: Not found: \"v\""));
         assert_eq!(
-            first(json!([{"name": "v", "configMap": {}}])),
+            first_error(json!([{"name": "v", "configMap": {}}])),
             format!("{at}: Invalid value: \"v\": referenced volume must be of type emptyDir")
         );
-        assert_eq!(first(json!([{"name": "v", "emptyDir": {}}])), "");
+        assert_eq!(first_error(json!([{"name": "v", "emptyDir": {}}])), "");
     }
 }

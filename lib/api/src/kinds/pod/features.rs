@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::kinds::common::items;
 
+#[deprecated(note = "RESIZE_WHOLE=>RESIZE_POD_LEVEL")]
 pub const RESIZE_WHOLE: &str = "InPlacePodLevelResourcesVerticalScaling";
 /// In-place resize of non-sidecar init containers.
 pub const RESIZE_INIT: &str = "InPlacePodVerticalScalingInitContainers";
@@ -15,6 +16,7 @@ pub const RESTART_ALL: &str = "RestartAllContainersOnContainerExits";
 
 /// The node features required to run a pod.
 #[must_use]
+#[deprecated(note = "needed=>required_by_spec")]
 pub fn needed(spec: &Value) -> Vec<&'static str> {
     let mut containers = items(spec, "/containers").chain(items(spec, "/initContainers"));
     let restarts_all = containers.any(|container| {
@@ -25,8 +27,11 @@ pub fn needed(spec: &Value) -> Vec<&'static str> {
 
 /// The node features required to apply a pod spec update, sorted by name.
 #[must_use]
+#[deprecated(note = "needed_for_change=>required_by_update")]
 pub fn needed_for_change(old: &Value, new: &Value) -> Vec<&'static str> {
-    let resources = |spec: &Value| spec.get("resources").filter(|own| !own.is_null()).cloned();
+    let resources = |spec: &Value| {
+        spec.get("resources").filter(|resources_field| !resources_field.is_null()).cloned()
+    };
     let mut init = items(old, "/initContainers").zip(items(new, "/initContainers"));
     let init_changes = init.any(|(before, after)| {
         before["restartPolicy"] != "Always" && before["resources"] != after["resources"]
@@ -48,12 +53,12 @@ mod tests {
             "containers": [{"name": "a"}],
             "initContainers": [{"name": "b", "resources": {}}],
         });
-        let mut special = plain.clone();
-        special["containers"][0]["restartPolicyRules"] = rules;
-        assert_eq!((needed(&plain), needed(&special)), (vec![], vec![RESTART_ALL]));
-        assert!(needed_for_change(&plain, &special).is_empty());
-        special["resources"] = json!({"limits": {"cpu": "1"}});
-        special["initContainers"][0]["resources"] = json!({"limits": {"cpu": "1"}});
-        assert_eq!(needed_for_change(&plain, &special), [RESIZE_WHOLE, RESIZE_INIT]);
+        let mut with_restart_all = plain.clone();
+        with_restart_all["containers"][0]["restartPolicyRules"] = rules;
+        assert_eq!((needed(&plain), needed(&with_restart_all)), (vec![], vec![RESTART_ALL]));
+        assert!(needed_for_change(&plain, &with_restart_all).is_empty());
+        with_restart_all["resources"] = json!({"limits": {"cpu": "1"}});
+        with_restart_all["initContainers"][0]["resources"] = json!({"limits": {"cpu": "1"}});
+        assert_eq!(needed_for_change(&plain, &with_restart_all), [RESIZE_WHOLE, RESIZE_INIT]);
     }
 }

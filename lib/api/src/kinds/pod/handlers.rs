@@ -10,28 +10,28 @@ use crate::{
     names,
 };
 
-const OF_PROBES: &[&str] = &["exec", "httpGet", "tcpSocket", "grpc"];
-const OF_HOOKS: &[&str] = &["exec", "httpGet", "tcpSocket", "sleep"];
+const PROBE_HANDLERS: &[&str] = &["exec", "httpGet", "tcpSocket", "grpc"];
+const LIFECYCLE_HANDLERS: &[&str] = &["exec", "httpGet", "tcpSocket", "sleep"];
 
-/// Validates a container's hooks and probes. `grace` is the pod's termination grace period in
-/// seconds.
-pub(super) fn check(container: &At<'_>, grace: Option<i64>, errors: &mut Errors) {
+/// Validates a container's hooks and probes. `grace_period` is the pod's termination grace period
+/// in seconds.
+pub(super) fn check(container: &At<'_>, grace_period: Option<i64>, errors: &mut Errors) {
     let lifecycle = container.get("lifecycle");
     for hook in
         ["postStart", "preStop"].map(|hook| lifecycle.get(hook)).iter().filter(|hook| hook.is_set())
     {
-        check_handler(hook, OF_HOOKS, grace, errors);
+        check_handler(hook, LIFECYCLE_HANDLERS, grace_period, errors);
     }
     for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
         let probe = container.get(name);
         if probe.is_set() {
-            check_probe(&probe, name == "readinessProbe", grace, errors);
+            check_probe(&probe, name == "readinessProbe", grace_period, errors);
         }
     }
 }
 
-fn check_probe(probe: &At<'_>, is_readiness: bool, grace: Option<i64>, errors: &mut Errors) {
-    check_handler(probe, OF_PROBES, grace, errors);
+fn check_probe(probe: &At<'_>, is_readiness: bool, grace_period: Option<i64>, errors: &mut Errors) {
+    check_handler(probe, PROBE_HANDLERS, grace_period, errors);
     for field in [
         "initialDelaySeconds",
         "timeoutSeconds",
@@ -41,34 +41,34 @@ fn check_probe(probe: &At<'_>, is_readiness: bool, grace: Option<i64>, errors: &
     ] {
         probe.get(field).not_negative(errors);
     }
-    let own = probe.get("terminationGracePeriodSeconds");
-    let successes = probe.get("successThreshold");
-    own.positive(errors);
+    let probe_grace_period = probe.get("terminationGracePeriodSeconds");
+    let success_threshold = probe.get("successThreshold");
+    probe_grace_period.positive(errors);
     if is_readiness {
-        if own.is_set() {
-            own.invalid("must not be set for readinessProbes", errors);
+        if probe_grace_period.is_set() {
+            probe_grace_period.invalid("must not be set for readinessProbes", errors);
         }
-    } else if successes.number().is_some_and(|number| number != 1) {
-        successes.invalid("must be 1", errors);
+    } else if success_threshold.number().is_some_and(|number| number != 1) {
+        success_threshold.invalid("must be 1", errors);
     }
 }
 
 /// Requires exactly one handler type and validates it.
-fn check_handler(holder: &At<'_>, kinds: &[&str], grace: Option<i64>, errors: &mut Errors) {
-    let mut given =
-        kinds.iter().map(|kind| (*kind, holder.get(kind))).filter(|(_, handler)| handler.is_set());
-    match given.next() {
-        None => holder.required("must specify a handler type", errors),
+fn check_handler(parent: &At<'_>, kinds: &[&str], grace_period: Option<i64>, errors: &mut Errors) {
+    let mut set_handlers =
+        kinds.iter().map(|kind| (*kind, parent.get(kind))).filter(|(_, handler)| handler.is_set());
+    match set_handlers.next() {
+        None => parent.required("must specify a handler type", errors),
         Some(("exec", exec)) => exec.require_fields(&["command"], errors),
-        Some(("httpGet", request)) => check_request(&request, errors),
-        Some(("sleep", sleep)) => check_sleep(&sleep, grace, errors),
+        Some(("httpGet", request)) => check_http_get(&request, errors),
+        Some(("sleep", sleep)) => check_sleep(&sleep, grace_period, errors),
         Some((_, socket)) => check_port(&socket.get("port"), errors),
     }
-    given
+    set_handlers
         .for_each(|(_, other)| other.forbidden("may not specify more than 1 handler type", errors));
 }
 
-fn check_request(request: &At<'_>, errors: &mut Errors) {
+fn check_http_get(request: &At<'_>, errors: &mut Errors) {
     request.require_fields(&["path"], errors);
     check_port(&request.get("port"), errors);
     request.get("scheme").one_of(&["HTTP", "HTTPS"], errors);
@@ -77,11 +77,14 @@ fn check_request(request: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn check_sleep(sleep: &At<'_>, grace: Option<i64>, errors: &mut Errors) {
+fn check_sleep(sleep: &At<'_>, grace_period: Option<i64>, errors: &mut Errors) {
     let seconds = sleep.get("seconds").number().unwrap_or(0);
-    if let Some(grace) = grace.filter(|grace| !(0..=*grace).contains(&seconds)) {
-        let detail =
-            format!("must be non-negative and less than terminationGracePeriodSeconds ({grace})");
+    if let Some(grace_period) =
+        grace_period.filter(|grace_period| !(0..=*grace_period).contains(&seconds))
+    {
+        let detail = format!(
+            "must be non-negative and less than terminationGracePeriodSeconds ({grace_period})"
+        );
         sleep.quote(&json!(seconds), detail, errors);
     }
 }
@@ -108,7 +111,7 @@ mod tests {
 
     #[test]
     fn probe_and_hook_handlers_are_validated() {
-        let first = |container: Value| {
+        let first_error = |container: Value| {
             let mut errors = Vec::new();
             check(&At::new(&container, "c"), Some(30), &mut errors);
             errors.first().map(ToString::to_string).unwrap_or_default()
@@ -143,7 +146,7 @@ mod tests {
                  set for readinessProbes",
             ),
         ] {
-            assert_eq!(first(container), error);
+            assert_eq!(first_error(container), error);
         }
     }
 }

@@ -36,7 +36,7 @@ pub use defaults::set_template_defaults;
 pub(crate) use placement::check_node_selector;
 pub(super) use placement::check_tolerations;
 pub use requirements::{DEVICE_CLASS_RESOURCE, is_extended};
-pub use validation::{validate_lasting_template, validate_template};
+pub use validation::{validate_long_running_template, validate_template};
 
 pub struct PodStrategy;
 
@@ -54,7 +54,7 @@ impl Strategy for PodStrategy {
             json!({ "phase": "Pending", "qosClass": resources::qos_class(&object["spec"]) });
         placement::set_gated_condition(object, now);
         profiles::set_from_annotations(object);
-        placement::select_by_own_labels(object);
+        placement::merge_label_keys_into_selectors(object);
     }
 
     fn validate(&self, object: &Value) -> Vec<FieldError> {
@@ -62,7 +62,7 @@ impl Strategy for PodStrategy {
     }
 
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
-        super::gang::keep_scheduling_group(new, old, "/spec");
+        super::gang::restore_scheduling_group(new, old, "/spec");
         keep(new, old, "status");
     }
 
@@ -78,12 +78,12 @@ impl Strategy for PodStrategy {
         status::validate(new, old)
     }
 
-    fn prepare_for_part_update(&self, part: &str, new: &mut Value, old: &Value) {
-        subresources::prepare(part, new, old);
+    fn prepare_for_part_update(&self, subresource: &str, new: &mut Value, old: &Value) {
+        subresources::prepare(subresource, new, old);
     }
 
-    fn validate_part_update(&self, part: &str, new: &Value, old: &Value) -> Vec<FieldError> {
-        subresources::validate(part, new, old)
+    fn validate_part_update(&self, subresource: &str, new: &Value, old: &Value) -> Vec<FieldError> {
+        subresources::validate(subresource, new, old)
     }
 
     fn has_generation(&self) -> bool {
@@ -129,7 +129,7 @@ impl Strategy for PodStrategy {
 
     fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {
         // Warn only on create. Updates are frequent and mostly come from controllers.
-        if old.is_none() { warnings::of_pod(object) } else { Vec::new() }
+        if old.is_none() { warnings::for_pod(object) } else { Vec::new() }
     }
 
     fn columns(&self) -> &'static [Column] {
@@ -141,7 +141,7 @@ impl Strategy for PodStrategy {
     }
 
     fn table_paths(&self) -> Option<&'static [&'static str]> {
-        Some(columns::SHOWN)
+        Some(columns::TABLE_PATHS)
     }
 
     fn row_conditions(&self, object: &Value) -> Option<Value> {

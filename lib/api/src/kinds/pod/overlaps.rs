@@ -4,13 +4,13 @@ use crate::check::At;
 
 /// A file's path within its volume, and its source. The source is empty unless the volume is
 /// projected.
-struct File<'a> {
+struct VolumeFile<'a> {
     path: &'a str,
     source: String,
 }
 
-impl File<'_> {
-    fn shown(&self) -> String {
+impl VolumeFile<'_> {
+    fn describe(&self) -> String {
         if self.source.is_empty() {
             format!("{:?}", self.path)
         } else {
@@ -20,44 +20,50 @@ impl File<'_> {
 
     /// Whether the paths are equal or one is an ancestor directory of the other.
     fn overlaps(&self, other: &Self) -> bool {
-        let holds = |directory: &str, file: &str| {
+        let contains = |directory: &str, file: &str| {
             file.strip_prefix(directory)
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         };
         !self.path.is_empty()
             && !other.path.is_empty()
-            && (holds(self.path, other.path) || holds(other.path, self.path))
+            && (contains(self.path, other.path) || contains(other.path, self.path))
     }
 }
 
 /// Adds warnings for overlapping paths and empty projected sources in a volume.
-pub(super) fn check(volume: &At<'_>, found: &mut Vec<String>) {
+pub(super) fn check(volume: &At<'_>, warnings: &mut Vec<String>) {
     for field in ["configMap", "secret", "downwardAPI"] {
         let source = volume.get(field);
-        let files = items(&source, "").collect();
-        warn_overlaps(volume, &kind(field, &source), files, found);
+        let files = item_files(&source, "").collect();
+        warn_overlaps(volume, &describe_source(field, &source), files, warnings);
     }
     for _ in volume.items("projected.sources").filter(At::is_empty) {
-        found.push(format!(
+        warnings.push(format!(
             "volume {:?} (Projected) has no sources provided",
             volume.get("name").text()
         ));
     }
-    let files = volume.items("projected.sources").flat_map(|source| projected(&source)).collect();
-    warn_overlaps(volume, "Projected", files, found);
+    let files =
+        volume.items("projected.sources").flat_map(|source| projected_files(&source)).collect();
+    warn_overlaps(volume, "Projected", files, warnings);
 }
 
-fn warn_overlaps(volume: &At<'_>, what: &str, files: Vec<File<'_>>, found: &mut Vec<String>) {
+fn warn_overlaps(
+    volume: &At<'_>,
+    volume_type: &str,
+    files: Vec<VolumeFile<'_>>,
+    warnings: &mut Vec<String>,
+) {
     for (index, file) in files.iter().enumerate() {
         for other in files[..index].iter().filter(|other| file.overlaps(other)) {
             let name = volume.get("name").text();
-            let both = format!("{} with {}", file.shown(), other.shown());
-            found.push(format!("volume {name:?} ({what}): overlapping paths: {both}"));
+            let pair = format!("{} with {}", file.describe(), other.describe());
+            warnings.push(format!("volume {name:?} ({volume_type}): overlapping paths: {pair}"));
         }
     }
 }
 
-fn kind(field: &str, source: &At<'_>) -> String {
+fn describe_source(field: &str, source: &At<'_>) -> String {
     match field {
         "configMap" => format!("ConfigMap {:?}", source.get("name").text()),
         // A Secret volume uses `secretName`, whereas a projected source uses `name`.
@@ -69,23 +75,26 @@ fn kind(field: &str, source: &At<'_>) -> String {
     }
 }
 
-fn file<'a>(path: &At<'a>, source: &str) -> File<'a> {
-    File { path: path.text().trim_end_matches('/'), source: source.to_owned() }
+fn file<'a>(path: &At<'a>, source: &str) -> VolumeFile<'a> {
+    VolumeFile { path: path.text().trim_end_matches('/'), source: source.to_owned() }
 }
 
-fn items<'a>(source: &At<'a>, shown: &str) -> impl Iterator<Item = File<'a>> + use<'a> {
-    let shown = shown.to_owned();
-    source.items("items").map(move |item| file(&item.get("path"), &shown))
+fn item_files<'a>(
+    source: &At<'a>,
+    description: &str,
+) -> impl Iterator<Item = VolumeFile<'a>> + use<'a> {
+    let description = description.to_owned();
+    source.items("items").map(move |item| file(&item.get("path"), &description))
 }
 
 /// The files of one source of a projected volume.
-fn projected<'a>(part: &At<'a>) -> Vec<File<'a>> {
+fn projected_files<'a>(projection: &At<'a>) -> Vec<VolumeFile<'a>> {
     let mut files = Vec::new();
     for field in ["configMap", "secret", "downwardAPI"] {
-        let source = part.get(field);
-        files.extend(items(&source, &kind(field, &source)));
+        let source = projection.get(field);
+        files.extend(item_files(&source, &describe_source(field, &source)));
     }
-    let bundle = part.get("clusterTrustBundle");
+    let bundle = projection.get("clusterTrustBundle");
     let signer = [bundle.get("name").text(), bundle.get("signerName").text()]
         .into_iter()
         .find(|name| !name.is_empty());
@@ -96,11 +105,11 @@ fn projected<'a>(part: &At<'a>) -> Vec<File<'a>> {
         ("podCertificate.keyPath", "PodCertificate key".to_owned()),
         ("podCertificate.credentialBundlePath", "PodCertificate credential bundle".to_owned()),
     ];
-    let given = others
+    let set_paths = others
         .into_iter()
-        .map(|(field, shown)| (part.get(field), shown))
+        .map(|(field, description)| (projection.get(field), description))
         .filter(|(path, _)| !path.is_empty());
-    files.extend(given.map(|(path, shown)| file(&path, &shown)));
+    files.extend(set_paths.map(|(path, description)| file(&path, &description)));
     files
 }
 
@@ -109,10 +118,10 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn warnings(volume: &Value) -> Vec<String> {
-        let mut found = Vec::new();
-        check(&At::root(volume), &mut found);
-        found
+    fn warnings_for(volume: &Value) -> Vec<String> {
+        let mut warnings = Vec::new();
+        check(&At::root(volume), &mut warnings);
+        warnings
     }
 
     #[test]
@@ -121,15 +130,17 @@ mod tests {
             paths.iter().map(|path| json!({"key": "k", "path": path})).collect::<Vec<_>>()
         };
         assert_eq!(
-            warnings(
-                &json!({"name": "v", "configMap": {"name": "m", "items": items(&["a/b", "a/bc"])}})
-            ),
+            warnings_for(&json!({
+                "name": "v",
+                "configMap": {"name": "m", "items": items(&["a/b", "a/bc"])},
+            })),
             [""; 0]
         );
         assert_eq!(
-            warnings(
-                &json!({"name": "v", "secret": {"secretName": "s", "items": items(&["a", "a/b/"])}})
-            ),
+            warnings_for(&json!({
+                "name": "v",
+                "secret": {"secretName": "s", "items": items(&["a", "a/b/"])},
+            })),
             ["volume \"v\" (Secret \"s\"): overlapping paths: \"a/b\" with \"a\""]
         );
         let sources = json!([
@@ -137,12 +148,12 @@ mod tests {
             {"serviceAccountToken": {"path": "token"}},
         ]);
         assert_eq!(
-            warnings(&json!({"name": "v", "projected": {"sources": sources}})),
+            warnings_for(&json!({"name": "v", "projected": {"sources": sources}})),
             ["volume \"v\" (Projected): overlapping paths: \"token\" (ServiceAccountToken) with \
               \"token\" (ConfigMap \"m\")"]
         );
         assert_eq!(
-            warnings(&json!({"name": "v", "projected": {"sources": [{}]}})),
+            warnings_for(&json!({"name": "v", "projected": {"sources": [{}]}})),
             ["volume \"v\" (Projected) has no sources provided"]
         );
     }

@@ -152,9 +152,9 @@ fn check_pod_term(term: &At<'_>, errors: &mut Errors) {
 /// Validates `matchLabelKeys` and `mismatchLabelKeys`.
 fn check_label_keys(term: &At<'_>, errors: &mut Errors) {
     let selector = term.get("labelSelector");
-    let own = term.get("matchLabelKeys");
-    let other = term.get("mismatchLabelKeys");
-    for keys in [&own, &other].into_iter().filter(|keys| !keys.is_empty()) {
+    let match_keys = term.get("matchLabelKeys");
+    let mismatch_keys = term.get("mismatchLabelKeys");
+    for keys in [&match_keys, &mismatch_keys].into_iter().filter(|keys| !keys.is_empty()) {
         match selector.is_absent() {
             true => keys.forbidden("must not be specified when labelSelector is not set", errors),
             false => keys.each().for_each(|key| key.validate_with(names::qualified_name, errors)),
@@ -163,7 +163,7 @@ fn check_label_keys(term: &At<'_>, errors: &mut Errors) {
     let mut selected: BTreeSet<&str> =
         selector.members("matchLabels").map(|(key, _)| key).collect();
     for key in selector.items("matchExpressions").map(|expression| expression.get("key")) {
-        if let Some(index) = own.each().position(|own| own.text() == key.text())
+        if let Some(index) = match_keys.each().position(|match_key| match_key.text() == key.text())
             && selected.contains(key.text())
         {
             key.with_path(format!("{}[{index}]", term.path))
@@ -171,7 +171,10 @@ fn check_label_keys(term: &At<'_>, errors: &mut Errors) {
         }
         selected.insert(key.text());
     }
-    for key in own.each().filter(|key| other.each().any(|other| other.text() == key.text())) {
+    for key in match_keys
+        .each()
+        .filter(|key| mismatch_keys.each().any(|mismatch_key| mismatch_key.text() == key.text()))
+    {
         key.invalid("exists in both matchLabelKeys and mismatchLabelKeys", errors);
     }
 }
@@ -188,16 +191,16 @@ fn check_toleration(toleration: &At<'_>, errors: &mut Errors) {
     if toleration.get("tolerationSeconds").is_set() && effect.text() != "NoExecute" {
         effect.invalid_string("effect must be 'NoExecute' when `tolerationSeconds` is set", errors);
     }
-    let shown = value.with_path(&operator.path);
+    let value_at_operator = value.with_path(&operator.path);
     match operator.text() {
         "" | "Equal" => {
             let reasons = names::label_value(value.text());
             if !reasons.is_empty() {
-                shown.invalid(reasons.join(";"), errors);
+                value_at_operator.invalid(reasons.join(";"), errors);
             }
         }
         "Exists" if !value.is_empty() => {
-            shown.invalid("value must be empty when `operator` is 'Exists'", errors)
+            value_at_operator.invalid("value must be empty when `operator` is 'Exists'", errors)
         }
         "Exists" => {}
         // The feature gate for numeric comparison operators is disabled.
@@ -215,7 +218,7 @@ fn check_toleration(toleration: &At<'_>, errors: &mut Errors) {
 
 /// Validates topology spread constraints.
 /// <https://kubernetes.io/docs/concepts/scheduling-eviction/topology-spread-constraints/>
-pub(super) fn check_spread(spec: &At<'_>, errors: &mut Errors) {
+pub(super) fn check_topology_spread(spec: &At<'_>, errors: &mut Errors) {
     let pair = |constraint: &At<'_>| {
         [constraint.get("topologyKey").text(), constraint.get("whenUnsatisfiable").text()]
             .join(", ")
@@ -223,31 +226,31 @@ pub(super) fn check_spread(spec: &At<'_>, errors: &mut Errors) {
     let pairs: Vec<String> =
         spec.items("topologySpreadConstraints").map(|constraint| pair(&constraint)).collect();
     for (index, constraint) in spec.items("topologySpreadConstraints").enumerate() {
-        let [skew, key, when, domains] =
+        let [max_skew, key, when_unsatisfiable, min_domains] =
             ["maxSkew", "topologyKey", "whenUnsatisfiable", "minDomains"]
                 .map(|field| constraint.get(field));
-        let number = skew.number().unwrap_or(0);
+        let number = max_skew.number().unwrap_or(0);
         if number <= 0 {
-            skew.quote(&json!(number), "must be greater than zero", errors);
+            max_skew.quote(&json!(number), "must be greater than zero", errors);
         }
         if key.is_empty() {
             key.required("can not be empty", errors);
         }
-        when.string_one_of(&["DoNotSchedule", "ScheduleAnyway"], errors);
+        when_unsatisfiable.string_one_of(&["DoNotSchedule", "ScheduleAnyway"], errors);
         if pairs[index + 1..].contains(&pairs[index]) {
             let path = constraint.path.field("{topologyKey, whenUnsatisfiable}");
             At { value: &json!(format!("{{{}}}", pairs[index])), path }.duplicate(errors);
         }
-        if let Some(number) = domains.number() {
+        if let Some(number) = min_domains.number() {
             if number <= 0 {
-                domains.invalid("must be greater than zero", errors);
+                min_domains.invalid("must be greater than zero", errors);
             }
-            if when.text() != "DoNotSchedule" {
+            if when_unsatisfiable.text() != "DoNotSchedule" {
                 let detail = format!(
                     "can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {}",
-                    when.text()
+                    when_unsatisfiable.text()
                 );
-                domains.invalid(detail, errors);
+                min_domains.invalid(detail, errors);
             }
         }
         constraint.get("nodeAffinityPolicy").one_of(POLICIES, errors);
@@ -261,23 +264,23 @@ pub(super) fn check_spread(spec: &At<'_>, errors: &mut Errors) {
 
 /// Merges a new pod's `matchLabelKeys` and `mismatchLabelKeys` into the label selectors, using the
 /// pod's label values.
-pub(super) fn select_by_own_labels(pod: &mut Value) {
+pub(super) fn merge_label_keys_into_selectors(pod: &mut Value) {
     let labels = pod.at("/metadata/labels").cloned().unwrap_or_default();
     for kind in ["podAffinity", "podAntiAffinity"] {
         items_mut(pod, &format!("/spec/affinity/{kind}/{REQUIRED}"))
-            .for_each(|term| add_own_labels(term, &labels));
+            .for_each(|term| merge_label_keys(term, &labels));
         for preference in items_mut(pod, &format!("/spec/affinity/{kind}/{PREFERRED}")) {
             preference
                 .get_mut("podAffinityTerm")
                 .into_iter()
-                .for_each(|term| add_own_labels(term, &labels));
+                .for_each(|term| merge_label_keys(term, &labels));
         }
     }
     items_mut(pod, "/spec/topologySpreadConstraints")
-        .for_each(|constraint| add_own_labels(constraint, &labels));
+        .for_each(|constraint| merge_label_keys(constraint, &labels));
 }
 
-fn add_own_labels(term: &mut Value, labels: &Value) {
+fn merge_label_keys(term: &mut Value, labels: &Value) {
     let expressions: Vec<Value> = [("/matchLabelKeys", "In"), ("/mismatchLabelKeys", "NotIn")]
         .into_iter()
         .flat_map(|(keys, operator)| {
@@ -309,7 +312,7 @@ mod tests {
         let at = At::new(spec, "spec");
         let mut errors = Vec::new();
         check_affinity(&at, &mut errors);
-        check_spread(&at, &mut errors);
+        check_topology_spread(&at, &mut errors);
         check_tolerations(&at, &mut errors);
         errors.iter().map(ToString::to_string).collect()
     }
@@ -411,14 +414,14 @@ mod tests {
             "metadata": {"labels": {"a": "1", "b": "2"}},
             "spec": {"affinity": {"podAffinity": {REQUIRED: [term]}}},
         });
-        select_by_own_labels(&mut pod);
-        let wanted = json!([
+        merge_label_keys_into_selectors(&mut pod);
+        let expected = json!([
             {"key": "a", "operator": "In", "values": ["1"]},
             {"key": "b", "operator": "NotIn", "values": ["2"]},
         ]);
         assert_eq!(
             pod["spec"]["affinity"]["podAffinity"][REQUIRED][0]["labelSelector"]["matchExpressions"],
-            wanted
+            expected
         );
     }
 }

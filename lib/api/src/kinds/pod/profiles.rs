@@ -13,14 +13,15 @@ use crate::{
     object::{Pointer, meta, text},
 };
 
-pub(super) const APPARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
-pub(super) const SECCOMP_OF_POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
-pub(super) const SECCOMP: &str = "container.seccomp.security.alpha.kubernetes.io/";
-const LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
+pub(super) const APPARMOR_CONTAINER_PREFIX: &str =
+    "container.apparmor.security.beta.kubernetes.io/";
+pub(super) const SECCOMP_POD_ANNOTATION: &str = "seccomp.security.alpha.kubernetes.io/pod";
+pub(super) const SECCOMP_CONTAINER_PREFIX: &str = "container.seccomp.security.alpha.kubernetes.io/";
+const CONTAINER_LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
 /// Converts an AppArmor annotation value to an `appArmorProfile`. `None` if the value is not
 /// recognized.
-fn field_of(annotation: &str) -> Option<Value> {
+fn apparmor_profile_from_annotation(annotation: &str) -> Option<Value> {
     match annotation {
         "unconfined" => Some(json!({ "type": "Unconfined" })),
         "runtime/default" => Some(json!({ "type": "RuntimeDefault" })),
@@ -38,18 +39,22 @@ pub(super) fn set_from_annotations(pod: &mut Value) {
     if text(pod, "/spec/os/name") == "windows" {
         return;
     }
-    let of_pod = pod.at("/spec/securityContext/appArmorProfile").cloned();
-    for list in LISTS {
-        let wanted: Vec<Option<Value>> = items(pod, &format!("/spec/{list}"))
+    let pod_profile = pod.at("/spec/securityContext/appArmorProfile").cloned();
+    for list in CONTAINER_LISTS {
+        let annotated_profiles: Vec<Option<Value>> = items(pod, &format!("/spec/{list}"))
             .map(|container| {
-                field_of(meta::annotation(pod, &format!("{APPARMOR}{}", text(container, "/name")))?)
+                apparmor_profile_from_annotation(meta::annotation(
+                    pod,
+                    &format!("{APPARMOR_CONTAINER_PREFIX}{}", text(container, "/name")),
+                )?)
             })
             .collect();
-        for (container, profile) in items_mut(pod, &format!("/spec/{list}")).zip(wanted) {
-            let is_unsaid =
+        for (container, profile) in items_mut(pod, &format!("/spec/{list}")).zip(annotated_profiles)
+        {
+            let is_unset =
                 container.at("/securityContext/appArmorProfile").is_none_or(Value::is_null);
             if let Some(profile) =
-                profile.filter(|profile| is_unsaid && Some(profile) != of_pod.as_ref())
+                profile.filter(|profile| is_unset && Some(profile) != pod_profile.as_ref())
             {
                 container["securityContext"]["appArmorProfile"] = profile;
             }
@@ -59,40 +64,43 @@ pub(super) fn set_from_annotations(pod: &mut Value) {
 
 /// Adds warnings for the non-functional seccomp annotations and the deprecated AppArmor
 /// annotations.
-pub(super) fn check(holder: &At<'_>, found: &mut Vec<String>) {
-    let spec = holder.get("spec");
-    let is_pod = holder.path.is_empty();
-    let mut tell = |key: &str, since: &str| {
-        found.push(format!("{}[{key}]: {since}", holder.get("metadata.annotations").path));
+pub(super) fn check(pod_or_template: &At<'_>, warnings: &mut Vec<String>) {
+    let spec = pod_or_template.get("spec");
+    let is_pod = pod_or_template.path.is_empty();
+    let mut warn = |key: &str, notice: &str| {
+        warnings
+            .push(format!("{}[{key}]: {notice}", pod_or_template.get("metadata.annotations").path));
     };
-    let annotation = |key: &str| meta::annotation(holder.value, key);
+    let annotation = |key: &str| meta::annotation(pod_or_template.value, key);
     let seccomp = "non-functional in v1.27+; use the \"seccompProfile\" field instead";
     if spec.get("securityContext.seccompProfile").is_absent()
-        && annotation(SECCOMP_OF_POD).is_some()
+        && annotation(SECCOMP_POD_ANNOTATION).is_some()
     {
-        tell(SECCOMP_OF_POD, seccomp);
+        warn(SECCOMP_POD_ANNOTATION, seccomp);
     }
-    let of_pod = spec.get("securityContext.appArmorProfile");
-    for container in LISTS.iter().flat_map(|list| spec.items(list)) {
+    let pod_profile = spec.get("securityContext.appArmorProfile");
+    for container in CONTAINER_LISTS.iter().flat_map(|list| spec.items(list)) {
         let context = container.get("securityContext");
         let name = container.get("name").text();
-        let old_seccomp = format!("{SECCOMP}{name}");
-        let old_apparmor = format!("{APPARMOR}{name}");
-        if context.get("seccompProfile").is_absent() && annotation(&old_seccomp).is_some() {
-            tell(&old_seccomp, seccomp);
+        let seccomp_key = format!("{SECCOMP_CONTAINER_PREFIX}{name}");
+        let apparmor_key = format!("{APPARMOR_CONTAINER_PREFIX}{name}");
+        if context.get("seccompProfile").is_absent() && annotation(&seccomp_key).is_some() {
+            warn(&seccomp_key, seccomp);
         }
         // For a pod, `set_from_annotations` has already copied the annotation to the field.
-        let own = context.get("appArmorProfile");
-        let stands_for = annotation(&old_apparmor).map(field_of);
-        let is_reported = match &stands_for {
+        let container_profile = context.get("appArmorProfile");
+        let annotated_profile = annotation(&apparmor_key).map(apparmor_profile_from_annotation);
+        let should_warn = match &annotated_profile {
             None => false,
-            Some(None) => own.is_absent(),
-            Some(Some(profile)) if own.is_absent() => !is_pod && profile != of_pod.value,
-            Some(Some(profile)) => is_pod && profile == own.value,
+            Some(None) => container_profile.is_absent(),
+            Some(Some(profile)) if container_profile.is_absent() => {
+                !is_pod && profile != pod_profile.value
+            }
+            Some(Some(profile)) => is_pod && profile == container_profile.value,
         };
-        if is_reported {
-            tell(
-                &old_apparmor,
+        if should_warn {
+            warn(
+                &apparmor_key,
                 "deprecated since v1.30; use the \"appArmorProfile\" field instead",
             );
         }
@@ -106,9 +114,9 @@ mod tests {
     #[test]
     fn apparmor_annotations_are_copied_to_fields() {
         let annotations = json!({
-            format!("{APPARMOR}a"): "localhost/x",
-            format!("{APPARMOR}b"): "runtime/default",
-            format!("{APPARMOR}c"): "?",
+            format!("{APPARMOR_CONTAINER_PREFIX}a"): "localhost/x",
+            format!("{APPARMOR_CONTAINER_PREFIX}b"): "runtime/default",
+            format!("{APPARMOR_CONTAINER_PREFIX}c"): "?",
         });
         let mut pod = json!({"metadata": {"annotations": annotations}, "spec": {
             "securityContext": {"appArmorProfile": {"type": "RuntimeDefault"}},
@@ -127,14 +135,14 @@ mod tests {
                 {"name": "c"},
             ])
         );
-        let mut found = Vec::new();
-        check(&At::root(&pod), &mut found);
+        let mut warnings = Vec::new();
+        check(&At::root(&pod), &mut warnings);
         let expected = |name: &str| {
             format!(
-                "metadata.annotations[{APPARMOR}{name}]: deprecated since v1.30; use the \
-                 \"appArmorProfile\" field instead"
+                "metadata.annotations[{APPARMOR_CONTAINER_PREFIX}{name}]: deprecated since v1.30; \
+                 use the \"appArmorProfile\" field instead"
             )
         };
-        assert_eq!(found, [expected("a"), expected("c")]);
+        assert_eq!(warnings, [expected("a"), expected("c")]);
     }
 }

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Standard resource names, which need no domain prefix.
-const STANDARD: [&str; 20] = [
+const STANDARD_RESOURCES: [&str; 20] = [
     "cpu",
     "memory",
     "ephemeral-storage",
@@ -37,15 +37,15 @@ const STANDARD: [&str; 20] = [
     "services.nodeports",
     "services.loadbalancers",
 ];
-pub(super) const HUGE_PAGES: &str = "hugepages-";
+pub(super) const HUGE_PAGES_PREFIX: &str = "hugepages-";
 /// Prefix of the ResourceQuota resource names for hugepages.
-const REQUESTED_HUGE_PAGES: &str = "requests.hugepages-";
+const REQUESTS_HUGE_PAGES_PREFIX: &str = "requests.hugepages-";
 
 /// Whether `name` is a standard resource name, including hugepages.
 pub(crate) fn is_standard(name: &str) -> bool {
-    STANDARD.contains(&name)
-        || name.starts_with(HUGE_PAGES)
-        || name.starts_with(REQUESTED_HUGE_PAGES)
+    STANDARD_RESOURCES.contains(&name)
+        || name.starts_with(HUGE_PAGES_PREFIX)
+        || name.starts_with(REQUESTS_HUGE_PAGES_PREFIX)
 }
 
 /// Whether `name` is unqualified or in a `kubernetes.io` domain.
@@ -66,32 +66,32 @@ pub const DEVICE_CLASS_RESOURCE: &str = "deviceclass.resource.kubernetes.io/";
 
 /// Whether the resource can be backed by DRA devices.
 #[must_use]
-pub fn may_be_devices(name: &str) -> bool {
+pub fn may_be_dra_backed(name: &str) -> bool {
     is_extended(name) || name.starts_with(DEVICE_CLASS_RESOURCE)
 }
 
 /// Whether the resource's request may be lower than its limit.
 pub(in crate::kinds) fn may_be_overcommitted(name: &str) -> bool {
-    is_native(name) && !name.starts_with(HUGE_PAGES)
+    is_native(name) && !name.starts_with(HUGE_PAGES_PREFIX)
 }
 
 /// Validates a resource name and returns whether it is valid.
 pub(crate) fn check_name(name: &str, at: &At<'_>, errors: &mut Errors) -> bool {
-    let before = errors.len();
+    let errors_before = errors.len();
     names::qualified_name(name)
         .into_iter()
         .for_each(|reason| at.quote(&json!(name), reason, errors));
-    if errors.len() == before && !name.contains('/') && !is_standard(name) {
+    if errors.len() == errors_before && !name.contains('/') && !is_standard(name) {
         at.quote(&json!(name), "must be a standard resource type or fully qualified", errors);
     }
-    errors.len() == before
+    errors.len() == errors_before
 }
 
 /// Validates a container resource name.
-pub(crate) fn of_container(name: &str, at: &At<'_>, errors: &mut Errors) {
+pub(crate) fn check_container_resource_name(name: &str, at: &At<'_>, errors: &mut Errors) {
     check_name(name, at, errors);
     if !name.contains('/') {
-        if !STANDARD[..3].contains(&name) && !name.starts_with(HUGE_PAGES) {
+        if !STANDARD_RESOURCES[..3].contains(&name) && !name.starts_with(HUGE_PAGES_PREFIX) {
             at.quote(&json!(name), "must be a standard resource for containers", errors);
         }
     } else if !is_native(name) && !is_extended(name) {
@@ -100,7 +100,7 @@ pub(crate) fn of_container(name: &str, at: &At<'_>, errors: &mut Errors) {
 }
 
 /// Validates a pod-level resource name.
-pub(super) fn of_pod(name: &str, at: &At<'_>, errors: &mut Errors) {
+pub(super) fn check_pod_resource_name(name: &str, at: &At<'_>, errors: &mut Errors) {
     if check_name(name, at, errors) && !super::resources::is_pod_level(name) {
         errors.push(FieldError::not_supported(
             &at.path,
@@ -110,55 +110,57 @@ pub(super) fn of_pod(name: &str, at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn amount(at: &At<'_>) -> Option<Quantity> {
+fn parse_quantity(at: &At<'_>) -> Option<Quantity> {
     at.text().parse().ok()
 }
 
 /// Validates the name and quantity of a container resource limit.
 pub(crate) fn check_limit(name: &str, at: &At<'_>, errors: &mut Errors) {
-    of_container(name, at, errors);
-    check_amount(name, at, errors);
+    check_container_resource_name(name, at, errors);
+    check_quantity(name, at, errors);
 }
 
-fn check_amount(name: &str, at: &At<'_>, errors: &mut Errors) {
+fn check_quantity(name: &str, at: &At<'_>, errors: &mut Errors) {
     let quantity = validate::quantity(at.value, &at.path, errors);
     if !is_native(name) && quantity.is_some_and(|quantity| quantity.milli() % 1000 != 0) {
         at.invalid("must be an integer", errors);
     }
-    let page = name
-        .strip_prefix(HUGE_PAGES)
+    let page_size = name
+        .strip_prefix(HUGE_PAGES_PREFIX)
         .map(|size| size.parse::<Quantity>().map_or(0, Quantity::whole));
-    if page.is_some_and(|page| {
-        page <= 0 || quantity.is_some_and(|quantity| quantity.whole() % page != 0)
+    if page_size.is_some_and(|page_size| {
+        page_size <= 0 || quantity.is_some_and(|quantity| quantity.whole() % page_size != 0)
     }) {
         at.invalid(format!("{} is not positive integer multiple of {name}", at.text()), errors);
     }
 }
 
-/// Validates requests, limits and claims. `allowed` validates each resource name, and `claims`
-/// holds the pod's claim names.
+/// Validates requests, limits and claims. `check_resource_name` validates each resource name, and
+/// `claims` holds the pod's claim names.
 pub(super) fn check(
     resources: &At<'_>,
     claims: &BTreeSet<&str>,
-    allowed: fn(&str, &At<'_>, &mut Errors),
+    check_resource_name: fn(&str, &At<'_>, &mut Errors),
     errors: &mut Errors,
 ) {
     let limits = resources.get("limits");
     let requests = resources.get("requests");
     for (name, at) in resources.members("limits") {
-        allowed(name, &at, errors);
-        check_amount(name, &at, errors);
+        check_resource_name(name, &at, errors);
+        check_quantity(name, &at, errors);
     }
     for (name, at) in resources.members("requests") {
-        allowed(name, &at, errors);
-        check_amount(name, &at, errors);
+        check_resource_name(name, &at, errors);
+        check_quantity(name, &at, errors);
         let limit = At::new(limits.value.get(name).unwrap_or(&serde_json::Value::Null), "");
-        match amount(&at).zip(amount(&limit)) {
-            Some((requested, most)) if requested != most && !may_be_overcommitted(name) => {
+        match parse_quantity(&at).zip(parse_quantity(&limit)) {
+            Some((requested, limit_quantity))
+                if requested != limit_quantity && !may_be_overcommitted(name) =>
+            {
                 at.with_path(&requests.path)
                     .invalid(format!("must be equal to {name} limit of {}", limit.text()), errors);
             }
-            Some((requested, most)) if requested > most => {
+            Some((requested, limit_quantity)) if requested > limit_quantity => {
                 at.with_path(&requests.path).invalid(
                     format!("must be less than or equal to {name} limit of {}", limit.text()),
                     errors,
@@ -170,13 +172,13 @@ pub(super) fn check(
             _ => {}
         }
     }
-    let named: Vec<&str> = resources
+    let resource_names: Vec<&str> = resources
         .members("limits")
         .chain(resources.members("requests"))
         .map(|(name, _)| name)
         .collect();
-    if named.iter().any(|name| name.starts_with(HUGE_PAGES))
-        && !named.iter().any(|name| matches!(*name, "cpu" | "memory"))
+    if resource_names.iter().any(|name| name.starts_with(HUGE_PAGES_PREFIX))
+        && !resource_names.iter().any(|name| matches!(*name, "cpu" | "memory"))
     {
         resources.forbidden("HugePages require cpu or memory", errors);
     }
@@ -193,11 +195,13 @@ fn check_claims(resources: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors
             continue;
         }
         request.named(names::dns_label, errors);
-        let is_taken = seen.iter().any(|(own, part)| {
-            *own == name.text()
-                && (request.is_empty() || matches!(*part, "") || *part == request.text())
+        let is_duplicate = seen.iter().any(|(seen_name, seen_request)| {
+            *seen_name == name.text()
+                && (request.is_empty()
+                    || matches!(*seen_request, "")
+                    || *seen_request == request.text())
         });
-        if is_taken {
+        if is_duplicate {
             let key = if request.is_empty() {
                 name.text().to_owned()
             } else {
@@ -207,11 +211,11 @@ fn check_claims(resources: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors
         }
         seen.insert((name.text(), request.text()));
         if !claims.contains(name.text()) {
-            let known: Vec<&str> = claims.iter().copied().collect();
-            let list = if known.is_empty() {
+            let claim_names: Vec<&str> = claims.iter().copied().collect();
+            let list = if claim_names.is_empty() {
                 " which is empty".to_owned()
             } else {
-                format!(": {}", known.join(", "))
+                format!(": {}", claim_names.join(", "))
             };
             let mut error = FieldError::duplicate(&claim.path, name.value);
             error.type_ = crate::field::ErrorType::NotFound;
@@ -228,9 +232,14 @@ mod tests {
 
     #[test]
     fn resource_names_quantities_and_claims_are_validated() {
-        let first = |resources: Value| {
+        let first_error = |resources: Value| {
             let mut errors = Vec::new();
-            check(&At::new(&resources, "r"), &BTreeSet::new(), of_container, &mut errors);
+            check(
+                &At::new(&resources, "r"),
+                &BTreeSet::new(),
+                check_container_resource_name,
+                &mut errors,
+            );
             errors.first().map(ToString::to_string).unwrap_or_default()
         };
         for (resources, error) in [
@@ -263,7 +272,7 @@ mod tests {
             ),
             (json!({"requests": {"cpu": "1"}, "limits": {"cpu": "1", "memory": "1Gi"}}), ""),
         ] {
-            assert_eq!(first(resources), error);
+            assert_eq!(first_error(resources), error);
         }
     }
 }

@@ -19,54 +19,54 @@ use crate::{
 
 pub(super) fn validate(new: &Value, old: &Value) -> Errors {
     // Kubernetes reports an empty field path here.
-    let never = |why: &str| vec![FieldError::forbidden("[]", why)];
+    let forbid = |detail: &str| vec![FieldError::forbidden("[]", detail)];
     if annotations::is_mirror(old) {
-        return never("static pods cannot be resized");
+        return forbid("static pods cannot be resized");
     }
     if text(old, "/spec/os/name") == "windows" {
-        return never("windows pods cannot be resized");
+        return forbid("windows pods cannot be resized");
     }
-    let mut errors = validation::validate_changed_pod(new, old);
+    let mut errors = validation::validate_with_ratcheting(new, old);
     let spec = At::root(new).get("spec");
-    if class(old) != qos_class(spec.value) {
+    if assigned_qos_class(old) != qos_class(spec.value) {
         spec.quote(
-            &json!(class(new)),
+            &json!(assigned_qos_class(new)),
             "Pod QOS Class may not change as a result of resizing",
             &mut errors,
         );
     }
-    if !is_supported(old) {
+    if !node_supports_resize(old) {
         spec.forbidden("Pod running on node without support for resize", &mut errors);
     }
     check_pod_level(&spec, &old["spec"], &mut errors);
-    if !check_order(&spec, &old["spec"], &mut errors) {
+    if !check_container_order(&spec, &old["spec"], &mut errors) {
         return errors;
     }
     let pairs = |list: &str| {
-        let before: Vec<&Value> = items(&old["spec"], &format!("/{list}")).collect();
-        spec.items(list).zip(before)
+        let previous: Vec<&Value> = items(&old["spec"], &format!("/{list}")).collect();
+        spec.items(list).zip(previous)
     };
-    for (container, before) in pairs("initContainers").chain(pairs("containers")) {
+    for (container, previous) in pairs("initContainers").chain(pairs("containers")) {
         for (field, resources) in
             ["requests", "limits"].map(|field| (field, container.get("resources").get(field)))
         {
-            if is_removed(container.value, before, field) {
+            if is_removed(container.value, previous, field) {
                 resources.forbidden(format!("resource {field} cannot be removed"), &mut errors);
             }
         }
     }
     pairs("containers")
-        .filter(|(container, before)| !same_others(container.value, before))
+        .filter(|(container, previous)| !only_cpu_and_memory_differ(container.value, previous))
         .for_each(|_| {
             spec.forbidden("only cpu and memory resources are mutable", &mut errors);
         });
     pairs("initContainers")
-        .for_each(|(container, before)| check_init(&container, before, &mut errors));
+        .for_each(|(container, previous)| check_init(&container, previous, &mut errors));
     errors
 }
 
 /// The QoS class assigned at creation, or the computed class if the status has none.
-fn class(pod: &Value) -> &str {
+fn assigned_qos_class(pod: &Value) -> &str {
     Some(text(pod, "/status/qosClass"))
         .filter(|class| !class.is_empty())
         .unwrap_or_else(|| qos_class(&pod["spec"]))
@@ -74,7 +74,7 @@ fn class(pod: &Value) -> &str {
 
 /// Whether the kubelet supports resize, as shown by `resources` in a running container's status.
 /// True if no container is running.
-fn is_supported(pod: &Value) -> bool {
+fn node_supports_resize(pod: &Value) -> bool {
     let mut running = items(pod, "/status/containerStatuses")
         .filter(|status| status.at("/state/running").is_some());
     running.next().is_none_or(|status| status.get("resources").is_some())
@@ -82,28 +82,30 @@ fn is_supported(pod: &Value) -> bool {
 
 /// Validates a resize of pod-level resources, under the same restrictions as for containers.
 fn check_pod_level(spec: &At<'_>, old: &Value, errors: &mut Errors) {
-    let own = spec.get("resources");
-    let is_named =
+    let pod_resources = spec.get("resources");
+    let has_resources =
         |spec: &Value| ["requests", "limits"].iter().any(|field| !amounts(spec, field).is_empty());
-    if !is_named(spec.value) && !is_named(old) {
+    if !has_resources(spec.value) && !has_resources(old) {
         return;
     }
-    if own.is_absent() {
-        return own.forbidden("pod-level resources cannot be removed", errors);
+    if pod_resources.is_absent() {
+        return pod_resources.forbidden("pod-level resources cannot be removed", errors);
     }
     for field in
         ["requests", "limits"].into_iter().filter(|field| is_removed(spec.value, old, field))
     {
-        own.get(field).forbidden(format!("pod-level resource {field} cannot be removed"), errors);
+        pod_resources
+            .get(field)
+            .forbidden(format!("pod-level resource {field} cannot be removed"), errors);
     }
-    if !same_others(spec.value, old) {
+    if !only_cpu_and_memory_differ(spec.value, old) {
         spec.forbidden("only cpu and memory resources are mutable at pod-level", errors);
     }
 }
 
 /// Rejects added, removed, renamed or reordered containers. Returns whether the check passed.
-fn check_order(spec: &At<'_>, old: &Value, errors: &mut Errors) -> bool {
-    let before = errors.len();
+fn check_container_order(spec: &At<'_>, old: &Value, errors: &mut Errors) -> bool {
+    let errors_before = errors.len();
     for list in ["containers", "initContainers"] {
         let names: Vec<&Value> =
             items(old, &format!("/{list}")).map(|container| &container["name"]).collect();
@@ -112,22 +114,22 @@ fn check_order(spec: &At<'_>, old: &Value, errors: &mut Errors) -> bool {
                 .forbidden(format!("{list} may not be added or removed on resize"), errors);
             continue;
         }
-        let own = spec.items(list).map(|container| container.get("name"));
-        for (name, _) in own.zip(names).filter(|(name, before)| name.value != *before) {
+        let new_names = spec.items(list).map(|container| container.get("name"));
+        for (name, _) in new_names.zip(names).filter(|(name, previous)| name.value != *previous) {
             name.forbidden(format!("{list} may not be renamed or reordered on resize"), errors);
         }
     }
-    errors.len() == before
+    errors.len() == errors_before
 }
 
-fn check_init(container: &At<'_>, before: &Value, errors: &mut Errors) {
-    if !same_others(container.value, before) {
+fn check_init(container: &At<'_>, previous: &Value, errors: &mut Errors) {
+    if !only_cpu_and_memory_differ(container.value, previous) {
         container.forbidden(
             "only cpu and memory resources for init or sidecar containers are mutable",
             errors,
         );
     }
-    if before["restartPolicy"] != "Always" && container.value != before {
+    if previous["restartPolicy"] != "Always" && container.value != previous {
         let restarts = container
             .items("resizePolicy")
             .filter(|policy| policy.get("restartPolicy").text() == "RestartContainer");
@@ -139,19 +141,21 @@ fn check_init(container: &At<'_>, before: &Value, errors: &mut Errors) {
 
 /// Whether a resource was removed from `field`, which is `requests` or `limits`.
 fn is_removed(new: &Value, old: &Value, field: &str) -> bool {
-    let after = amounts(new, field);
-    amounts(old, field).keys().any(|name| !after.contains_key(name))
+    let current = amounts(new, field);
+    amounts(old, field).keys().any(|name| !current.contains_key(name))
 }
 
 /// Whether claims, resize policies and all resources other than CPU and memory are unchanged.
-fn same_others(new: &Value, old: &Value) -> bool {
-    let others = |named: &Value, field: &str| -> Amounts {
-        amounts(named, field)
+fn only_cpu_and_memory_differ(new: &Value, old: &Value) -> bool {
+    let other_resources = |owner: &Value, field: &str| -> Amounts {
+        amounts(owner, field)
             .into_iter()
             .filter(|(name, _)| !matches!(name.as_str(), "cpu" | "memory"))
             .collect()
     };
-    ["requests", "limits"].iter().all(|field| others(new, field) == others(old, field))
+    ["requests", "limits"]
+        .iter()
+        .all(|field| other_resources(new, field) == other_resources(old, field))
         && ["/resources/claims", "/resizePolicy"].iter().all(|other| new.at(other) == old.at(other))
 }
 
@@ -180,16 +184,16 @@ mod tests {
         })
     }
 
-    fn refused(new: &Value, old: &Value) -> Vec<String> {
+    fn resize_errors(new: &Value, old: &Value) -> Vec<String> {
         validate(new, old).iter().map(ToString::to_string).collect()
     }
 
     #[test]
     fn resize_cannot_change_qos_class_or_remove_resources() {
         let old = pod(&json!({"requests": {"cpu": "1"}}));
-        assert_eq!(refused(&pod(&json!({"requests": {"cpu": "2"}})), &old), [""; 0]);
+        assert_eq!(resize_errors(&pod(&json!({"requests": {"cpu": "2"}})), &old), [""; 0]);
         assert_eq!(
-            refused(&pod(&json!({})), &old),
+            resize_errors(&pod(&json!({})), &old),
             [
                 "spec: Invalid value: \"BestEffort\": Pod QOS Class may not change as a result of \
                  resizing",
@@ -200,13 +204,16 @@ mod tests {
             ]
         );
         let other = json!({"requests": {"cpu": "1"}, "claims": [{"name": "c"}]});
-        let found = refused(&pod(&other), &old);
+        let actual = resize_errors(&pod(&other), &old);
         let init = "only cpu and memory resources for init or sidecar containers are mutable";
-        assert!(found.contains(&format!("spec.initContainers[0]: Forbidden: {init}")), "{found:?}");
         assert!(
-            found
+            actual.contains(&format!("spec.initContainers[0]: Forbidden: {init}")),
+            "{actual:?}"
+        );
+        assert!(
+            actual
                 .contains(&"spec: Forbidden: only cpu and memory resources are mutable".to_owned()),
-            "{found:?}"
+            "{actual:?}"
         );
     }
 
@@ -216,13 +223,13 @@ mod tests {
         let mut new = old.clone();
         new["spec"]["containers"][0]["name"] = json!("c");
         assert_eq!(
-            refused(&new, &old),
+            resize_errors(&new, &old),
             ["spec.containers[0].name: Forbidden: containers may not be renamed or reordered on \
               resize"]
         );
         new["spec"]["initContainers"] = json!([]);
         assert_eq!(
-            refused(&new, &old)[1],
+            resize_errors(&new, &old)[1],
             "spec.initContainers: Forbidden: initContainers may not be added or removed on resize"
         );
     }
@@ -232,12 +239,15 @@ mod tests {
         let old = pod(&json!({"requests": {"cpu": "1"}}));
         let mut mirror = old.clone();
         mirror["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "x"});
-        assert_eq!(refused(&mirror, &mirror), ["[]: Forbidden: static pods cannot be resized"]);
-        let mut silent = old;
-        silent["status"] =
+        assert_eq!(
+            resize_errors(&mirror, &mirror),
+            ["[]: Forbidden: static pods cannot be resized"]
+        );
+        let mut without_status_resources = old;
+        without_status_resources["status"] =
             json!({"qosClass": "Burstable", "containerStatuses": [{"state": {"running": {}}}]});
         assert_eq!(
-            refused(&silent, &silent),
+            resize_errors(&without_status_resources, &without_status_resources),
             ["spec: Forbidden: Pod running on node without support for resize"]
         );
     }
@@ -251,20 +261,20 @@ mod tests {
         };
         let old = with(json!({"limits": {"cpu": "1"}, "requests": {"cpu": "1"}}));
         assert_eq!(
-            refused(&with(json!({"limits": {"cpu": "2"}, "requests": {"cpu": "2"}})), &old),
+            resize_errors(&with(json!({"limits": {"cpu": "2"}, "requests": {"cpu": "2"}})), &old),
             [""; 0]
         );
-        let less = refused(&with(json!({"requests": {"cpu": "1"}})), &old);
+        let reduced = resize_errors(&with(json!({"requests": {"cpu": "1"}})), &old);
         assert_eq!(
-            less,
+            reduced,
             ["spec.resources.limits: Forbidden: pod-level resource limits cannot be removed"]
         );
-        let none = refused(&pod(&json!({})), &old);
+        let removed = resize_errors(&pod(&json!({})), &old);
         assert!(
-            none.contains(
+            removed.contains(
                 &"spec.resources: Forbidden: pod-level resources cannot be removed".to_owned()
             ),
-            "{none:?}"
+            "{removed:?}"
         );
     }
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use super::requirements::{self, HUGE_PAGES};
+use super::requirements::{self, HUGE_PAGES_PREFIX};
 use crate::{
     check::{At, Errors},
     kinds::common::items,
@@ -16,15 +16,17 @@ use crate::{
 };
 
 /// Quantities by resource name.
+#[deprecated(note = "Amounts=>ResourceQuantities")]
 pub type Amounts = BTreeMap<String, Quantity>;
 
 /// Parses the `requests` or `limits` of a container or pod spec, skipping invalid quantities.
 #[must_use]
+#[deprecated(note = "amounts=>parse_resources")]
 pub fn amounts(container: &Value, field: &str) -> Amounts {
-    listed(container.at(&format!("/resources/{field}")))
+    parse_resource_list(container.at(&format!("/resources/{field}")))
 }
 
-fn listed(list: Option<&Value>) -> Amounts {
+fn parse_resource_list(list: Option<&Value>) -> Amounts {
     let parse = |(name, value): (&String, &Value)| {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         text.parse().ok().map(|quantity| (name.clone(), quantity))
@@ -32,23 +34,23 @@ fn listed(list: Option<&Value>) -> Amounts {
     list.and_then(Value::as_object).into_iter().flatten().filter_map(parse).collect()
 }
 
-fn add(to: &mut Amounts, from: &Amounts) {
+fn add_resources(to: &mut Amounts, from: &Amounts) {
     for (name, amount) in from {
         let sum = to.entry(name.clone()).or_default();
         *sum = *sum + *amount;
     }
 }
 
-fn raise(to: &mut Amounts, from: &Amounts) {
+fn max_resources(to: &mut Amounts, from: &Amounts) {
     for (name, amount) in from {
-        let most = to.entry(name.clone()).or_default();
-        *most = (*most).max(*amount);
+        let max = to.entry(name.clone()).or_default();
+        *max = (*max).max(*amount);
     }
 }
 
 /// Formats an aggregated quantity as Kubernetes does: decimal for CPU, binary suffixes for
 /// everything else.
-pub(super) fn shown(name: &str, amount: Quantity) -> String {
+pub(super) fn format_quantity(name: &str, amount: Quantity) -> String {
     if name == "cpu" { amount.to_string() } else { amount.to_binary() }
 }
 
@@ -58,111 +60,122 @@ pub(super) fn shown(name: &str, amount: Quantity) -> String {
 /// added.
 #[must_use]
 pub fn pod_requests(spec: &Value) -> Amounts {
-    total(spec, "requests", &Amounts::new())
+    pod_total(spec, "requests", &Amounts::new())
 }
 
 /// Like `pod_requests`, but uses `default` for resources that a container does not request.
 #[must_use]
+#[deprecated(note = "pod_requests_or=>pod_requests_with_defaults")]
 pub fn pod_requests_or(spec: &Value, default: &Amounts) -> Amounts {
-    total(spec, "requests", default)
+    pod_total(spec, "requests", default)
 }
 
 /// A pod's effective limits, aggregated like `pod_requests`.
 #[must_use]
 pub fn pod_limits(spec: &Value) -> Amounts {
-    total(spec, "limits", &Amounts::new())
+    pod_total(spec, "limits", &Amounts::new())
 }
 
 /// Returns a pod's effective requests or limits during an in-place resize. For each regular
 /// container and sidecar, uses the maximum of its desired, allocated and actual resources. Desired
 /// resources are ignored if the resize is infeasible.
 #[must_use]
-pub fn pod_takes(pod: &Value, field: &str) -> Amounts {
-    let reported = ["/status/containerStatuses", "/status/initContainerStatuses"]
+pub fn pod_resources_during_resize(pod: &Value, field: &str) -> Amounts {
+    let statuses = ["/status/containerStatuses", "/status/initContainerStatuses"]
         .into_iter()
         .flat_map(|list| items(pod, list));
-    let reported: BTreeMap<&str, &Value> =
-        reported.filter_map(|status| Some((status["name"].as_str()?, status))).collect();
+    let statuses: BTreeMap<&str, &Value> =
+        statuses.filter_map(|status| Some((status["name"].as_str()?, status))).collect();
     let pending =
         items(pod, "/status/conditions").find(|condition| condition["type"] == "PodResizePending");
     let is_infeasible = pending.is_some_and(|pending| pending["reason"] == "Infeasible");
-    let takes = |container: &Value, lasts: bool| {
+    let effective = |container: &Value, is_long_running: bool| {
         let requested = amounts(container, field);
-        let status = container["name"].as_str().and_then(|name| reported.get(name));
-        let Some(status) = status.filter(|status| lasts && !status["resources"].is_null()) else {
+        let status = container["name"].as_str().and_then(|name| statuses.get(name));
+        let Some(status) =
+            status.filter(|status| is_long_running && !status["resources"].is_null())
+        else {
             return requested;
         };
-        let mut most = if is_infeasible { Amounts::new() } else { requested };
-        raise(&mut most, &amounts(status, field));
+        let mut max = if is_infeasible { Amounts::new() } else { requested };
+        max_resources(&mut max, &amounts(status, field));
         if field == "requests" {
-            raise(&mut most, &listed(status.get("allocatedResources")));
+            max_resources(&mut max, &parse_resource_list(status.get("allocatedResources")));
         }
-        most
+        max
     };
     let spec = &pod["spec"];
-    with_pod_level_and_overhead(spec, field, of_containers_by(spec, takes))
+    with_pod_level_and_overhead(spec, field, aggregate_containers_by(spec, effective))
 }
 
 /// Whether the resource can be set at pod level, where the containers share it.
 #[must_use]
 pub fn is_pod_level(name: &str) -> bool {
-    matches!(name, "cpu" | "memory") || name.starts_with(HUGE_PAGES)
+    matches!(name, "cpu" | "memory") || name.starts_with(HUGE_PAGES_PREFIX)
 }
 
-fn total(spec: &Value, field: &str, default: &Amounts) -> Amounts {
-    with_pod_level_and_overhead(spec, field, of_containers_or(spec, field, default))
+fn pod_total(spec: &Value, field: &str, default: &Amounts) -> Amounts {
+    with_pod_level_and_overhead(
+        spec,
+        field,
+        aggregate_containers_with_defaults(spec, field, default),
+    )
 }
 
 /// Overrides the containers' aggregate with pod-level resources, then adds pod overhead.
-fn with_pod_level_and_overhead(spec: &Value, field: &str, mut all: Amounts) -> Amounts {
-    all.extend(amounts(spec, field).into_iter().filter(|(name, _)| is_pod_level(name)));
+fn with_pod_level_and_overhead(spec: &Value, field: &str, mut total: Amounts) -> Amounts {
+    total.extend(amounts(spec, field).into_iter().filter(|(name, _)| is_pod_level(name)));
     let overhead = spec.get("overhead").and_then(Value::as_object).into_iter().flatten();
     let overhead =
         overhead.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.parse().ok()?)));
     // Overhead is added only to non-zero limits, so that an unlimited resource stays unlimited.
     let is_bounded =
-        |name: &str| field == "requests" || all.get(name).is_some_and(|limit| !limit.is_zero());
+        |name: &str| field == "requests" || total.get(name).is_some_and(|limit| !limit.is_zero());
     let overhead: Amounts = overhead.filter(|(name, _)| is_bounded(name)).collect();
-    add(&mut all, &overhead);
-    all
+    add_resources(&mut total, &overhead);
+    total
 }
 
 /// Aggregates the resources of a pod's containers. `field` is `requests` or `limits`.
 #[must_use]
+#[deprecated(note = "of_containers=>aggregate_containers")]
 pub fn of_containers(spec: &Value, field: &str) -> Amounts {
-    of_containers_or(spec, field, &Amounts::new())
+    aggregate_containers_with_defaults(spec, field, &Amounts::new())
 }
 
-fn of_containers_or(spec: &Value, field: &str, default: &Amounts) -> Amounts {
-    of_containers_by(spec, |container, _| {
-        let mut own = default.clone();
-        own.extend(amounts(container, field));
-        own
+fn aggregate_containers_with_defaults(spec: &Value, field: &str, default: &Amounts) -> Amounts {
+    aggregate_containers_by(spec, |container, _| {
+        let mut resources = default.clone();
+        resources.extend(amounts(container, field));
+        resources
     })
 }
 
-/// Aggregates `amounts_of` over the containers. Its second argument is true for regular containers
-/// and sidecars.
-fn of_containers_by(spec: &Value, amounts_of: impl Fn(&Value, bool) -> Amounts) -> Amounts {
+/// Aggregates `container_resources` over the containers. Its second argument is true for regular
+/// containers and sidecars.
+fn aggregate_containers_by(
+    spec: &Value,
+    container_resources: impl Fn(&Value, bool) -> Amounts,
+) -> Amounts {
     let mut running = Amounts::new();
     items(spec, "/containers")
-        .for_each(|container| add(&mut running, &amounts_of(container, true)));
+        .for_each(|container| add_resources(&mut running, &container_resources(container, true)));
     let mut sidecars = Amounts::new();
     let mut peak = Amounts::new();
     for container in items(spec, "/initContainers") {
         let is_sidecar = container["restartPolicy"] == "Always";
-        let own = amounts_of(container, is_sidecar);
+        let resources = container_resources(container, is_sidecar);
         if is_sidecar {
-            add(&mut sidecars, &own);
-            raise(&mut peak, &sidecars);
+            add_resources(&mut sidecars, &resources);
+            max_resources(&mut peak, &sidecars);
         } else {
-            let mut during = sidecars.clone();
-            add(&mut during, &own);
-            raise(&mut peak, &during);
+            let mut init_usage = sidecars.clone();
+            add_resources(&mut init_usage, &resources);
+            max_resources(&mut peak, &init_usage);
         }
     }
-    add(&mut running, &sidecars);
-    raise(&mut running, &peak);
+    add_resources(&mut running, &sidecars);
+    max_resources(&mut running, &peak);
     running
 }
 
@@ -170,26 +183,27 @@ fn of_containers_by(spec: &Value, amounts_of: impl Fn(&Value, bool) -> Amounts) 
 /// resources are ignored. <https://kubernetes.io/docs/concepts/workloads/pods/pod-qos/>
 #[must_use]
 pub fn qos_class(spec: &Value) -> &'static str {
-    let whole = spec.get("resources").filter(|own| !own.is_null()).map(|_| spec);
+    let pod_level = spec.get("resources").filter(|resources| !resources.is_null()).map(|_| spec);
     let containers = items(spec, "/initContainers")
         .chain(items(spec, "/containers"))
-        .filter(|_| whole.is_none());
-    let counted = |amounts: Amounts| -> Amounts {
+        .filter(|_| pod_level.is_none());
+    let qos_resources = |amounts: Amounts| -> Amounts {
         amounts
             .into_iter()
             .filter(|(name, amount)| matches!(name.as_str(), "cpu" | "memory") && !amount.is_zero())
             .collect()
     };
-    let mut any = false;
+    let mut has_resources = false;
     let mut guaranteed = true;
-    for container in containers.chain(whole) {
-        let requests = counted(amounts(container, "requests"));
-        let limits = counted(amounts(container, "limits"));
-        any |= !requests.is_empty() || !limits.is_empty();
-        let equal = requests.iter().all(|(name, amount)| limits.get(name) == Some(amount));
-        guaranteed &= limits.len() == 2 && equal;
+    for container in containers.chain(pod_level) {
+        let requests = qos_resources(amounts(container, "requests"));
+        let limits = qos_resources(amounts(container, "limits"));
+        has_resources |= !requests.is_empty() || !limits.is_empty();
+        let requests_equal_limits =
+            requests.iter().all(|(name, amount)| limits.get(name) == Some(amount));
+        guaranteed &= limits.len() == 2 && requests_equal_limits;
     }
-    match (any, guaranteed) {
+    match (has_resources, guaranteed) {
         (false, _) => "BestEffort",
         (true, true) => "Guaranteed",
         (true, false) => "Burstable",
@@ -199,44 +213,46 @@ pub fn qos_class(spec: &Value) -> &'static str {
 /// Validates pod-level resources: requests must cover the containers' aggregate, and limits must
 /// cover each container's limit.
 pub(super) fn check(spec: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors) {
-    let own = spec.get("resources");
-    if own.is_set() && spec.get("os.name").text() == "windows" {
-        return own.forbidden("may not be set for a windows pod", errors);
+    let pod_resources = spec.get("resources");
+    if pod_resources.is_set() && spec.get("os.name").text() == "windows" {
+        return pod_resources.forbidden("may not be set for a windows pod", errors);
     }
-    if own.get("claims").is_set() {
-        own.get("claims").forbidden("claims may not be set for Resources at pod-level", errors);
+    if pod_resources.get("claims").is_set() {
+        pod_resources
+            .get("claims")
+            .forbidden("claims may not be set for Resources at pod-level", errors);
     }
-    requirements::check(&own, claims, requirements::of_pod, errors);
+    requirements::check(&pod_resources, claims, requirements::check_pod_resource_name, errors);
     let requests = amounts(spec.value, "requests");
     let limits = amounts(spec.value, "limits");
-    for (name, wanted) in of_containers(spec.value, "requests") {
-        if requests.get(&name).is_some_and(|own| *own < wanted) {
+    for (name, aggregate) in of_containers(spec.value, "requests") {
+        if requests.get(&name).is_some_and(|pod_level| *pod_level < aggregate) {
             let at = At {
-                path: own.path.field("requests").key(&name),
-                value: &own.value["requests"][&name],
+                path: pod_resources.path.field("requests").key(&name),
+                value: &pod_resources.value["requests"][&name],
             };
             at.invalid(
                 format!(
                     "must be greater than or equal to aggregate container requests of {}",
-                    shown(&name, wanted)
+                    format_quantity(&name, aggregate)
                 ),
                 errors,
             );
         }
     }
-    for (name, wanted) in of_containers(spec.value, "limits")
+    for (name, aggregate) in of_containers(spec.value, "limits")
         .into_iter()
-        .filter(|(name, _)| name.starts_with(HUGE_PAGES))
+        .filter(|(name, _)| name.starts_with(HUGE_PAGES_PREFIX))
     {
-        if limits.get(&name).is_some_and(|own| *own < wanted) {
+        if limits.get(&name).is_some_and(|pod_level| *pod_level < aggregate) {
             let at = At {
-                path: own.path.field("limits").key(&name),
-                value: &own.value["limits"][&name],
+                path: pod_resources.path.field("limits").key(&name),
+                value: &pod_resources.value["limits"][&name],
             };
             at.invalid(
                 format!(
                     "must be greater than or equal to aggregate container limits of {}",
-                    shown(&name, wanted)
+                    format_quantity(&name, aggregate)
                 ),
                 errors,
             );
@@ -244,11 +260,14 @@ pub(super) fn check(spec: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors)
     }
     for (index, container) in items(spec.value, "/containers").enumerate() {
         for (name, limit) in amounts(container, "limits") {
-            if let Some(most) = limits.get(&name).filter(|most| **most < limit) {
-                let path = own.path.field("containers").index(index).key(&name).field("limits");
-                let detail =
-                    format!("must be less than or equal to pod limits of {}", shown(&name, *most));
-                At { value: &json!(shown(&name, limit)), path }.invalid(detail, errors);
+            if let Some(max) = limits.get(&name).filter(|max| **max < limit) {
+                let path =
+                    pod_resources.path.field("containers").index(index).key(&name).field("limits");
+                let detail = format!(
+                    "must be less than or equal to pod limits of {}",
+                    format_quantity(&name, *max)
+                );
+                At { value: &json!(format_quantity(&name, limit)), path }.invalid(detail, errors);
             }
         }
     }
@@ -299,7 +318,7 @@ mod tests {
 
     #[test]
     fn infeasible_resize_is_excluded_from_effective_resources() {
-        let counted = |requested: &str, reason: &str| {
+        let effective_requests = |requested: &str, reason: &str| {
             let pod = json!({
                 "spec": {
                     "containers": [{
@@ -316,12 +335,13 @@ mod tests {
                     }],
                 },
             });
-            ["requests", "limits"].map(|field| pod_takes(&pod, field)["cpu"].milli())
+            ["requests", "limits"]
+                .map(|field| pod_resources_during_resize(&pod, field)["cpu"].milli())
         };
-        assert_eq!(counted("1000", "Infeasible"), [3_000, 2_000]);
-        assert_eq!(counted("1000", "Deferred"), [1_000_000, 1_000_000]);
+        assert_eq!(effective_requests("1000", "Infeasible"), [3_000, 2_000]);
+        assert_eq!(effective_requests("1000", "Deferred"), [1_000_000, 1_000_000]);
         assert_eq!(
-            counted("1", ""),
+            effective_requests("1", ""),
             [3_000, 2_000],
             "the larger current resources count until a decrease is applied"
         );
@@ -339,7 +359,7 @@ mod tests {
 
     #[test]
     fn pod_level_resources_must_cover_container_resources() {
-        let check = |resources: Value, wanted: &[&str]| {
+        let check = |resources: Value, aggregate: &[&str]| {
             let container =
                 json!({"resources": {"requests": {"cpu": "1"}, "limits": {"cpu": "2"}}});
             let spec = json!({"containers": [container, container], "resources": resources});
@@ -347,7 +367,7 @@ mod tests {
             check(&At::new(&spec, "spec"), &BTreeSet::new(), &mut errors);
             assert_eq!(
                 errors.iter().map(ToString::to_string).collect::<Vec<_>>(),
-                wanted,
+                aggregate,
                 "{resources}"
             );
         };
@@ -363,7 +383,7 @@ mod tests {
                  than or equal to pod limits of 1500m",
             ],
         );
-        let pages = json!({
+        let huge_pages = json!({
             "resources": {
                 "limits": {"cpu": "1", "hugepages-2Mi": "4Mi"},
                 "requests": {"hugepages-2Mi": "4Mi"},
@@ -373,7 +393,7 @@ mod tests {
             "limits": {"cpu": "2", "hugepages-2Mi": "6Mi"},
             "requests": {"hugepages-2Mi": "6Mi"},
         });
-        let spec = json!({"containers": [pages, pages], "resources": resources});
+        let spec = json!({"containers": [huge_pages, huge_pages], "resources": resources});
         let mut errors = Vec::new();
         super::check(&At::new(&spec, "spec"), &BTreeSet::new(), &mut errors);
         let limit = "spec.resources.limits[hugepages-2Mi]: Invalid value: \"6Mi\": must be \

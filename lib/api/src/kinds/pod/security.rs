@@ -20,10 +20,10 @@ const ID_MAX: i64 = 2_147_483_647;
 const SYSCTL_BYTES_MAX: usize = 253;
 /// Maximum length of an AppArmor profile name.
 const PROFILE_BYTES_MAX: usize = 4095;
-const PROFILES: [&str; 3] = ["Localhost", "RuntimeDefault", "Unconfined"];
-const CONTAINERS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
+const PROFILE_TYPES: [&str; 3] = ["Localhost", "RuntimeDefault", "Unconfined"];
+const CONTAINER_LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 /// Pod spec fields forbidden on Windows, in the order that Kubernetes reports them.
-const NOT_ON_WINDOWS: [&str; 15] = [
+const FORBIDDEN_WINDOWS_POD_FIELDS: [&str; 15] = [
     "securityContext.appArmorProfile",
     "securityContext.seLinuxOptions",
     "hostUsers",
@@ -40,7 +40,7 @@ const NOT_ON_WINDOWS: [&str; 15] = [
     "securityContext.supplementalGroupsPolicy",
     "securityContext.seLinuxChangePolicy",
 ];
-const NOT_IN_WINDOWS_CONTAINERS: [&str; 10] = [
+const FORBIDDEN_WINDOWS_CONTAINER_FIELDS: [&str; 10] = [
     "appArmorProfile",
     "seLinuxOptions",
     "seccompProfile",
@@ -66,7 +66,7 @@ pub(super) fn check_pod(spec: &At<'_>, errors: &mut Errors) {
         errors,
     );
     check_ids(context.items("supplementalGroups"), errors);
-    if is(spec, "shareProcessNamespace", true) && is(spec, "hostPID", true) {
+    if field_equals(spec, "shareProcessNamespace", true) && field_equals(spec, "hostPID", true) {
         let at = spec
             .get("shareProcessNamespace")
             .with_path(context.path.field("shareProcessNamespace"));
@@ -75,14 +75,14 @@ pub(super) fn check_pod(spec: &At<'_>, errors: &mut Errors) {
     check_sysctls(spec, &context, errors);
     context.get("fsGroupChangePolicy").one_of(&["Always", "OnRootMismatch"], errors);
     check_seccomp(&context.get("seccompProfile"), errors);
-    check_others(&context, errors);
+    check_gmsa_and_apparmor(&context, errors);
     context.get("supplementalGroupsPolicy").one_of(&["Merge", "Strict"], errors);
     context.get("seLinuxChangePolicy").one_of(&["Recursive"], errors);
 }
 
 /// Whether the pod runs in its own user namespace.
 pub(super) fn has_user_namespace(spec: &At<'_>) -> bool {
-    is(spec, "hostUsers", false)
+    field_equals(spec, "hostUsers", false)
 }
 
 /// Forbids host namespaces and block devices in a pod with its own user namespace.
@@ -91,14 +91,14 @@ pub(super) fn check_user_namespace(spec: &At<'_>, errors: &mut Errors) {
         return;
     }
     // The capitalized `HostPID` and `HostIPC` match Kubernetes' error paths.
-    for (field, shown) in
+    for (field, reported_field) in
         [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")]
     {
-        if is(spec, field, true) {
-            spec.get(shown).forbidden("when `hostUsers` is false", errors);
+        if field_equals(spec, field, true) {
+            spec.get(reported_field).forbidden("when `hostUsers` is false", errors);
         }
     }
-    for devices in CONTAINERS
+    for devices in CONTAINER_LISTS
         .iter()
         .flat_map(|list| spec.items(list))
         .map(|container| container.get("volumeDevices"))
@@ -113,28 +113,31 @@ pub(super) fn check_user_namespace(spec: &At<'_>, errors: &mut Errors) {
 /// <https://kubernetes.io/docs/tasks/configure-pod-container/create-hostprocess-pod/>
 pub(super) fn check_host_processes(spec: &At<'_>, errors: &mut Errors) {
     const HOST_PROCESS: &str = "securityContext.windowsOptions.hostProcess";
-    let of_pod = spec.get(HOST_PROCESS).value.as_bool();
+    let pod_host_process = spec.get(HOST_PROCESS).value.as_bool();
     let mut count = 0;
-    let mut processes = 0;
-    for container in CONTAINERS.iter().flat_map(|list| spec.items(list)) {
-        let own = container.get(HOST_PROCESS);
-        if let (Some(of_pod), Some(value)) = (of_pod, own.value.as_bool())
-            && of_pod != value
+    let mut host_process_count = 0;
+    for container in CONTAINER_LISTS.iter().flat_map(|list| spec.items(list)) {
+        let host_process = container.get(HOST_PROCESS);
+        if let Some(pod_host_process) = pod_host_process
+            && let Some(value) = host_process.value.as_bool()
+            && pod_host_process != value
         {
-            own.invalid(
+            host_process.invalid(
                 format!(
-                    "pod hostProcess value must be identical if both are specified, was {of_pod}"
+                    "pod hostProcess value must be identical if both are specified, was \
+                     {pod_host_process}"
                 ),
                 errors,
             );
         }
         count += 1;
-        processes += usize::from(own.value.as_bool().or(of_pod) == Some(true));
+        host_process_count +=
+            usize::from(host_process.value.as_bool().or(pod_host_process) == Some(true));
     }
-    if processes == 0 {
+    if host_process_count == 0 {
         return;
     }
-    if processes != count {
+    if host_process_count != count {
         spec.quote(
             &json!(""),
             "If pod contains any hostProcess containers then all containers must be HostProcess \
@@ -142,20 +145,20 @@ pub(super) fn check_host_processes(spec: &At<'_>, errors: &mut Errors) {
             errors,
         );
     }
-    if !is(spec, "hostNetwork", true) {
+    if !field_equals(spec, "hostNetwork", true) {
         let detail = "hostNetwork must be true if pod contains any hostProcess containers";
         spec.get("hostNetwork").quote(&json!(false), detail, errors);
     }
 }
 
 /// Validates `spec.os` and forbids fields specific to the other operating system.
-pub(super) fn check_system(spec: &At<'_>, errors: &mut Errors) {
+pub(super) fn check_os(spec: &At<'_>, errors: &mut Errors) {
     let name = spec.get("os.name");
     if spec.get("os").is_absent() || !name.must_be_set(errors) {
         return;
     }
     let contexts = || {
-        CONTAINERS
+        CONTAINER_LISTS
             .iter()
             .flat_map(|list| spec.items(list))
             .map(|container| container.get("securityContext"))
@@ -172,26 +175,28 @@ pub(super) fn check_system(spec: &At<'_>, errors: &mut Errors) {
             }
         }
         "windows" => {
-            let own = NOT_ON_WINDOWS.iter().map(|field| spec.get(field));
-            let inside = contexts()
-                .flat_map(|context| NOT_IN_WINDOWS_CONTAINERS.map(|field| context.get(field)));
-            let given = |at: &At<'_>| at.is_set() && !(at.value.is_array() && at.is_empty());
-            own.chain(inside)
-                .filter(given)
+            let pod_fields = FORBIDDEN_WINDOWS_POD_FIELDS.iter().map(|field| spec.get(field));
+            let container_fields = contexts().flat_map(|context| {
+                FORBIDDEN_WINDOWS_CONTAINER_FIELDS.map(|field| context.get(field))
+            });
+            let is_specified = |at: &At<'_>| at.is_set() && !(at.value.is_array() && at.is_empty());
+            pod_fields
+                .chain(container_fields)
+                .filter(is_specified)
                 .for_each(|at| at.forbidden("cannot be set for a windows pod", errors));
         }
         _ => name.with_path(spec.get("os").path).one_of(&["linux", "windows"], errors),
     }
 }
 
-fn is(at: &At<'_>, field: &str, wanted: bool) -> bool {
-    *at.get(field).value == json!(wanted)
+fn field_equals(at: &At<'_>, field: &str, expected: bool) -> bool {
+    *at.get(field).value == json!(expected)
 }
 
 /// Returns the pod field (`hostNetwork` or `hostIPC`) that, if true, makes the pod share this
 /// sysctl's Linux namespace with the host.
 /// <https://kubernetes.io/docs/tasks/administer-cluster/sysctl-cluster/#safe-and-unsafe-sysctls>
-fn field_of_sysctl(name: &str) -> Option<&'static str> {
+fn host_namespace_field(name: &str) -> Option<&'static str> {
     const IPC: [&str; 10] = [
         "sem",
         "shmall",
@@ -205,7 +210,7 @@ fn field_of_sysctl(name: &str) -> Option<&'static str> {
         "msg",
     ];
     // The first dot or slash determines the separator.
-    let separator = name.chars().find(|letter| matches!(letter, '.' | '/'))?;
+    let separator = name.chars().find(|character| matches!(character, '.' | '/'))?;
     let (first, rest) = name.split_once(separator)?;
     match first {
         "net" => Some("hostNetwork"),
@@ -234,7 +239,9 @@ fn check_sysctls(spec: &At<'_>, context: &At<'_>, errors: &mut Errors) {
         } else if !names.insert(name.text()) {
             name.duplicate(errors);
         }
-        if let Some(field) = field_of_sysctl(name.text()).filter(|field| is(spec, field, true)) {
+        if let Some(field) =
+            host_namespace_field(name.text()).filter(|field| field_equals(spec, field, true))
+        {
             name.invalid(format!("may not be specified when '{field}' is true"), errors);
         }
     }
@@ -247,16 +254,16 @@ fn check_ids<'a>(ids: impl Iterator<Item = At<'a>>, errors: &mut Errors) {
 }
 
 /// Validates a container's security context.
-pub(super) fn check_container(context: &At<'_>, own_users: bool, errors: &mut Errors) {
+pub(super) fn check_container(context: &At<'_>, in_user_namespace: bool, errors: &mut Errors) {
     check_ids(["runAsUser", "runAsGroup"].map(|field| context.get(field)).into_iter(), errors);
     let proc_mount = context.get("procMount");
     proc_mount.one_of(&["Default", "Unmasked"], errors);
-    if !own_users && proc_mount.text() == "Unmasked" {
+    if !in_user_namespace && proc_mount.text() == "Unmasked" {
         proc_mount.invalid("`hostUsers` must be false to use `Unmasked`", errors);
     }
     check_seccomp(&context.get("seccompProfile"), errors);
-    if is(context, "allowPrivilegeEscalation", false) {
-        let mut refuse = |other: &str| {
+    if field_equals(context, "allowPrivilegeEscalation", false) {
+        let mut reject = |other: &str| {
             let detail = format!("cannot set `allowPrivilegeEscalation` to false and {other}");
             errors.push(FieldError::invalid_as(
                 "core.SecurityContext",
@@ -265,15 +272,15 @@ pub(super) fn check_container(context: &At<'_>, own_users: bool, errors: &mut Er
                 detail,
             ));
         };
-        if is(context, "privileged", true) {
-            refuse("`privileged` to true");
+        if field_equals(context, "privileged", true) {
+            reject("`privileged` to true");
         }
         if context.items("capabilities.add").any(|capability| capability.text() == "CAP_SYS_ADMIN")
         {
-            refuse("`capabilities.Add` CAP_SYS_ADMIN");
+            reject("`capabilities.Add` CAP_SYS_ADMIN");
         }
     }
-    check_others(context, errors);
+    check_gmsa_and_apparmor(context, errors);
 }
 
 /// Validates a seccomp profile. `localhostProfile` must be set if and only if the type is
@@ -286,10 +293,10 @@ fn check_seccomp(profile: &At<'_>, errors: &mut Errors) {
     let name = profile.get("localhostProfile");
     match kind.text() {
         "" => kind.required("type is required when seccompProfile is set", errors),
-        _ => kind.one_of(&PROFILES, errors),
+        _ => kind.one_of(&PROFILE_TYPES, errors),
     }
     match (kind.text() == "Localhost", name.is_set()) {
-        (true, true) => paths::relative(&name, errors),
+        (true, true) => paths::check_relative(&name, errors),
         (true, false) => name.required("must be set when seccomp type is Localhost", errors),
         (false, true) => {
             let detail = "can only be set when seccomp type is Localhost";
@@ -305,11 +312,11 @@ fn check_seccomp(profile: &At<'_>, errors: &mut Errors) {
 }
 
 /// Validates the Windows GMSA credential spec name and the AppArmor profile.
-fn check_others(context: &At<'_>, errors: &mut Errors) {
-    let account = context.get("windowsOptions.gmsaCredentialSpecName");
+fn check_gmsa_and_apparmor(context: &At<'_>, errors: &mut Errors) {
+    let credential_spec = context.get("windowsOptions.gmsaCredentialSpecName");
     let profile = context.get("appArmorProfile");
-    if account.is_set() {
-        account.validate_with(names::dns_subdomain, errors);
+    if credential_spec.is_set() {
+        credential_spec.validate_with(names::dns_subdomain, errors);
     }
     if profile.is_absent() {
         return;
@@ -330,7 +337,7 @@ fn check_others(context: &At<'_>, errors: &mut Errors) {
         "RuntimeDefault" | "Unconfined" if name.is_set() => {
             name.invalid("can only be set when AppArmor type is Localhost", errors);
         }
-        _ => kind.one_of(&PROFILES, errors),
+        _ => kind.one_of(&PROFILE_TYPES, errors),
     }
 }
 
@@ -340,7 +347,7 @@ mod tests {
 
     use super::*;
 
-    fn check_all(spec: &Value, wanted: &[&str]) {
+    fn check_all(spec: &Value, expected: &[&str]) {
         let spec = At::new(spec, "spec");
         let mut errors = Vec::new();
         for container in spec.items("containers") {
@@ -352,9 +359,9 @@ mod tests {
         }
         check_pod(&spec, &mut errors);
         check_user_namespace(&spec, &mut errors);
-        check_system(&spec, &mut errors);
-        let found: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        assert_eq!(found, wanted, "{}", spec.value);
+        check_os(&spec, &mut errors);
+        let actual: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        assert_eq!(actual, expected, "{}", spec.value);
     }
 
     #[test]
@@ -383,14 +390,17 @@ mod tests {
 
     #[test]
     fn fields_specific_to_another_os_are_rejected() {
-        let one = |system: &str| {
+        let spec_with = |os: &str| {
             json!({
-                "os": {"name": system},
+                "os": {"name": os},
                 "hostPID": true,
                 "securityContext": {"windowsOptions": {}},
             })
         };
-        check_all(&one("windows"), &["spec.hostPID: Forbidden: cannot be set for a windows pod"]);
+        check_all(
+            &spec_with("windows"),
+            &["spec.hostPID: Forbidden: cannot be set for a windows pod"],
+        );
         let container = json!({"securityContext": {"allowPrivilegeEscalation": false}});
         check_all(
             &json!({"os": {"name": "windows"}, "containers": [container]}),
@@ -398,7 +408,7 @@ mod tests {
                set for a windows pod"],
         );
         check_all(
-            &one("linux"),
+            &spec_with("linux"),
             &["spec.securityContext.windowsOptions: Forbidden: windows options cannot be set for \
                a linux pod"],
         );
@@ -423,50 +433,56 @@ mod tests {
 
     #[test]
     fn sysctls_in_host_namespaces_are_rejected() {
-        let one = |field: &str, name: &str| {
+        let spec_with = |field: &str, name: &str| {
             json!({
                 field: true,
                 "securityContext": {"sysctls": [{"name": name}]},
             })
         };
-        let refused = |name: &str, field: &str| {
+        let expected_error = |name: &str, field: &str| {
             format!(
                 "spec.securityContext.sysctls[0].name: Invalid value: {name:?}: may not be \
                  specified when '{field}' is true"
             )
         };
-        check_all(&one("hostNetwork", "kernel.sem"), &[]);
-        check_all(&one("hostIPC", "net.core.somaxconn"), &[]);
+        check_all(&spec_with("hostNetwork", "kernel.sem"), &[]);
+        check_all(&spec_with("hostIPC", "net.core.somaxconn"), &[]);
         for (field, name) in [
             ("hostNetwork", "net.core.somaxconn"),
             ("hostNetwork", "net/ipv4/conf/eth0.1/rp_filter"),
             ("hostIPC", "kernel.shmmax"),
             ("hostIPC", "fs.mqueue.msg_max"),
         ] {
-            check_all(&one(field, name), &[&refused(name, field)]);
+            check_all(&spec_with(field, name), &[&expected_error(name, field)]);
         }
     }
 
     #[test]
     fn localhost_profile_must_match_profile_type() {
-        let one = |field: &str, profile: Value| json!({"securityContext": {field: profile}});
+        let spec_with = |field: &str, profile: Value| json!({"securityContext": {field: profile}});
         check_all(
-            &one("seccompProfile", json!({"type": "Localhost", "localhostProfile": "a/b.json"})),
+            &spec_with(
+                "seccompProfile",
+                json!({"type": "Localhost", "localhostProfile": "a/b.json"}),
+            ),
             &[],
         );
-        check_all(&one("appArmorProfile", json!({"type": "Unconfined"})), &[]);
+        check_all(&spec_with("appArmorProfile", json!({"type": "Unconfined"})), &[]);
         check_all(
-            &one("seccompProfile", json!({"type": "Localhost"})),
+            &spec_with("seccompProfile", json!({"type": "Localhost"})),
             &["spec.securityContext.seccompProfile.localhostProfile: Required value: must be set \
                when seccomp type is Localhost"],
         );
         check_all(
-            &one("appArmorProfile", json!({"type": "RuntimeDefault", "localhostProfile": "p"})),
+            &spec_with(
+                "appArmorProfile",
+                json!({"type": "RuntimeDefault", "localhostProfile": "p"}),
+            ),
             &["spec.securityContext.appArmorProfile.localhostProfile: Invalid value: \"p\": can \
                only be set when AppArmor type is Localhost"],
         );
         check_all(
-            &one("seccompProfile", json!({"type": "None"})),
+            &spec_with("seccompProfile", json!({"type": "None"})),
             &["spec.securityContext.seccompProfile.type: Unsupported value: \"None\": \
                supported values: \"Localhost\", \"RuntimeDefault\", \"Unconfined\""],
         );

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Built-in condition types, which are exempt from qualified name validation.
-const OWN_CONDITIONS: [&str; 3] = ["PodScheduled", "Ready", "Initialized"];
+const SYSTEM_CONDITIONS: [&str; 3] = ["PodScheduled", "Ready", "Initialized"];
 
 /// Fills in fields that older kubelets omit: syncs `podIP` with `podIPs`, and preserves `qosClass`
 /// and `observedGeneration`.
@@ -35,13 +35,15 @@ pub(super) fn complete(new: &mut Value, old: &Value) {
             keep(&mut new["status"], &old["status"], field);
         }
     }
-    let before: Vec<&Value> =
+    let previous: Vec<&Value> =
         old["status"]["conditions"].as_array().into_iter().flatten().collect();
     for condition in items_mut(new, "/status/conditions")
         .filter(|condition| condition.get("observedGeneration").is_none())
     {
-        if let Some(before) = before.iter().find(|before| before["type"] == condition["type"]) {
-            keep(condition, before, "observedGeneration");
+        if let Some(previous) =
+            previous.iter().find(|previous| previous["type"] == condition["type"])
+        {
+            keep(condition, previous, "observedGeneration");
         }
     }
 }
@@ -49,44 +51,44 @@ pub(super) fn complete(new: &mut Value, old: &Value) {
 /// The pods may have only the fields of the spec that the API server's `reduced_pod` module lists.
 pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
     let status = At::root(new).get("status");
-    let before = At::root(old).get("status");
+    let old_status = At::root(old).get("status");
     let mut errors = Vec::new();
     annotations::check_update(new, old, &mut errors);
     for condition in status.items("conditions") {
-        check_generation(&condition, &mut errors);
+        check_observed_generation(&condition, &mut errors);
         let type_ = condition.get("type");
-        if !OWN_CONDITIONS.contains(&type_.text()) {
+        if !SYSTEM_CONDITIONS.contains(&type_.text()) {
             type_
                 .with_path(condition.path.field("Type"))
                 .validate_with(names::qualified_name, &mut errors);
         }
     }
     let nominated = status.get("nominatedNodeName");
-    if nominated.text() != before.get("nominatedNodeName").text() {
+    if nominated.text() != old_status.get("nominatedNodeName").text() {
         nominated.named(names::dns_subdomain, &mut errors);
         if !text(old, "/spec/nodeName").is_empty() && !nominated.is_empty() {
             nominated
                 .forbidden("may not be set on pods that are already bound to a node", &mut errors);
         }
     }
-    check_generation(&status, &mut errors);
+    check_observed_generation(&status, &mut errors);
     let class = status.get("qosClass");
-    if class.text() != before.get("qosClass").text() {
+    if class.text() != old_status.get("qosClass").text() {
         class.invalid_string(IMMUTABLE, &mut errors);
     }
     check_claims(&status, &At::root(new).get("spec"), &mut errors);
-    check_addresses(&status.get("podIPs"), &before.get("podIPs"), "[]core.PodIP", &mut errors);
-    let hosts = status.get("hostIPs");
-    if let Some(first) = hosts.each().next().map(|first| first.get("ip"))
+    check_addresses(&status.get("podIPs"), &old_status.get("podIPs"), "[]core.PodIP", &mut errors);
+    let host_ips = status.get("hostIPs");
+    if let Some(first) = host_ips.each().next().map(|first| first.get("ip"))
         && first.text() != status.get("hostIP").text()
     {
         first.invalid_string("must be equal to `hostIP`", &mut errors);
     }
-    check_addresses(&hosts, &before.get("hostIPs"), "[]core.HostIP", &mut errors);
+    check_addresses(&host_ips, &old_status.get("hostIPs"), "[]core.HostIP", &mut errors);
     errors
 }
 
-fn check_generation(at: &At<'_>, errors: &mut Errors) {
+fn check_observed_generation(at: &At<'_>, errors: &mut Errors) {
     let generation = at.get("observedGeneration");
     if generation.number().is_some_and(|number| number < 0) {
         generation.invalid("must be a non-negative integer", errors);
@@ -99,7 +101,7 @@ fn check_claims(status: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for claim in status.items("resourceClaimStatuses") {
         let name = claim.get("name");
-        let made = claim.get("resourceClaimName");
+        let claim_name = claim.get("resourceClaimName");
         if !spec
             .items("resourceClaims")
             .any(|requested| requested.get("name").text() == name.text())
@@ -109,28 +111,29 @@ fn check_claims(status: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
         if !seen.insert(name.text()) {
             name.duplicate(errors);
         }
-        if made.is_set() {
-            made.validate_with(names::dns_subdomain, errors);
+        if claim_name.is_set() {
+            claim_name.validate_with(names::dns_subdomain, errors);
         }
     }
 }
 
 /// Allows at most one IP per family. The format of addresses in the old status is not revalidated.
-fn check_addresses(list: &At<'_>, before: &At<'_>, shape: &str, errors: &mut Errors) {
+fn check_addresses(list: &At<'_>, old_list: &At<'_>, go_type: &str, errors: &mut Errors) {
     let ip = |address: &At<'_>| address.get("ip").text().parse::<IpAddr>();
-    for address in
-        list.each().filter(|address| !before.each().any(|before| before.value == address.value))
+    for address in list
+        .each()
+        .filter(|address| !old_list.each().any(|old_list| old_list.value == address.value))
     {
         let text = address.get("ip").text();
         address_error(text)
             .into_iter()
             .for_each(|error| address.quote(&json!(text), error, errors));
     }
-    let of_six =
+    let ipv6_count =
         list.each().filter(|address| ip(address).is_ok_and(|address| address.is_ipv6())).count();
-    if list.len() > 2 || list.len() == 2 && of_six != 1 {
+    if list.len() > 2 || list.len() == 2 && ipv6_count != 1 {
         let detail = "may specify no more than one IP for each IP family";
-        errors.push(FieldError::invalid_as(shape, &list.path, list.value, detail));
+        errors.push(FieldError::invalid_as(go_type, &list.path, list.value, detail));
     }
 }
 

@@ -10,55 +10,58 @@ const EPHEMERAL: &str = "ephemeralcontainers";
 const RESIZE: &str = "resize";
 
 /// Keeps the submitted fields that the subresource may change and resets the rest to `old`.
-pub fn prepare(part: &str, new: &mut Value, old: &Value) {
-    let sent = new.clone();
-    let metadata = &sent["metadata"];
+pub fn prepare(subresource: &str, new: &mut Value, old: &Value) {
+    let submitted = new.clone();
+    let metadata = &submitted["metadata"];
     *new = old.clone();
     for field in ["managedFields", "resourceVersion"] {
         if let Some(value) = metadata.get(field) {
             new["metadata"][field] = value.clone();
         }
     }
-    match part {
-        EPHEMERAL => take(&sent["spec"], "ephemeralContainers", &mut new["spec"]),
-        RESIZE if same_containers(&sent, old) => {
-            take(&sent["spec"], "resources", &mut new["spec"]);
+    match subresource {
+        EPHEMERAL => copy_field(&submitted["spec"], "ephemeralContainers", &mut new["spec"]),
+        RESIZE if has_same_containers(&submitted, old) => {
+            copy_field(&submitted["spec"], "resources", &mut new["spec"]);
             for list in ["containers", "initContainers"] {
-                for (index, container) in items(&sent["spec"], &format!("/{list}")).enumerate() {
+                for (index, container) in items(&submitted["spec"], &format!("/{list}")).enumerate()
+                {
                     for field in ["resources", "resizePolicy"] {
-                        take(container, field, &mut new["spec"][list][index]);
+                        copy_field(container, field, &mut new["spec"][list][index]);
                     }
                 }
             }
         }
         // The container lists differ. Keep the submitted spec, so that validation reports the
         // mismatch.
-        _ => new["spec"] = sent["spec"].clone(),
+        _ => new["spec"] = submitted["spec"].clone(),
     }
 }
 
-/// Copies a field from `sent`, or removes it if `sent` lacks it.
-fn take(sent: &Value, field: &str, new: &mut Value) {
-    match (sent.get(field), new.as_object_mut()) {
+/// Copies a field from `submitted`, or removes it if `submitted` lacks it.
+fn copy_field(submitted: &Value, field: &str, new: &mut Value) {
+    match (submitted.get(field), new.as_object_mut()) {
         (Some(value), Some(new)) => drop(new.insert(field.to_owned(), value.clone())),
         (None, Some(new)) => drop(new.remove(field)),
         _ => {}
     }
 }
 
-fn names(pod: &Value, list: &str) -> Vec<String> {
+fn container_names(pod: &Value, list: &str) -> Vec<String> {
     items(&pod["spec"], &format!("/{list}"))
         .map(|container| container["name"].as_str().unwrap_or_default().to_owned())
         .collect()
 }
 
-fn same_containers(new: &Value, old: &Value) -> bool {
-    ["containers", "initContainers"].iter().all(|list| names(new, list) == names(old, list))
+fn has_same_containers(new: &Value, old: &Value) -> bool {
+    ["containers", "initContainers"]
+        .iter()
+        .all(|list| container_names(new, list) == container_names(old, list))
 }
 
-/// Validates an update through the subresource `part`.
-pub fn validate(part: &str, new: &Value, old: &Value) -> Vec<FieldError> {
-    match part {
+/// Validates an update through `subresource`.
+pub fn validate(subresource: &str, new: &Value, old: &Value) -> Vec<FieldError> {
+    match subresource {
         EPHEMERAL => validate_ephemeral(new, old),
         RESIZE => resize::validate(new, old),
         _ => Vec::new(),
@@ -72,18 +75,18 @@ fn validate_ephemeral(new: &Value, old: &Value) -> Vec<FieldError> {
             "static pods do not support ephemeral containers",
         )];
     }
-    let mut errors = validation::validate_changed_pod(new, old);
+    let mut errors = validation::validate_with_ratcheting(new, old);
     let containers = At::root(new).get("spec.ephemeralContainers");
-    for before in items(&old["spec"], "/ephemeralContainers") {
-        let name = text(before, "/name");
+    for previous in items(&old["spec"], "/ephemeralContainers") {
+        let name = text(previous, "/name");
         match containers.each().find(|container| container.get("name").text() == name) {
             None => containers.forbidden(
                 format!("existing ephemeral containers {name:?} may not be removed\n"),
                 &mut errors,
             ),
-            Some(after) if after.value != before => {
+            Some(current) if current.value != previous => {
                 let difference =
-                    internal::difference("core.EphemeralContainer", before, after.value);
+                    internal::difference("core.EphemeralContainer", previous, current.value);
                 let detail = format!(
                     "existing ephemeral containers {name:?} may not be changed\n{difference}"
                 );
@@ -175,7 +178,7 @@ mod tests {
         new["spec"]["ephemeralContainers"][0]["image"] = json!("j");
         assert_eq!(validate(EPHEMERAL, &new, &old).len(), 1);
         new["spec"]["ephemeralContainers"] = json!([{"name": "a", "image": "i"}, {"name": "e"}]);
-        let found = details(&validate(EPHEMERAL, &new, &old));
-        assert_eq!(found.len(), 3, "{found:?}");
+        let actual = details(&validate(EPHEMERAL, &new, &old));
+        assert_eq!(actual.len(), 3, "{actual:?}");
     }
 }

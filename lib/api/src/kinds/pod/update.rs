@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{
     annotations,
     defaults::set_spec_defaults,
-    validation::{DEADLINE_MAX, validate_pod},
+    validation::{ACTIVE_DEADLINE_SECONDS_MAX, validate_pod},
 };
 use crate::{
     check::{At, Errors},
@@ -20,12 +20,13 @@ use crate::{
     schema,
 };
 
-const CHANGED: &str = "pod updates may not change fields other than `spec.containers[*].image`,\
-                       `spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,\
-                       `spec.tolerations` (only additions to existing \
-                       tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 \
-                       if it was previously negative)";
-const TERMS: &str =
+const IMMUTABLE_SPEC_DETAIL: &str = "pod updates may not change fields other than \
+                                     `spec.containers[*].image`,`spec.initContainers[*].image`,\
+                                     `spec.activeDeadlineSeconds`,`spec.tolerations` (only \
+                                     additions to existing \
+                                     tolerations),`spec.terminationGracePeriodSeconds` (allow it \
+                                     to be set to 1 if it was previously negative)";
+const REQUIRED_NODE_TERMS_PATH: &str =
     "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms";
 
 /// An update may change images, shorten the deadline, add tolerations and remove scheduling gates.
@@ -34,39 +35,43 @@ pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
     let mut errors = validate_pod(new);
     annotations::check_update(new, old, &mut errors);
     let spec = At::root(new).get("spec");
-    let before = At::root(old).get("spec");
-    if !check_images(&spec, &before, &mut errors) || !check_deadline(&spec, &before, &mut errors) {
+    let old_spec = At::root(old).get("spec");
+    if !check_images(&spec, &old_spec, &mut errors)
+        || !check_deadline(&spec, &old_spec, &mut errors)
+    {
         return errors;
     }
-    check_tolerations(&spec.get("tolerations"), &before.get("tolerations"), &mut errors);
-    check_gates(&spec, &before, &mut errors);
-    let mut rest = spec.value.clone();
+    check_tolerations(&spec.get("tolerations"), &old_spec.get("tolerations"), &mut errors);
+    check_scheduling_gates(&spec, &old_spec, &mut errors);
+    let mut masked_spec = spec.value.clone();
     for list in ["containers", "initContainers"] {
-        for (index, container) in before.items(list).enumerate() {
-            rest[list][index]["image"] = container.get("image").value.clone();
+        for (index, container) in old_spec.items(list).enumerate() {
+            masked_spec[list][index]["image"] = container.get("image").value.clone();
         }
     }
     for field in ["activeDeadlineSeconds", "tolerations", "schedulingGates"] {
-        keep(&mut rest, before.value, field);
+        keep(&mut masked_spec, old_spec.value, field);
     }
-    let grace = |spec: &Value| spec["terminationGracePeriodSeconds"].as_i64();
-    if grace(before.value).is_some_and(|seconds| seconds < 0) && grace(&rest) == Some(1) {
-        keep(&mut rest, before.value, "terminationGracePeriodSeconds");
+    let grace_period = |spec: &Value| spec["terminationGracePeriodSeconds"].as_i64();
+    if grace_period(old_spec.value).is_some_and(|seconds| seconds < 0)
+        && grace_period(&masked_spec) == Some(1)
+    {
+        keep(&mut masked_spec, old_spec.value, "terminationGracePeriodSeconds");
     }
-    if !before.get("schedulingGates").is_empty() {
-        check_placement(&spec, &before, &mut errors);
-        restore_placement(&mut rest, before.value);
+    if !old_spec.get("schedulingGates").is_empty() {
+        check_scheduling_directives(&spec, &old_spec, &mut errors);
+        restore_scheduling_directives(&mut masked_spec, old_spec.value);
     }
-    if rest != *before.value && rest != as_sent(old)["spec"] {
-        let difference = internal::difference("core.PodSpec", before.value, &rest);
-        spec.forbidden(format!("{CHANGED}\n{difference}"), &mut errors);
+    if masked_spec != *old_spec.value && masked_spec != normalize_stored_pod(old)["spec"] {
+        let difference = internal::difference("core.PodSpec", old_spec.value, &masked_spec);
+        spec.forbidden(format!("{IMMUTABLE_SPEC_DETAIL}\n{difference}"), &mut errors);
     }
     errors
 }
 
 /// Normalizes a stored pod as if a client had sent it: applies the current defaults and drops
 /// fields that the API does not accept.
-fn as_sent(pod: &Value) -> Value {
+fn normalize_stored_pod(pod: &Value) -> Value {
     let mut pod = match schema::find("io.k8s.api.core.v1.Pod") {
         Some(type_) => walk_value(pod.clone(), type_, Dialect::Json).0,
         None => pod.clone(),
@@ -77,9 +82,9 @@ fn as_sent(pod: &Value) -> Value {
 
 /// Validates the images. Returns false if the number of containers changed, in which case
 /// validation stops.
-fn check_images(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) -> bool {
+fn check_images(spec: &At<'_>, old_spec: &At<'_>, errors: &mut Errors) -> bool {
     for list in ["containers", "initContainers"] {
-        if spec.get(list).len() != before.get(list).len() {
+        if spec.get(list).len() != old_spec.get(list).len() {
             spec.get(list).forbidden("pod updates may not add or remove containers", errors);
             return false;
         }
@@ -92,11 +97,14 @@ fn check_images(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) -> bool {
     true
 }
 
-fn check_deadline(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) -> bool {
+fn check_deadline(spec: &At<'_>, old_spec: &At<'_>, errors: &mut Errors) -> bool {
     let deadline = spec.get("activeDeadlineSeconds");
-    match (deadline.number(), before.get("activeDeadlineSeconds").number()) {
-        (Some(seconds), _) if !(0..=DEADLINE_MAX).contains(&seconds) => {
-            deadline.invalid(format!("must be between 0 and {DEADLINE_MAX}, inclusive"), errors);
+    match (deadline.number(), old_spec.get("activeDeadlineSeconds").number()) {
+        (Some(seconds), _) if !(0..=ACTIVE_DEADLINE_SECONDS_MAX).contains(&seconds) => {
+            deadline.invalid(
+                format!("must be between 0 and {ACTIVE_DEADLINE_SECONDS_MAX}, inclusive"),
+                errors,
+            );
             return false;
         }
         (Some(seconds), Some(old)) if old < seconds => {
@@ -112,14 +120,14 @@ fn check_deadline(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) -> bool {
 }
 
 /// The identity of a toleration: every field except `tolerationSeconds`.
-fn tolerated<'a>(toleration: &At<'a>) -> [&'a str; 4] {
+fn toleration_identity<'a>(toleration: &At<'a>) -> [&'a str; 4] {
     ["key", "operator", "value", "effect"].map(|field| toleration.get(field).text())
 }
 
-fn check_tolerations(tolerations: &At<'_>, before: &At<'_>, errors: &mut Errors) {
+fn check_tolerations(tolerations: &At<'_>, old_tolerations: &At<'_>, errors: &mut Errors) {
     let new: BTreeSet<[&str; 4]> =
-        tolerations.each().map(|toleration| tolerated(&toleration)).collect();
-    if !before.each().all(|toleration| new.contains(&tolerated(&toleration))) {
+        tolerations.each().map(|toleration| toleration_identity(&toleration)).collect();
+    if !old_tolerations.each().all(|toleration| new.contains(&toleration_identity(&toleration))) {
         tolerations.forbidden(
             "existing toleration can not be modified except its tolerationSeconds",
             errors,
@@ -127,9 +135,9 @@ fn check_tolerations(tolerations: &At<'_>, before: &At<'_>, errors: &mut Errors)
     }
 }
 
-fn check_gates(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) {
+fn check_scheduling_gates(spec: &At<'_>, old_spec: &At<'_>, errors: &mut Errors) {
     for gate in spec.items("schedulingGates").map(|gate| gate.get("name")) {
-        if !before.items("schedulingGates").any(|old| old.get("name").value == gate.value) {
+        if !old_spec.items("schedulingGates").any(|old| old.get("name").value == gate.value) {
             let detail = format!(
                 "only deletion is allowed, but found new scheduling gate '{}'",
                 gate.text()
@@ -141,16 +149,17 @@ fn check_gates(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) {
 
 /// Allows a gated pod to tighten its node selector and node affinity, but not to loosen them.
 /// <https://kubernetes.io/docs/concepts/scheduling-eviction/pod-scheduling-readiness/#mutable-pod-scheduling-directives>
-fn check_placement(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) {
+fn check_scheduling_directives(spec: &At<'_>, old_spec: &At<'_>, errors: &mut Errors) {
     let selector = spec.get("nodeSelector");
-    if before.members("nodeSelector").any(|(key, old)| selector.value.get(key) != Some(old.value)) {
+    if old_spec.members("nodeSelector").any(|(key, old)| selector.value.get(key) != Some(old.value))
+    {
         selector.invalid(
             "only additions to spec.nodeSelector are allowed (no mutations or deletions)",
             errors,
         );
     }
-    let terms = spec.get(TERMS);
-    let old = before.get(TERMS);
+    let terms = spec.get(REQUIRED_NODE_TERMS_PATH);
+    let old = old_spec.get(REQUIRED_NODE_TERMS_PATH);
     if !old.is_empty() && old.len() != terms.len() {
         let detail = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
         return errors.push(FieldError::invalid_as(
@@ -163,16 +172,16 @@ fn check_placement(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) {
     for (term, old) in terms.each().zip(old.each()) {
         let lists =
             ["matchExpressions", "matchFields"].map(|field| (term.get(field), old.get(field)));
-        let grows = lists.iter().all(|(new, old)| {
+        let only_appends = lists.iter().all(|(new, old)| {
             new.each()
                 .take(old.len())
                 .map(|requirement| requirement.value)
                 .eq(old.each().map(|requirement| requirement.value))
         });
         // An empty term matches no nodes, so adding a requirement would loosen it.
-        let was_none = lists.iter().all(|(_, old)| old.is_empty())
+        let fills_empty_term = lists.iter().all(|(_, old)| old.is_empty())
             && lists.iter().any(|(new, _)| !new.is_empty());
-        if !grows || was_none {
+        if !only_appends || fills_empty_term {
             let detail = "only additions are allowed (no mutations or deletions)";
             errors.push(FieldError::invalid_as(
                 "core.NodeSelectorTerm",
@@ -184,12 +193,12 @@ fn check_placement(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn restore_placement(rest: &mut Value, before: &Value) {
-    keep(rest, before, "nodeSelector");
-    let Some(spec) = rest.as_object_mut() else { return };
+fn restore_scheduling_directives(masked_spec: &mut Value, old_spec: &Value) {
+    keep(masked_spec, old_spec, "nodeSelector");
+    let Some(spec) = masked_spec.as_object_mut() else { return };
     let affinity = spec.entry("affinity").or_insert_with(|| json!({}));
-    keep(affinity, &before["affinity"], "nodeAffinity");
-    if *affinity == json!({}) && before.get("affinity").is_none() {
+    keep(affinity, &old_spec["affinity"], "nodeAffinity");
+    if *affinity == json!({}) && old_spec.get("affinity").is_none() {
         spec.remove("affinity");
     }
 }
@@ -273,9 +282,10 @@ mod tests {
             })
         };
         let old = pod(json!({"clusterTrustBundle": {"path": "ca", "optional": true}}));
-        let mut new = as_sent(&pod(json!({})));
-        let is_changed =
-            |new: &Value| validate(new, &old).iter().any(|error| error.detail.starts_with(CHANGED));
+        let mut new = normalize_stored_pod(&pod(json!({})));
+        let is_changed = |new: &Value| {
+            validate(new, &old).iter().any(|error| error.detail.starts_with(IMMUTABLE_SPEC_DETAIL))
+        };
         assert!(!is_changed(&new));
         new["spec"]["resources"]["limits"]["hugepages-2Mi"] = json!("8Mi");
         assert!(is_changed(&new));
@@ -289,15 +299,15 @@ mod tests {
         });
         let mut new = old.clone();
         new["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "x", "other": "y"});
-        let wanted = "metadata.annotations[kubernetes.io/config.mirror]: Forbidden: may not add \
+        let expected = "metadata.annotations[kubernetes.io/config.mirror]: Forbidden: may not add \
                       mirror pod annotation";
-        assert!(validate(&new, &old).iter().any(|error| error.to_string() == wanted));
+        assert!(validate(&new, &old).iter().any(|error| error.to_string() == expected));
     }
 
     #[test]
     fn deadline_can_only_shrink_and_tolerations_cannot_be_removed() {
-        let none = Vec::<String>::new();
-        assert_eq!(fields(json!({"activeDeadlineSeconds": 30}), false), none);
+        let no_errors = Vec::<String>::new();
+        assert_eq!(fields(json!({"activeDeadlineSeconds": 30}), false), no_errors);
         assert_eq!(
             fields(json!({"activeDeadlineSeconds": 90}), false),
             ["spec.activeDeadlineSeconds"]
@@ -310,7 +320,7 @@ mod tests {
         });
         assert_eq!(
             fields(json!({"tolerations": [tolerated, {"operator": "Exists"}]}), false),
-            none
+            no_errors
         );
         assert_eq!(
             fields(json!({"tolerations": [{"operator": "Exists"}]}), false),

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{
     annotations, containers, environment, placement, requirements, resources, security,
-    volumes::{self, Holder},
+    volumes::{self, SpecOwner},
 };
 use crate::{
     check::{At, Errors, validate},
@@ -19,12 +19,13 @@ use crate::{
 const RESTART_POLICIES: &[&str] = &["Always", "OnFailure", "Never"];
 const DNS_POLICIES: &[&str] = &["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
 /// Maximum `activeDeadlineSeconds`.
-pub(super) const DEADLINE_MAX: i64 = 2_147_483_647;
+pub(super) const ACTIVE_DEADLINE_SECONDS_MAX: i64 = 2_147_483_647;
 /// The kernel's limit on hostname length.
 const HOSTNAME_BYTES_MAX: usize = 64;
-/// Resolver limits: the number of nameservers, the number of search domains, and the total length
-/// of the search list.
-const DNS_MAX: (usize, usize, usize) = (3, 32, 2048);
+const DNS_NAMESERVERS_MAX: usize = 3;
+const DNS_SEARCH_PATHS_MAX: usize = 32;
+/// Maximum length of the search list, including the spaces between its domains.
+const DNS_SEARCH_LIST_BYTES_MAX: usize = 2048;
 
 /// Validation shared by create and update.
 #[must_use]
@@ -32,7 +33,7 @@ pub fn validate_pod(pod: &Value) -> Vec<FieldError> {
     let spec = At::root(pod).get("spec");
     let mut errors = Errors::new();
     annotations::check(&At::root(pod).get("metadata.annotations"), &spec, &mut errors);
-    check_spec(&spec, Holder { name: meta::name(pod), is_pod: true }, &mut errors);
+    check_spec(&spec, SpecOwner { name: meta::name(pod), is_pod: true }, &mut errors);
     if spec.get("serviceAccountName").is_empty() {
         let sources = spec.items("volumes").flat_map(|volume| volume.items("projected.sources"));
         for token in sources.map(|source| source.get("serviceAccountToken")).filter(At::is_set) {
@@ -45,8 +46,9 @@ pub fn validate_pod(pod: &Value) -> Vec<FieldError> {
         containers::check_image(&container, &mut errors);
     }
     if annotations::is_mirror(pod) {
-        let refuse = |_| FieldError::forbidden("[]", "static pods do not support resource claims");
-        errors.extend(spec.items("resourceClaims").map(refuse));
+        let to_error =
+            |_| FieldError::forbidden("[]", "static pods do not support resource claims");
+        errors.extend(spec.items("resourceClaims").map(to_error));
     }
     errors
 }
@@ -54,11 +56,11 @@ pub fn validate_pod(pod: &Value) -> Vec<FieldError> {
 /// Validates an updated pod. Errors that the old pod also has are ignored, so that stricter rules
 /// do not block unrelated changes.
 #[must_use]
-pub fn validate_changed_pod(new: &Value, old: &Value) -> Vec<FieldError> {
+pub fn validate_with_ratcheting(new: &Value, old: &Value) -> Vec<FieldError> {
     let mut errors = validate_pod(new);
     if !errors.is_empty() {
-        let known = validate_pod(old);
-        errors.retain(|error| !known.contains(error));
+        let old_errors = validate_pod(old);
+        errors.retain(|error| !old_errors.contains(error));
     }
     errors
 }
@@ -79,12 +81,12 @@ pub fn validate_new_pod(pod: &Value) -> Vec<FieldError> {
     errors
 }
 
-fn check_spec(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
-    let volumes = volumes::check(spec, holder, errors);
+fn check_spec(spec: &At<'_>, owner: SpecOwner<'_>, errors: &mut Errors) {
+    let volumes = volumes::check(spec, owner, errors);
     let claims = check_claims(spec, errors);
-    containers::check(&containers::Pod { spec, volumes, claims: claims.clone() }, errors);
+    containers::check(&containers::PodContext { spec, volumes, claims: claims.clone() }, errors);
     resources::check(spec, &claims, errors);
-    check_host_network(spec, holder, errors);
+    check_host_network(spec, owner, errors);
     spec.get("restartPolicy").one_of(RESTART_POLICIES, errors);
     spec.get("dnsPolicy").one_of(DNS_POLICIES, errors);
     validate::labels(spec.value.get("nodeSelector"), &spec.path.field("nodeSelector"), errors);
@@ -93,16 +95,22 @@ fn check_spec(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
     check_dns(spec, errors);
     spec.items("readinessGates")
         .for_each(|gate| gate.get("conditionType").validate_with(names::qualified_name, errors));
-    check_gates(spec, errors);
-    placement::check_spread(spec, errors);
+    check_scheduling_gates(spec, errors);
+    placement::check_topology_spread(spec, errors);
     security::check_host_processes(spec, errors);
     security::check_user_namespace(spec, errors);
     check_hostname(spec, errors);
     spec.get("serviceAccountName").named(names::dns_subdomain, errors);
     spec.get("nodeName").named(names::dns_subdomain, errors);
     let deadline = spec.get("activeDeadlineSeconds");
-    if deadline.number().is_some_and(|seconds| !(1..=DEADLINE_MAX).contains(&seconds)) {
-        deadline.invalid(format!("must be between 1 and {DEADLINE_MAX}, inclusive"), errors);
+    if deadline
+        .number()
+        .is_some_and(|seconds| !(1..=ACTIVE_DEADLINE_SECONDS_MAX).contains(&seconds))
+    {
+        deadline.invalid(
+            format!("must be between 1 and {ACTIVE_DEADLINE_SECONDS_MAX}, inclusive"),
+            errors,
+        );
     }
     for field in ["hostname", "subdomain"] {
         spec.get(field).named(names::dns_label, errors);
@@ -124,8 +132,13 @@ fn check_spec(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
     }
     let overhead = json!({"limits": spec.get("overhead").value});
     let overhead = At::new(&overhead, spec.get("overhead").path);
-    requirements::check(&overhead, &BTreeSet::new(), requirements::of_container, errors);
-    security::check_system(spec, errors);
+    requirements::check(
+        &overhead,
+        &BTreeSet::new(),
+        requirements::check_container_resource_name,
+        errors,
+    );
+    security::check_os(spec, errors);
     environment::check_file_volumes(spec, errors);
 }
 
@@ -133,8 +146,9 @@ fn check_spec(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
 fn check_claims<'a>(spec: &At<'a>, errors: &mut Errors) -> BTreeSet<&'a str> {
     let mut names = BTreeSet::new();
     for claim in spec.items("resourceClaims") {
-        let [name, own, template] = ["name", "resourceClaimName", "resourceClaimTemplateName"]
-            .map(|field| claim.get(field));
+        let [name, claim_name, template] =
+            ["name", "resourceClaimName", "resourceClaimTemplateName"]
+                .map(|field| claim.get(field));
         if name.must_be_set(errors) {
             if names.insert(name.text()) {
                 name.validate_with(names::dns_label, errors)
@@ -142,27 +156,27 @@ fn check_claims<'a>(spec: &At<'a>, errors: &mut Errors) -> BTreeSet<&'a str> {
                 name.duplicate(errors)
             }
         }
-        let shown = json!({
+        let bad_value = json!({
             "Name": name.text(),
-            "ResourceClaimName": own.value,
+            "ResourceClaimName": claim_name.value,
             "ResourceClaimTemplateName": template.value,
         });
-        match (own.is_set(), template.is_set()) {
+        match (claim_name.is_set(), template.is_set()) {
             (true, true) => {
                 let detail = "at most one of `resourceClaimName` or `resourceClaimTemplateName` \
                               may be specified";
-                claim.quote(&shown, detail, errors);
+                claim.quote(&bad_value, detail, errors);
             }
             (false, false) => {
                 claim.quote(
-                    &shown,
+                    &bad_value,
                     "must specify one of: `resourceClaimName`, `resourceClaimTemplateName`",
                     errors,
                 );
             }
             _ => {}
         }
-        for reference in [own, template].iter().filter(|reference| reference.is_set()) {
+        for reference in [claim_name, template].iter().filter(|reference| reference.is_set()) {
             reference.validate_with(names::dns_subdomain, errors);
         }
     }
@@ -170,16 +184,16 @@ fn check_claims<'a>(spec: &At<'a>, errors: &mut Errors) -> BTreeSet<&'a str> {
 }
 
 /// With `hostNetwork`, requires `hostPort` to equal `containerPort`.
-fn check_host_network(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
+fn check_host_network(spec: &At<'_>, owner: SpecOwner<'_>, errors: &mut Errors) {
     if *spec.get("hostNetwork").value != json!(true) {
         return;
     }
     for port in spec.items("containers").flat_map(|container| container.items("ports")) {
-        let [host, inside] =
+        let [host_port, container_port] =
             ["hostPort", "containerPort"].map(|field| port.get(field).number().unwrap_or(0));
-        if (holder.is_pod || host != 0) && host != inside {
+        if (owner.is_pod || host_port != 0) && host_port != container_port {
             port.get("hostPort").quote(
-                &json!(host),
+                &json!(host_port),
                 "must match `containerPort` when `hostNetwork` is true",
                 errors,
             );
@@ -187,7 +201,7 @@ fn check_host_network(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
     }
 }
 
-fn check_gates(spec: &At<'_>, errors: &mut Errors) {
+fn check_scheduling_gates(spec: &At<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for gate in spec.items("schedulingGates") {
         let name = gate.get("name").with_path(&gate.path);
@@ -213,17 +227,22 @@ fn check_dns(spec: &At<'_>, errors: &mut Errors) {
             );
         }
     }
-    if servers.len() > DNS_MAX.0 {
-        servers.invalid(format!("must not have more than {} nameservers", DNS_MAX.0), errors);
+    if servers.len() > DNS_NAMESERVERS_MAX {
+        servers
+            .invalid(format!("must not have more than {DNS_NAMESERVERS_MAX} nameservers"), errors);
     }
     servers.each().for_each(|server| check_address(&server, errors));
-    if searches.len() > DNS_MAX.1 {
-        searches.invalid(format!("must not have more than {} search paths", DNS_MAX.1), errors);
+    if searches.len() > DNS_SEARCH_PATHS_MAX {
+        searches.invalid(
+            format!("must not have more than {DNS_SEARCH_PATHS_MAX} search paths"),
+            errors,
+        );
     }
-    if searches.each().map(|search| search.len() + 1).sum::<usize>() > DNS_MAX.2 + 1 {
+    if searches.each().map(|search| search.len() + 1).sum::<usize>() > DNS_SEARCH_LIST_BYTES_MAX + 1
+    {
         let detail = format!(
-            "must not have more than {} characters (including spaces) in the search list",
-            DNS_MAX.2
+            "must not have more than {DNS_SEARCH_LIST_BYTES_MAX} characters (including spaces) in \
+             the search list"
         );
         searches.invalid(detail, errors);
     }
@@ -257,19 +276,19 @@ fn check_hostname(spec: &At<'_>, errors: &mut Errors) {
 pub fn validate_template(template: &Value, path: &str) -> Vec<FieldError> {
     let mut errors = Errors::new();
     // Kubernetes leaves `metadata` out of these paths.
-    let all = At::new(template, path)
+    let template_annotations = At::new(template, path)
         .get("metadata.annotations")
         .with_path(format!("{path}.annotations"));
     let spec = At::new(&template["spec"], format!("{path}.spec"));
     validate::labels(template.at("/metadata/labels"), &format!("{path}.labels"), &mut errors);
-    for key in all.value.as_object().into_iter().flatten().map(|(key, _)| key) {
+    for key in template_annotations.value.as_object().into_iter().flatten().map(|(key, _)| key) {
         names::qualified_name(&key.to_lowercase())
             .into_iter()
-            .for_each(|reason| all.quote(&json!(key), reason, &mut errors));
+            .for_each(|reason| template_annotations.quote(&json!(key), reason, &mut errors));
     }
-    annotations::check(&all, &spec, &mut errors);
-    check_spec(&spec, Holder { name: "", is_pod: false }, &mut errors);
-    annotations::check_profiles(&all, &spec, &mut errors);
+    annotations::check(&template_annotations, &spec, &mut errors);
+    check_spec(&spec, SpecOwner { name: "", is_pod: false }, &mut errors);
+    annotations::check_profiles(&template_annotations, &spec, &mut errors);
     if !spec.get("ephemeralContainers").is_empty() {
         spec.get("ephemeralContainers")
             .forbidden("ephemeral containers not allowed in pod template", &mut errors);
@@ -280,7 +299,7 @@ pub fn validate_template(template: &Value, path: &str) -> Vec<FieldError> {
 /// Validates the pod template of a long-running workload: `restartPolicy: Always` and no deadline.
 /// `kind` is the workload kind for error messages.
 #[must_use]
-pub fn validate_lasting_template(template: &Value, path: &str, kind: &str) -> Vec<FieldError> {
+pub fn validate_long_running_template(template: &Value, path: &str, kind: &str) -> Vec<FieldError> {
     let mut errors = validate_template(template, path);
     let spec = At::new(template, path).get("spec");
     let policy = spec.get("restartPolicy");
@@ -299,14 +318,14 @@ mod tests {
 
     #[test]
     fn validation_errors_include_field_paths() {
-        let found = |spec: &Value| -> Vec<String> {
+        let errors_for = |spec: &Value| -> Vec<String> {
             validate_new_pod(&json!({"metadata": {"name": "p"}, "spec": spec}))
                 .iter()
                 .map(ToString::to_string)
                 .collect()
         };
         assert_eq!(
-            found(&json!({"containers": [{"name": "a", "image": "b"}]})),
+            errors_for(&json!({"containers": [{"name": "a", "image": "b"}]})),
             Vec::<String>::new()
         );
         for (spec, error) in [
@@ -371,9 +390,9 @@ mod tests {
                  \"Always\", \"OnFailure\", \"Never\"",
             ),
         ] {
-            let errors = found(&spec);
+            let errors = errors_for(&spec);
             assert!(
-                errors.iter().any(|found| found.starts_with(error)),
+                errors.iter().any(|actual| actual.starts_with(error)),
                 "{errors:?} lacks {error}"
             );
         }

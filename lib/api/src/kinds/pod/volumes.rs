@@ -53,7 +53,7 @@ const SOURCES: [&str; 30] = [
 
 /// The pod or template that contains the spec being validated.
 #[derive(Clone, Copy, Debug)]
-pub struct Holder<'a> {
+pub struct SpecOwner<'a> {
     /// The pod's name. Empty for a template or if no name is assigned yet.
     pub name: &'a str,
     /// False for a pod template.
@@ -61,49 +61,56 @@ pub struct Holder<'a> {
 }
 
 /// The volumes that passed validation, by name. Containers may reference only these.
-pub type Usable<'a> = BTreeMap<&'a str, At<'a>>;
+pub type ValidVolumes<'a> = BTreeMap<&'a str, At<'a>>;
 
 /// Validates the volumes and returns the valid ones.
-pub(super) fn check<'a>(spec: &At<'a>, holder: Holder<'_>, errors: &mut Errors) -> Usable<'a> {
-    let claim_of = |volume: &At<'_>| format!("{}-{}", holder.name, volume.get("name").text());
-    let is_ephemeral =
-        |volume: &At<'_>| !holder.name.is_empty() && volume.get("ephemeral").is_set();
-    let made: BTreeSet<String> =
-        spec.items("volumes").filter(is_ephemeral).map(|volume| claim_of(&volume)).collect();
-    let mut usable = Usable::new();
+pub(super) fn check<'a>(
+    spec: &At<'a>,
+    owner: SpecOwner<'_>,
+    errors: &mut Errors,
+) -> ValidVolumes<'a> {
+    let ephemeral_claim_name =
+        |volume: &At<'_>| format!("{}-{}", owner.name, volume.get("name").text());
+    let is_ephemeral = |volume: &At<'_>| !owner.name.is_empty() && volume.get("ephemeral").is_set();
+    let ephemeral_claims: BTreeSet<String> = spec
+        .items("volumes")
+        .filter(is_ephemeral)
+        .map(|volume| ephemeral_claim_name(&volume))
+        .collect();
+    let mut valid_volumes = ValidVolumes::new();
     for volume in spec.items("volumes") {
         let name = volume.get("name");
-        let mut own = Errors::new();
-        check_source(&volume, holder, &mut own);
+        let mut volume_errors = Errors::new();
+        check_source(&volume, owner, &mut volume_errors);
         if is_ephemeral(&volume) && !name.is_empty() {
-            let claim = claim_of(&volume);
+            let claim = ephemeral_claim_name(&volume);
             for reason in names::dns_subdomain(&claim) {
-                name.invalid(format!("PVC name {claim:?}: {reason}"), &mut own);
+                name.invalid(format!("PVC name {claim:?}: {reason}"), &mut volume_errors);
             }
         }
-        name.require_valid_name(names::dns_label, &mut own);
-        if usable.contains_key(name.text()) {
-            name.duplicate(&mut own);
+        name.require_valid_name(names::dns_label, &mut volume_errors);
+        if valid_volumes.contains_key(name.text()) {
+            name.duplicate(&mut volume_errors);
         }
-        if own.is_empty() {
-            usable.insert(name.text(), volume.clone());
+        if volume_errors.is_empty() {
+            valid_volumes.insert(name.text(), volume.clone());
         }
-        errors.append(&mut own);
+        errors.append(&mut volume_errors);
         let claim = volume.get("persistentVolumeClaim.claimName");
-        if made.contains(claim.text()) {
+        if ephemeral_claims.contains(claim.text()) {
             claim.invalid(
                 "must not reference a PVC that gets created for an ephemeral volume",
                 errors,
             );
         }
     }
-    usable
+    valid_volumes
 }
 
-fn check_source(volume: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
-    let mut given =
+fn check_source(volume: &At<'_>, owner: SpecOwner<'_>, errors: &mut Errors) {
+    let mut set_sources =
         SOURCES.iter().map(|kind| (*kind, volume.get(kind))).filter(|(_, source)| source.is_set());
-    let Some((kind, source)) = given.next() else {
+    let Some((kind, source)) = set_sources.next() else {
         return volume.required("must specify a volume type", errors);
     };
     match kind {
@@ -115,15 +122,15 @@ fn check_source(volume: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
         }
         "secret" => {
             source.require_fields(&["secretName"], errors);
-            check_files(&source, errors);
+            check_key_projections(&source, errors);
         }
         "configMap" => {
             source.require_fields(&["name"], errors);
-            check_files(&source, errors);
+            check_key_projections(&source, errors);
         }
         "persistentVolumeClaim" => source.require_fields(&["claimName"], errors),
         "downwardAPI" => {
-            paths::mode(&source.get("defaultMode"), errors);
+            paths::check_mode(&source.get("defaultMode"), errors);
             // Kubernetes reports these errors at the source's path instead of the item's.
             source
                 .items("items")
@@ -138,7 +145,7 @@ fn check_source(volume: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
             }
         }
         "image" => {
-            if holder.is_pod {
+            if owner.is_pod {
                 source.require_fields(&["reference"], errors);
             }
             check_pull_policy(&source.get("pullPolicy"), errors);
@@ -153,38 +160,38 @@ fn check_source(volume: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
         }
         _ => sources::check(kind, &source, false, errors),
     }
-    sources::check_portal(
+    sources::check_iscsi_portal(
         volume.get("name").text(),
         &volume.get("iscsi"),
         &volume.get("name"),
         errors,
     );
-    for (kind, _) in given {
+    for (kind, _) in set_sources {
         volume
-            .get(sources::name_of_second(kind))
+            .get(sources::duplicate_source_field(kind))
             .forbidden("may not specify more than 1 volume type", errors);
     }
 }
 
-fn check_files(source: &At<'_>, errors: &mut Errors) {
-    paths::mode(&source.get("defaultMode"), errors);
-    source.items("items").for_each(|item| check_file(&item, errors));
+fn check_key_projections(source: &At<'_>, errors: &mut Errors) {
+    paths::check_mode(&source.get("defaultMode"), errors);
+    source.items("items").for_each(|item| check_key_to_path(&item, errors));
 }
 
 /// Validates a `KeyToPath` item.
-fn check_file(item: &At<'_>, errors: &mut Errors) {
+fn check_key_to_path(item: &At<'_>, errors: &mut Errors) {
     item.require_fields(&["key", "path"], errors);
-    paths::not_reserved(&item.get("path"), errors);
-    paths::mode(&item.get("mode"), errors);
+    paths::check_not_reserved(&item.get("path"), errors);
+    paths::check_mode(&item.get("mode"), errors);
 }
 
 fn check_downward_file(item: &At<'_>, errors: &mut Errors) {
     item.require_fields(&["path"], errors);
-    paths::not_reserved(&item.get("path"), errors);
+    paths::check_not_reserved(&item.get("path"), errors);
     let field = item.get("fieldRef");
     let resource = item.get("resourceFieldRef");
     if field.is_set() {
-        environment::check_field(&field, environment::FIELDS_OF_FILES, errors);
+        environment::check_field_ref(&field, environment::VOLUME_FIELD_PATHS, errors);
         if resource.is_set() {
             item.quote(
                 &json!("resource"),
@@ -193,50 +200,50 @@ fn check_downward_file(item: &At<'_>, errors: &mut Errors) {
             );
         }
     } else if resource.is_set() {
-        environment::check_resource(&resource, true, errors);
+        environment::check_resource_field_ref(&resource, true, errors);
     } else {
         item.required("one of fieldRef and resourceFieldRef is required", errors);
     }
-    paths::mode(&item.get("mode"), errors);
+    paths::check_mode(&item.get("mode"), errors);
 }
 
 /// Validates a projected volume, including path conflicts between its sources.
 fn check_projected(projected: &At<'_>, errors: &mut Errors) {
-    paths::mode(&projected.get("defaultMode"), errors);
-    let mut taken = BTreeSet::new();
-    let mut take = |path: &At<'_>, quoted: &str, errors: &mut Errors| {
-        if !path.is_empty() && !taken.insert(path.text().to_owned()) {
-            projected.quote(&json!(quoted), "conflicting duplicate paths", errors);
+    paths::check_mode(&projected.get("defaultMode"), errors);
+    let mut seen_paths = BTreeSet::new();
+    let mut record_path = |path: &At<'_>, bad_value: &str, errors: &mut Errors| {
+        if !path.is_empty() && !seen_paths.insert(path.text().to_owned()) {
+            projected.quote(&json!(bad_value), "conflicting duplicate paths", errors);
         }
     };
     for source in projected.items("sources") {
-        let mut given = 0;
-        for named in ["secret", "configMap"]
+        let mut source_count = 0;
+        for reference in ["secret", "configMap"]
             .map(|kind| source.get(kind))
             .iter()
-            .filter(|named| named.is_set())
+            .filter(|reference| reference.is_set())
         {
-            given += 1;
-            named.require_fields(&["name"], errors);
-            for item in named.items("items") {
-                check_file(&item, errors);
-                take(&item.get("path"), named.get("name").text(), errors);
+            source_count += 1;
+            reference.require_fields(&["name"], errors);
+            for item in reference.items("items") {
+                check_key_to_path(&item, errors);
+                record_path(&item.get("path"), reference.get("name").text(), errors);
             }
         }
         let downward = source.get("downwardAPI");
         let token = source.get("serviceAccountToken");
         if downward.is_set() {
-            given += 1;
+            source_count += 1;
             for item in downward.items("items") {
                 check_downward_file(&item.with_path(&downward.path), errors);
-                take(&item.get("path"), item.get("path").text(), errors);
+                record_path(&item.get("path"), item.get("path").text(), errors);
             }
         }
         if token.is_set() {
-            given += 1;
+            source_count += 1;
             check_token(&token, projected, errors);
         }
-        if given > 1 {
+        if source_count > 1 {
             source.forbidden("may not specify more than 1 volume type per source", errors);
         }
     }
@@ -244,9 +251,9 @@ fn check_projected(projected: &At<'_>, errors: &mut Errors) {
 
 fn check_token(token: &At<'_>, projected: &At<'_>, errors: &mut Errors) {
     let path = token.get("path").with_path(projected.path.field("path"));
-    service_account::check_token_life(&token.get("expirationSeconds"), errors);
+    service_account::check_token_expiration(&token.get("expirationSeconds"), errors);
     if path.must_be_set(errors) {
-        paths::not_reserved(&path, errors);
+        paths::check_not_reserved(&path, errors);
     }
 }
 
@@ -257,11 +264,11 @@ mod tests {
 
     #[test]
     fn volume_source_errors_match_kubernetes() {
-        let first = |mut volume: Value| {
+        let first_error = |mut volume: Value| {
             volume["name"] = json!("v");
             let spec = json!({ "volumes": [volume] });
             let mut errors = Vec::new();
-            check(&At::new(&spec, "spec"), Holder { name: "pod", is_pod: true }, &mut errors);
+            check(&At::new(&spec, "spec"), SpecOwner { name: "pod", is_pod: true }, &mut errors);
             errors.first().map(ToString::to_string).unwrap_or_default()
         };
         let at = "spec.volumes[0]";
@@ -308,7 +315,7 @@ mod tests {
             ),
             (json!({"emptyDir": {}}), String::new()),
         ] {
-            assert_eq!(first(volume), error);
+            assert_eq!(first_error(volume), error);
         }
     }
 }

@@ -11,15 +11,15 @@ use super::{overlaps, profiles};
 use crate::{
     check::At,
     kinds::warnings::{
-        OLD_VOLUMES, check_form, check_node_term, check_whole_bytes, of_claim_spec,
-        old_annotations, old_label,
+        DEPRECATED_VOLUMES, check_canonical_ip, check_deprecated_annotations,
+        check_fractional_bytes, check_node_term, for_pvc_spec, node_label_deprecation,
     },
     names,
     object::meta,
 };
 
 /// Annotations superseded by fields, with their warnings.
-const OLD_ANNOTATIONS: [(&str, &str); 3] = [
+const DEPRECATED_ANNOTATIONS: [(&str, &str); 3] = [
     (
         "scheduler.alpha.kubernetes.io/critical-pod",
         "non-functional in v1.16+; use the \"priorityClassName\" field instead",
@@ -38,13 +38,16 @@ const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
 /// Warnings for a workload's name and for its pod template at `path`.
 #[must_use]
-pub fn of_workload(object: &Value, old: Option<&Value>, path: &str) -> Vec<String> {
-    of_name(object, old).into_iter().chain(of_template(&At::root(object).get(path))).collect()
+pub fn for_workload(object: &Value, old: Option<&Value>, path: &str) -> Vec<String> {
+    for_workload_name(object, old)
+        .into_iter()
+        .chain(for_pod_template(&At::root(object).get(path)))
+        .collect()
 }
 
 /// Warns if a new workload's name, which prefixes its pod names, is not a DNS label.
 #[must_use]
-pub fn of_name(object: &Value, old: Option<&Value>) -> Option<String> {
+pub fn for_workload_name(object: &Value, old: Option<&Value>) -> Option<String> {
     let reasons = names::dns_label(meta::name(object));
     (old.is_none() && !reasons.is_empty()).then(|| {
         let list = reasons.join(" ");
@@ -57,86 +60,88 @@ pub fn of_name(object: &Value, old: Option<&Value>) -> Option<String> {
 
 /// Warnings for a new pod.
 #[must_use]
-pub(super) fn of_pod(pod: &Value) -> Vec<String> {
+pub(super) fn for_pod(pod: &Value) -> Vec<String> {
     let reasons = names::dns_label(meta::name(pod));
-    let own = (!reasons.is_empty()).then(|| {
+    let name_warning = (!reasons.is_empty()).then(|| {
         let list = reasons.join(" ");
         format!(
             "metadata.name: this is used in the Pod's hostname, which can result in surprising \
              behavior; a DNS label is recommended: [{list}]"
         )
     });
-    own.into_iter().chain(of_template(&At::root(pod))).collect()
+    name_warning.into_iter().chain(for_pod_template(&At::root(pod))).collect()
 }
 
 /// Warnings shared by pods and pod templates.
 #[must_use]
-pub fn of_template(holder: &At<'_>) -> Vec<String> {
-    let spec = holder.get("spec");
-    let mut found = Vec::new();
-    check_places(&spec, &mut found);
-    old_annotations(holder, &OLD_ANNOTATIONS, &mut found);
+pub fn for_pod_template(pod_or_template: &At<'_>) -> Vec<String> {
+    let spec = pod_or_template.get("spec");
+    let mut warnings = Vec::new();
+    check_node_constraints(&spec, &mut warnings);
+    check_deprecated_annotations(pod_or_template, &DEPRECATED_ANNOTATIONS, &mut warnings);
     for volume in spec.items("volumes") {
-        for (_, shown, since) in
-            OLD_VOLUMES.iter().filter(|(source, ..)| volume.get(source).is_set())
-        {
-            found.push(format!("{}: {since}", volume.get(shown).path));
+        for source in DEPRECATED_VOLUMES.iter().filter(|source| volume.get(source.field).is_set()) {
+            warnings.push(format!("{}: {}", volume.get(source.reported_field).path, source.notice));
         }
-        found.extend(of_claim_spec(&volume.get("ephemeral.volumeClaimTemplate.spec")));
+        warnings.extend(for_pvc_spec(&volume.get("ephemeral.volumeClaimTemplate.spec")));
     }
-    spec.items("volumes").for_each(|volume| overlaps::check(&volume, &mut found));
-    check_repeated(&spec, "hostAliases", "ip", &mut found);
-    check_repeated(&spec, "imagePullSecrets", "name", &mut found);
+    spec.items("volumes").for_each(|volume| overlaps::check(&volume, &mut warnings));
+    check_duplicates(&spec, "hostAliases", "ip", &mut warnings);
+    check_duplicates(&spec, "imagePullSecrets", "name", &mut warnings);
     for name in spec.items("imagePullSecrets").map(|secret| secret.get("name")).filter(At::is_empty)
     {
-        found.push(format!("{}: invalid empty name \"\"", name.path));
+        warnings.push(format!("{}: invalid empty name \"\"", name.path));
     }
-    check_bytes(&spec, "overhead", &mut found);
-    profiles::check(holder, &mut found);
+    check_byte_quantities(&spec, "overhead", &mut warnings);
+    profiles::check(pod_or_template, &mut warnings);
     let containers = || {
         ["initContainers", "containers", "ephemeralContainers"]
             .into_iter()
             .flat_map(|list| spec.items(list))
     };
     for container in containers() {
-        check_bytes(&container, "resources.limits", &mut found);
-        check_bytes(&container, "resources.requests", &mut found);
-        check_variables(&container, &mut found);
+        check_byte_quantities(&container, "resources.limits", &mut warnings);
+        check_byte_quantities(&container, "resources.requests", &mut warnings);
+        check_duplicate_env(&container, &mut warnings);
     }
-    check_ports(containers().flat_map(|container| container.items("ports")).collect(), &mut found);
-    let grace = spec.get("terminationGracePeriodSeconds");
-    if grace.number().is_some_and(|seconds| seconds < 0) {
-        found.push(format!(
+    check_ports(
+        containers().flat_map(|container| container.items("ports")).collect(),
+        &mut warnings,
+    );
+    let grace_period = spec.get("terminationGracePeriodSeconds");
+    if grace_period.number().is_some_and(|seconds| seconds < 0) {
+        warnings.push(format!(
             "{}: must be >= 0; negative values are invalid and will be treated as 1",
-            grace.path
+            grace_period.path
         ));
     }
-    check_selectors(&spec, &mut found);
+    check_pod_affinity_selectors(&spec, &mut warnings);
     let aliases = spec.items("hostAliases").map(|alias| alias.get("ip"));
     spec.items("dnsConfig.nameservers")
         .chain(aliases)
-        .for_each(|address| check_form(&address, &mut found));
-    found
+        .for_each(|address| check_canonical_ip(&address, &mut warnings));
+    warnings
 }
 
-fn check_places(spec: &At<'_>, found: &mut Vec<String>) {
+fn check_node_constraints(spec: &At<'_>, warnings: &mut Vec<String>) {
     for (key, at) in spec.members("nodeSelector") {
-        found.extend(old_label(key).map(|since| format!("{}: {since}", at.path)));
+        warnings.extend(node_label_deprecation(key).map(|notice| format!("{}: {notice}", at.path)));
     }
     let affinity = spec.get("affinity.nodeAffinity");
     let required = affinity.get(REQUIRED).items("nodeSelectorTerms");
-    required.for_each(|term| check_node_term(&term, false, found));
+    required.for_each(|term| check_node_term(&term, false, warnings));
     affinity
         .items(PREFERRED)
-        .for_each(|term| check_node_term(&term.get("preference"), true, found));
+        .for_each(|term| check_node_term(&term.get("preference"), true, warnings));
     for constraint in spec.items("topologySpreadConstraints") {
         let key = constraint.get("topologyKey");
         let selector = constraint.get("labelSelector");
-        found.extend(
-            old_label(key.text()).map(|since| format!("{}: {} is {since}", key.path, key.text())),
+        warnings.extend(
+            node_label_deprecation(key.text())
+                .map(|notice| format!("{}: {} is {notice}", key.path, key.text())),
         );
         if selector.is_absent() {
-            found.push(format!(
+            warnings.push(format!(
                 "{}: a null labelSelector results in matching no pod",
                 selector.path
             ));
@@ -144,7 +149,7 @@ fn check_places(spec: &At<'_>, found: &mut Vec<String>) {
     }
 }
 
-fn check_selectors(spec: &At<'_>, found: &mut Vec<String>) {
+fn check_pod_affinity_selectors(spec: &At<'_>, warnings: &mut Vec<String>) {
     for kind in ["podAffinity", "podAntiAffinity"].map(|kind| spec.get("affinity").get(kind)) {
         let preferred = kind.items(PREFERRED).map(|preference| preference.get("podAffinityTerm"));
         for selector in kind
@@ -153,7 +158,7 @@ fn check_selectors(spec: &At<'_>, found: &mut Vec<String>) {
             .map(|term| term.get("labelSelector"))
             .filter(At::is_absent)
         {
-            found.push(format!(
+            warnings.push(format!(
                 "{}: a null labelSelector results in matching no pod",
                 selector.path
             ));
@@ -161,34 +166,35 @@ fn check_selectors(spec: &At<'_>, found: &mut Vec<String>) {
     }
 }
 
-fn check_repeated(spec: &At<'_>, list: &str, field: &str, found: &mut Vec<String>) {
+fn check_duplicates(spec: &At<'_>, list: &str, field: &str, warnings: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     for item in spec.items(list).map(|item| item.get(field)) {
         if !seen.insert(item.text()) {
-            found.push(format!("{}: duplicate {field} {:?}", item.path, item.text()));
+            warnings.push(format!("{}: duplicate {field} {:?}", item.path, item.text()));
         }
     }
 }
 
-fn check_bytes(holder: &At<'_>, field: &str, found: &mut Vec<String>) {
-    let amounts =
-        holder.members(field).filter(|(name, _)| matches!(*name, "memory" | "ephemeral-storage"));
-    amounts.for_each(|(_, amount)| check_whole_bytes(&amount, found));
+fn check_byte_quantities(pod_or_template: &At<'_>, field: &str, warnings: &mut Vec<String>) {
+    let amounts = pod_or_template
+        .members(field)
+        .filter(|(name, _)| matches!(*name, "memory" | "ephemeral-storage"));
+    amounts.for_each(|(_, amount)| check_fractional_bytes(&amount, warnings));
 }
 
 /// Warns about a duplicate environment variable, unless it extends the earlier value through
 /// `$(NAME)`.
-fn check_variables(container: &At<'_>, found: &mut Vec<String>) {
+fn check_duplicate_env(container: &At<'_>, warnings: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     for variable in container.items("env") {
         let name = variable.get("name").text();
         let value = variable.get("value").text();
-        let builds_on = |before: &str| {
-            variable.get("valueFrom").is_absent() && value != before && value.contains(before)
+        let extends = |reference: &str| {
+            variable.get("valueFrom").is_absent() && value != reference && value.contains(reference)
         };
-        if !seen.insert(name) && !builds_on(&format!("$({name})")) {
+        if !seen.insert(name) && !extends(&format!("$({name})")) {
             let detail = "which may be dropped when using apply";
-            found.push(format!(
+            warnings.push(format!(
                 "{}: hides previous definition of {name:?}, {detail}",
                 variable.path
             ));
@@ -196,46 +202,48 @@ fn check_variables(container: &At<'_>, found: &mut Vec<String>) {
     }
 }
 
-fn check_ports(ports: Vec<At<'_>>, found: &mut Vec<String>) {
+fn check_ports(ports: Vec<At<'_>>, warnings: &mut Vec<String>) {
     let number = |port: &At<'_>, field: &str| port.get(field).number().unwrap_or(0);
     for (index, port) in ports.iter().enumerate() {
         let address = port.get("hostIP").text();
-        let host = number(port, "hostPort");
-        let inside = number(port, "containerPort");
+        let host_port = number(port, "hostPort");
+        let container_port = number(port, "containerPort");
         let protocol = port.get("protocol").text();
-        if !address.is_empty() && host == 0 {
+        if !address.is_empty() && host_port == 0 {
             let name = port.get("name").text();
-            let shown = format!(
-                "{{Name:{name} HostPort:0 ContainerPort:{inside} Protocol:{protocol} \
+            let printed = format!(
+                "{{Name:{name} HostPort:0 ContainerPort:{container_port} Protocol:{protocol} \
                  HostIP:{address}}}"
             );
-            found.push(format!("{}: hostIP set without hostPort: {shown}", port.path));
+            warnings.push(format!("{}: hostIP set without hostPort: {printed}", port.path));
         }
-        let same = |other: &&At<'_>| {
-            number(other, "containerPort") == inside && other.get("protocol").text() == protocol
+        let is_same_port = |other: &&At<'_>| {
+            number(other, "containerPort") == container_port
+                && other.get("protocol").text() == protocol
         };
-        for other in ports[..index].iter().filter(same) {
+        for other in ports[..index].iter().filter(is_same_port) {
             let other_address = other.get("hostIP").text();
-            let other_host = number(other, "hostPort");
-            let what = if address == other_address && host == other_host {
+            let other_host_port = number(other, "hostPort");
+            let conflict = if address == other_address && host_port == other_host_port {
                 "duplicate"
-            } else if host == 0 || other_host == 0 {
+            } else if host_port == 0 || other_host_port == 0 {
                 "overlapping"
-            } else if host == other_host && address.is_empty() != other_address.is_empty() {
+            } else if host_port == other_host_port && address.is_empty() != other_address.is_empty()
+            {
                 "dangerously ambiguous"
             } else {
                 continue;
             };
-            found.push(format!("{}: {what} port definition with {}", port.path, other.path));
+            warnings.push(format!("{}: {conflict} port definition with {}", port.path, other.path));
         }
     }
-    let mut named = BTreeMap::new();
+    let mut first_path_by_name = BTreeMap::new();
     for port in ports.iter().filter(|port| !port.get("name").is_empty()) {
         let name = port.get("name").text();
-        let first: &str = named.entry(name).or_insert(&*port.path);
+        let first: &str = first_path_by_name.entry(name).or_insert(&*port.path);
         if first != &*port.path {
             let detail = format!("services and probes that select ports by name will use {first}");
-            found.push(format!(
+            warnings.push(format!(
                 "{}: duplicate port name {name:?} with {first}, {detail}",
                 port.path
             ));
@@ -272,7 +280,7 @@ mod tests {
             },
         });
         assert_eq!(
-            of_pod(&pod),
+            for_pod(&pod),
             [
                 "metadata.name: this is used in the Pod's hostname, which can result in \
                  surprising behavior; a DNS label is recommended: [must not contain dots]",

@@ -25,8 +25,9 @@ pub static POD_DISRUPTION_BUDGET: Kind = Kind {
     },
     validate: |object, errors| {
         let spec = At::root(object).get("spec");
-        let [least, most] = ["minAvailable", "maxUnavailable"].map(|field| spec.get(field));
-        if least.is_set() && most.is_set() {
+        let [min_available, max_unavailable] =
+            ["minAvailable", "maxUnavailable"].map(|field| spec.get(field));
+        if min_available.is_set() && max_unavailable.is_set() {
             let detail = "minAvailable and maxUnavailable cannot be both set";
             errors.push(FieldError::invalid_as(
                 "policy.PodDisruptionBudgetSpec",
@@ -35,7 +36,7 @@ pub static POD_DISRUPTION_BUDGET: Kind = Kind {
                 detail,
             ));
         }
-        for count in [least, most] {
+        for count in [min_available, max_unavailable] {
             count.int_or_percent(errors);
             count.at_most_100_percent(errors);
         }
@@ -75,7 +76,7 @@ pub static POD_DISRUPTION_BUDGET: Kind = Kind {
             age(object, now),
         ]
     },
-    ..Kind::COUNTED_WITH_STATUS
+    ..Kind::WITH_GENERATION_AND_STATUS
 };
 
 #[cfg(test)]
@@ -87,12 +88,12 @@ mod tests {
     fn min_available_and_max_unavailable_are_exclusive_and_bounded() {
         let budget = |spec: Value| json!({"metadata": {"name": "a"}, "spec": spec});
         assert_eq!(POD_DISRUPTION_BUDGET.validate(&budget(json!({"minAvailable": "50%"}))), vec![]);
-        for wrong in [
+        for invalid in [
             json!({"minAvailable": 1, "maxUnavailable": 1}),
             json!({"minAvailable": "101%"}),
             json!({"maxUnavailable": -1}),
         ] {
-            assert_eq!(POD_DISRUPTION_BUDGET.validate(&budget(wrong)).len(), 1);
+            assert_eq!(POD_DISRUPTION_BUDGET.validate(&budget(invalid)).len(), 1);
         }
     }
 }

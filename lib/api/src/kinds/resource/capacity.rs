@@ -5,7 +5,7 @@
 
 use serde_json::json;
 
-use super::device::each;
+use super::device::check_list;
 use crate::{
     check::{At, Errors},
     field::FieldError,
@@ -13,109 +13,124 @@ use crate::{
 };
 
 /// Maximum number of `validValues` in a request policy.
-const CHOICES_MAX: usize = 10;
+const VALID_VALUES_MAX: usize = 10;
 
-fn amount(at: &At<'_>) -> Quantity {
+fn parse_quantity(at: &At<'_>) -> Quantity {
     at.text().parse().unwrap_or_default()
 }
 
-/// Validates a capacity's request policy. `is_shared` is the device's `allowMultipleAllocations`.
-pub(super) fn check(capacity: &At<'_>, is_shared: bool, errors: &mut Errors) {
+/// Validates a capacity's request policy. `allow_multiple_allocations` is a field of its device.
+pub(super) fn check(capacity: &At<'_>, allow_multiple_allocations: bool, errors: &mut Errors) {
     let policy = capacity.get("requestPolicy");
-    let whole = capacity.get("value");
+    let total = capacity.get("value");
     if policy.is_absent() {
         return;
     }
-    if !is_shared {
+    if !allow_multiple_allocations {
         return policy.forbidden("allowMultipleAllocations must be true", errors);
     }
-    let [usual, choices, range] =
+    let [default, valid_values, range] =
         ["default", "validValues", "validRange"].map(|field| policy.get(field));
-    match (!choices.is_empty(), range.is_set()) {
+    match (!valid_values.is_empty(), range.is_set()) {
         (true, true) => {
             let detail = "exactly one policy can be specified, cannot specify \"validValues\" and \
                           \"validRange\" at the same time";
             policy.forbidden(detail, errors);
         }
-        (true, false) if usual.is_absent() => {
-            usual.required("required when validValues is defined", errors)
+        (true, false) if default.is_absent() => {
+            default.required("required when validValues is defined", errors)
         }
-        (false, true) if usual.is_absent() => {
-            usual.required("required when validRange is defined", errors)
+        (false, true) if default.is_absent() => {
+            default.required("required when validRange is defined", errors)
         }
-        (true, false) => check_choices(&choices, &usual, &whole, errors),
-        (false, true) => check_range(&range, &usual, &whole, errors),
+        (true, false) => check_valid_values(&valid_values, &default, &total, errors),
+        (false, true) => check_valid_range(&range, &default, &total, errors),
         (false, false) => {}
     }
 }
 
-fn check_choices(choices: &At<'_>, usual: &At<'_>, whole: &At<'_>, errors: &mut Errors) {
-    let amounts: Vec<_> = choices.each().map(|choice| (amount(&choice), choice)).collect();
-    for pair in amounts.windows(2).filter(|pair| pair[0].0 > pair[1].0) {
-        pair[1].1.invalid("values must be sorted in ascending order", errors);
+fn check_valid_values(
+    valid_values: &At<'_>,
+    default: &At<'_>,
+    total: &At<'_>,
+    errors: &mut Errors,
+) {
+    let quantities: Vec<_> = valid_values
+        .each()
+        .map(|valid_value| (parse_quantity(&valid_value), valid_value))
+        .collect();
+    for ((previous, _), (current, valid_value)) in quantities.iter().zip(quantities.iter().skip(1))
+    {
+        if previous > current {
+            valid_value.invalid("values must be sorted in ascending order", errors);
+        }
     }
-    each(choices, CHOICES_MAX, errors, |choice, errors| {
-        if amount(choice) > amount(whole) {
-            choice
-                .invalid(format!("option is larger than capacity value: {}", whole.text()), errors);
+    check_list(valid_values, VALID_VALUES_MAX, errors, |valid_value, errors| {
+        if parse_quantity(valid_value) > parse_quantity(total) {
+            valid_value
+                .invalid(format!("option is larger than capacity value: {}", total.text()), errors);
         }
     });
-    if amounts.len() <= CHOICES_MAX {
-        for (index, (value, choice)) in amounts.iter().enumerate() {
-            if amounts[..index].iter().any(|(other, _)| other.whole() == value.whole()) {
-                errors.push(FieldError::duplicate(&choice.path, &json!(value.whole().to_string())));
+    if quantities.len() <= VALID_VALUES_MAX {
+        for (index, (value, valid_value)) in quantities.iter().enumerate() {
+            if quantities[..index].iter().any(|(other, _)| other.whole() == value.whole()) {
+                errors.push(FieldError::duplicate(
+                    &valid_value.path,
+                    &json!(value.whole().to_string()),
+                ));
             }
         }
     }
-    if amounts.len() > CHOICES_MAX || !amounts.iter().any(|(value, _)| *value == amount(usual)) {
-        choices.quote(
-            usual.value,
+    if quantities.len() > VALID_VALUES_MAX
+        || !quantities.iter().any(|(value, _)| *value == parse_quantity(default))
+    {
+        valid_values.quote(
+            default.value,
             "default value is not valid according to the requestPolicy",
             errors,
         );
     }
 }
 
-fn check_range(range: &At<'_>, usual: &At<'_>, whole: &At<'_>, errors: &mut Errors) {
-    let [least, most, step] = ["min", "max", "step"].map(|field| range.get(field));
-    if least.is_absent() {
-        return least.required("required when validRange is defined", errors);
+fn check_valid_range(range: &At<'_>, default: &At<'_>, total: &At<'_>, errors: &mut Errors) {
+    let [min, max, step] = ["min", "max", "step"].map(|field| range.get(field));
+    if min.is_absent() {
+        return min.required("required when validRange is defined", errors);
     }
-    if amount(&least) > amount(whole) {
-        least.invalid(format!("min is larger than capacity value: {}", whole.text()), errors);
+    if parse_quantity(&min) > parse_quantity(total) {
+        min.invalid(format!("min is larger than capacity value: {}", total.text()), errors);
     }
-    if amount(usual) < amount(&least) {
-        least.quote(usual.value, format!("default is less than min: {}", least.text()), errors);
+    if parse_quantity(default) < parse_quantity(&min) {
+        min.quote(default.value, format!("default is less than min: {}", min.text()), errors);
     }
-    if most.is_set() {
-        if amount(&least) > amount(&most) {
-            most.quote(least.value, format!("min is larger than max: {}", most.text()), errors);
+    if max.is_set() {
+        if parse_quantity(&min) > parse_quantity(&max) {
+            max.quote(min.value, format!("min is larger than max: {}", max.text()), errors);
         }
-        if amount(&most) > amount(whole) {
-            most.invalid(format!("max is larger than capacity value: {}", whole.text()), errors);
+        if parse_quantity(&max) > parse_quantity(total) {
+            max.invalid(format!("max is larger than capacity value: {}", total.text()), errors);
         }
-        if amount(usual) > amount(&most) {
-            most.quote(usual.value, format!("default is more than max: {}", most.text()), errors);
+        if parse_quantity(default) > parse_quantity(&max) {
+            max.quote(default.value, format!("default is more than max: {}", max.text()), errors);
         }
     }
     if step.is_set() {
-        let next = amount(&least) + amount(&step);
-        if next > amount(whole) {
-            let next =
-                if least.text().ends_with('i') { next.to_binary() } else { next.to_string() };
+        let next = parse_quantity(&min) + parse_quantity(&step);
+        if next > parse_quantity(total) {
+            let next = if min.text().ends_with('i') { next.to_binary() } else { next.to_string() };
             step.invalid(
-                format!("one step {next} is larger than capacity value: {}", whole.text()),
+                format!("one step {next} is larger than capacity value: {}", total.text()),
                 errors,
             );
         }
-        for value in [usual, &most].into_iter().filter(|value| value.is_set()) {
-            let beyond = amount(value).whole().saturating_sub(amount(&least).whole());
+        for value in [default, &max].into_iter().filter(|value| value.is_set()) {
+            let offset = parse_quantity(value).whole().saturating_sub(parse_quantity(&min).whole());
             // A zero step is reported as invalid. kube-apiserver panics on the division by zero.
-            if beyond.checked_rem(amount(&step).whole()) != Some(0) {
+            if offset.checked_rem(parse_quantity(&step).whole()) != Some(0) {
                 let detail = format!(
                     "value is not a multiple of a given step ({}) from ({})",
                     step.text(),
-                    least.text()
+                    min.text()
                 );
                 step.quote(value.value, detail, errors);
             }
@@ -137,10 +152,10 @@ mod tests {
             check(&At::new(&capacity, "c"), true, &mut errors);
             errors.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
-        let range = |least: &str, step: &str| {
+        let range = |min: &str, step: &str| {
             json!({
                 "default": "2Gi",
-                "validRange": {"min": least, "max": "8Gi", "step": step},
+                "validRange": {"min": min, "max": "8Gi", "step": step},
             })
         };
         assert_eq!(error_of(range("1Gi", "1Gi")), Vec::<String>::new());
@@ -148,7 +163,7 @@ mod tests {
             error_of(json!({"default": "1Gi", "validValues": ["1Gi", "2Gi"]})),
             Vec::<String>::new()
         );
-        for (policy, wanted) in [
+        for (policy, expected) in [
             (
                 json!({"validValues": ["1Gi"]}),
                 "c.requestPolicy.default: Required value: required when validValues is defined",
@@ -174,7 +189,7 @@ mod tests {
                  ascending order",
             ),
         ] {
-            assert_eq!(error_of(policy)[0], wanted);
+            assert_eq!(error_of(policy)[0], expected);
         }
         assert!(!error_of(range("1Gi", "0")).is_empty());
     }

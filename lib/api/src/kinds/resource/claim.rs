@@ -4,21 +4,24 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::device::{check_configuration, check_full_name, check_toleration, each, each_once};
+use super::device::{
+    check_configuration, check_fully_qualified_name, check_list, check_toleration,
+    check_unique_list,
+};
 use crate::{
     check::{At, Errors},
     device_selector::Selector,
-    kinds::common::{default, default_text, items_mut},
+    kinds::common::{default, default_if_empty, items_mut},
     names,
 };
 
 /// Maximum length of a list of requests, constraints, selectors or configurations.
 const ITEMS_MAX: usize = 32;
 /// Maximum number of subrequests in `firstAvailable`.
-const CHOICES_MAX: usize = 8;
+const SUBREQUESTS_MAX: usize = 8;
 const EXPRESSION_BYTES_MAX: usize = 10 * 1024;
-const NO_REQUEST: &str = "must be the name of a request in the claim or the name of a request and \
-                          a subrequest separated by '/'";
+const UNKNOWN_REQUEST_DETAIL: &str = "must be the name of a request in the claim or the name of a \
+                                      request and a subrequest separated by '/'";
 
 /// Defaults each request to exactly one device.
 pub(super) fn set_defaults(spec: &mut Value) {
@@ -33,7 +36,7 @@ pub(super) fn set_defaults(spec: &mut Value) {
 fn set_request_defaults(request: &mut Value) {
     items_mut(request, "/tolerations")
         .filter_map(Value::as_object_mut)
-        .for_each(|toleration| default_text(toleration, "operator", "Equal"));
+        .for_each(|toleration| default_if_empty(toleration, "operator", "Equal"));
     let Some(request) = request.as_object_mut() else { return };
     default(request, "allocationMode", "ExactCount");
     if request["allocationMode"] == "ExactCount" {
@@ -42,46 +45,54 @@ fn set_request_defaults(request: &mut Value) {
 }
 
 /// Maps request names to their subrequest names.
-pub(super) type Names<'a> = BTreeMap<&'a str, Vec<&'a str>>;
+pub(super) type RequestNames<'a> = BTreeMap<&'a str, Vec<&'a str>>;
 
-pub(super) fn names_of<'a>(devices: &At<'a>) -> Names<'a> {
-    let choices = |request: &At<'a>| {
-        request.items("firstAvailable").map(|choice| choice.get("name").text()).collect()
+pub(super) fn request_names<'a>(devices: &At<'a>) -> RequestNames<'a> {
+    let subrequests = |request: &At<'a>| {
+        request.items("firstAvailable").map(|subrequest| subrequest.get("name").text()).collect()
     };
     devices
         .items("requests")
-        .map(|request| (request.get("name").text(), choices(&request)))
+        .map(|request| (request.get("name").text(), subrequests(&request)))
         .collect()
 }
 
 pub(super) fn check(spec: &At<'_>, errors: &mut Errors) {
     let devices = spec.get("devices");
-    let names = names_of(&devices);
-    each_once(&devices.get("requests"), ITEMS_MAX, "name", errors, check_request);
-    each(&devices.get("constraints"), ITEMS_MAX, errors, |constraint, errors| {
+    let names = request_names(&devices);
+    check_unique_list(&devices.get("requests"), ITEMS_MAX, "name", errors, check_request);
+    check_list(&devices.get("constraints"), ITEMS_MAX, errors, |constraint, errors| {
         check_constraint(constraint, &names, errors)
     });
-    each(&devices.get("config"), ITEMS_MAX, errors, |configuration, errors| {
+    check_list(&devices.get("config"), ITEMS_MAX, errors, |configuration, errors| {
         check_references(&configuration.get("requests"), &names, errors);
         check_configuration(configuration, errors);
     });
 }
 
 fn check_request(request: &At<'_>, errors: &mut Errors) {
-    const ONE: &str = "exactly one of `exactly` or `firstAvailable` is required";
+    const EXACTLY_ONE_DETAIL: &str = "exactly one of `exactly` or `firstAvailable` is required";
     request.get("name").validate_with(names::dns_label, errors);
     let exactly = request.get("exactly");
-    let choices = request.get("firstAvailable");
-    match (exactly.is_set(), !choices.is_empty()) {
-        (false, false) => request.required(ONE, errors),
-        (true, true) => {
-            request.quote(&Value::Null, format!("{ONE}, but multiple fields are set"), errors)
-        }
+    let subrequests = request.get("firstAvailable");
+    match (exactly.is_set(), !subrequests.is_empty()) {
+        (false, false) => request.required(EXACTLY_ONE_DETAIL, errors),
+        (true, true) => request.quote(
+            &Value::Null,
+            format!("{EXACTLY_ONE_DETAIL}, but multiple fields are set"),
+            errors,
+        ),
         (true, false) => check_devices(&exactly, errors),
-        (false, true) => each_once(&choices, CHOICES_MAX, "name", errors, |choice, errors| {
-            choice.get("name").validate_with(names::dns_label, errors);
-            check_devices(choice, errors);
-        }),
+        (false, true) => check_unique_list(
+            &subrequests,
+            SUBREQUESTS_MAX,
+            "name",
+            errors,
+            |subrequest, errors| {
+                subrequest.get("name").validate_with(names::dns_label, errors);
+                check_devices(subrequest, errors);
+            },
+        ),
     }
 }
 
@@ -104,14 +115,14 @@ fn check_devices(request: &At<'_>, errors: &mut Errors) {
     request.items("tolerations").for_each(|toleration| check_toleration(&toleration, errors));
 }
 
-fn check_constraint(constraint: &At<'_>, names: &Names<'_>, errors: &mut Errors) {
+fn check_constraint(constraint: &At<'_>, names: &RequestNames<'_>, errors: &mut Errors) {
     check_references(&constraint.get("requests"), names, errors);
-    let [same, different] =
+    let [match_attribute, distinct_attribute] =
         ["matchAttribute", "distinctAttribute"].map(|field| constraint.get(field));
-    if same.is_set() {
-        check_full_name(&same, errors);
-    } else if different.is_set() {
-        check_full_name(&different, errors);
+    if match_attribute.is_set() {
+        check_fully_qualified_name(&match_attribute, errors);
+    } else if distinct_attribute.is_set() {
+        check_fully_qualified_name(&distinct_attribute, errors);
     } else {
         let detail = "exactly one of \"matchAttribute\" or \"distinctAttribute\" is required, but \
                       multiple fields are set";
@@ -120,30 +131,32 @@ fn check_constraint(constraint: &At<'_>, names: &Names<'_>, errors: &mut Errors)
 }
 
 /// Validates the request names that a constraint or configuration refers to.
-pub(super) fn check_references(requests: &At<'_>, names: &Names<'_>, errors: &mut Errors) {
-    each_once(requests, ITEMS_MAX, "", errors, |reference, errors| {
+pub(super) fn check_references(requests: &At<'_>, names: &RequestNames<'_>, errors: &mut Errors) {
+    check_unique_list(requests, ITEMS_MAX, "", errors, |reference, errors| {
         check_reference(reference, names, errors)
     });
 }
 
-pub(super) fn check_reference(reference: &At<'_>, names: &Names<'_>, errors: &mut Errors) {
+pub(super) fn check_reference(reference: &At<'_>, names: &RequestNames<'_>, errors: &mut Errors) {
     let parts: Vec<&str> = reference.text().split('/').collect();
     if parts.len() > 2 {
-        return reference.invalid(NO_REQUEST, errors);
+        return reference.invalid(UNKNOWN_REQUEST_DETAIL, errors);
     }
     for part in &parts {
-        let wrong = names::dns_label(part).into_iter();
-        wrong.for_each(|reason| reference.quote(&(*part).into(), reason, errors));
+        let reasons = names::dns_label(part).into_iter();
+        reasons.for_each(|reason| reference.quote(&(*part).into(), reason, errors));
     }
-    let choices = names.get(parts[0]);
-    if choices.is_none_or(|choices| parts.get(1).is_some_and(|choice| !choices.contains(choice))) {
-        reference.invalid(NO_REQUEST, errors);
+    let subrequests = names.get(parts[0]);
+    if subrequests.is_none_or(|subrequests| {
+        parts.get(1).is_some_and(|subrequest| !subrequests.contains(subrequest))
+    }) {
+        reference.invalid(UNKNOWN_REQUEST_DETAIL, errors);
     }
 }
 
 /// Checks that CEL device selectors compile and are within the length and cost limits.
 pub(super) fn check_selectors(selectors: &At<'_>, errors: &mut Errors) {
-    each(selectors, ITEMS_MAX, errors, |selector, errors| {
+    check_list(selectors, ITEMS_MAX, errors, |selector, errors| {
         let expression = selector.get("cel.expression");
         if selector.get("cel").is_absent() {
             selector.get("cel").required("", errors);
@@ -162,7 +175,7 @@ pub(super) fn check_selectors(selectors: &At<'_>, errors: &mut Errors) {
 
 /// Validates a DeviceClass's `config` list.
 pub(super) fn check_configurations(list: &At<'_>, errors: &mut Errors) {
-    each(list, ITEMS_MAX, errors, check_configuration);
+    check_list(list, ITEMS_MAX, errors, check_configuration);
 }
 
 #[cfg(test)]
@@ -202,9 +215,9 @@ mod tests {
             errors(json!({"requests": [{"name": "gpu", "exactly": exactly}]}))
         };
         assert_eq!(selector("device.driver == 'gpu.example.com'"), Vec::<String>::new());
-        let refused = "spec.devices.requests[0].exactly.selectors[0].cel.expression: Forbidden: \
-                       too complex, exceeds cost limit";
-        assert_eq!(selector("lists.range(100000).distinct().size() > 0"), [refused]);
+        let expected_error = "spec.devices.requests[0].exactly.selectors[0].cel.expression: \
+                              Forbidden: too complex, exceeds cost limit";
+        assert_eq!(selector("lists.range(100000).distinct().size() > 0"), [expected_error]);
     }
 
     #[test]
@@ -213,12 +226,13 @@ mod tests {
             json!({"name": "gpu", "exactly": {"deviceClassName": "c", "allocationMode": "All"}});
         let constraint =
             |request: &str| json!({"requests": [request], "matchAttribute": "example.com/numa"});
-        let given =
+        let specified =
             json!({"requests": [request], "constraints": [constraint("gpu"), constraint("nic")]});
         assert_eq!(
-            errors(given),
+            errors(specified),
             [format!(
-                "spec.devices.constraints[1].requests[0]: Invalid value: \"nic\": {NO_REQUEST}"
+                "spec.devices.constraints[1].requests[0]: Invalid value: \"nic\": \
+                 {UNKNOWN_REQUEST_DETAIL}"
             )]
         );
     }

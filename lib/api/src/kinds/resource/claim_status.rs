@@ -6,10 +6,10 @@ use std::{collections::BTreeSet, net::IpAddr};
 use serde_json::{Value, json};
 
 use super::{
-    claim::{Names, check_reference, check_references, names_of},
+    claim::{RequestNames, check_reference, check_references, request_names},
     device::{
-        check_conditions as check_binding, check_configuration, check_device_name,
-        check_parameters, each, each_once,
+        check_binding_conditions, check_configuration, check_device_name, check_list,
+        check_parameters, check_unique_list,
     },
 };
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Maximum number of consumers in `reservedFor`.
-const USERS_MAX: usize = 256;
+const RESERVED_FOR_MAX: usize = 256;
 const RESULTS_MAX: usize = 32;
 /// Limit on claim and class configurations combined.
 const CONFIGURATIONS_MAX: usize = 64;
@@ -31,18 +31,18 @@ const INTERFACE_BYTES_MAX: usize = 256;
 const HARDWARE_ADDRESS_BYTES_MAX: usize = 128;
 const UUID_BYTES: usize = 36;
 /// The fields that identify an allocated device, with their Go names for error messages.
-const IDENTITY: [(&str, &str); 4] =
+const DEVICE_ID_FIELDS: [(&str, &str); 4] =
     [("driver", "Driver"), ("pool", "Pool"), ("device", "Device"), ("shareID", "ShareID")];
 
-fn identity<'a>(device: &At<'a>) -> [&'a str; 4] {
-    IDENTITY.map(|(field, _)| device.get(field).text())
+fn device_id<'a>(device: &At<'a>) -> [&'a str; 4] {
+    DEVICE_ID_FIELDS.map(|(field, _)| device.get(field).text())
 }
 
-fn quoted(device: &At<'_>) -> String {
-    let members = IDENTITY
+fn format_device_id(device: &At<'_>) -> String {
+    let fields = DEVICE_ID_FIELDS
         .iter()
-        .map(|(field, shown)| format!("{shown:?}:{}", json!(device.get(field).text())));
-    format!("{{{}}}", members.collect::<Vec<_>>().join(","))
+        .map(|(field, go_name)| format!("{go_name:?}:{}", json!(device.get(field).text())));
+    format!("{{{}}}", fields.collect::<Vec<_>>().join(","))
 }
 
 /// Drops the `status.devices` entries of deallocated devices, so that the deallocating client need
@@ -50,17 +50,17 @@ fn quoted(device: &At<'_>) -> String {
 pub(super) fn drop_deallocated_devices(new: &mut Value, old: &Value) {
     let allocated = |claim: &Value| -> BTreeSet<[String; 4]> {
         let results = At::root(claim).get("status.allocation.devices").items("results");
-        results.map(|result| identity(&result).map(str::to_owned)).collect()
+        results.map(|result| device_id(&result).map(str::to_owned)).collect()
     };
-    let kept = allocated(new);
-    let had = allocated(old);
-    let is_free = |device: &Value| {
-        let device = identity(&At::root(device)).map(str::to_owned);
-        had.contains(&device) && !kept.contains(&device)
+    let new_devices = allocated(new);
+    let old_devices = allocated(old);
+    let is_deallocated = |device: &Value| {
+        let device = device_id(&At::root(device)).map(str::to_owned);
+        old_devices.contains(&device) && !new_devices.contains(&device)
     };
     let Some(status) = new.get_mut("status").and_then(Value::as_object_mut) else { return };
     if let Some(devices) = status.get_mut("devices").and_then(Value::as_array_mut) {
-        devices.retain(|device| !is_free(device));
+        devices.retain(|device| !is_deallocated(device));
         if devices.is_empty() {
             status.remove("devices");
         }
@@ -71,39 +71,46 @@ pub(super) fn drop_deallocated_devices(new: &mut Value, old: &Value) {
 pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
     let status = At::root(new).get("status");
     let allocation = status.get("allocation");
-    let users = status.get("reservedFor");
-    each_once(&users, USERS_MAX, "uid", errors, |user, errors| {
-        user.require_fields(&["resource", "name", "uid"], errors)
+    let consumers = status.get("reservedFor");
+    check_unique_list(&consumers, RESERVED_FOR_MAX, "uid", errors, |consumer, errors| {
+        consumer.require_fields(&["resource", "name", "uid"], errors)
     });
     check_devices(&status.get("devices"), &allocation, errors);
-    if !users.is_empty() && allocation.is_absent() {
-        users.forbidden("may not be specified when `allocated` is not set", errors);
+    if !consumers.is_empty() && allocation.is_absent() {
+        consumers.forbidden("may not be specified when `allocated` is not set", errors);
     } else if meta::is_deleting(new)
-        && users.each().any(|user| !items(old, "/status/reservedFor").any(|old| old == user.value))
+        && consumers
+            .each()
+            .any(|consumer| !items(old, "/status/reservedFor").any(|old| old == consumer.value))
     {
         let detail = "new entries may not be added while `deallocationRequested` or \
                       `deletionTimestamp` are set";
-        users.forbidden(detail, errors);
+        consumers.forbidden(detail, errors);
     }
-    let before = &old["status"]["allocation"];
-    if allocation.is_set() && !before.is_null() {
-        return allocation.immutable(&At::new(before, ""), errors);
+    let old_allocation = &old["status"]["allocation"];
+    if allocation.is_set() && !old_allocation.is_null() {
+        return allocation.immutable(&At::new(old_allocation, ""), errors);
     }
-    check_allocation(&allocation, &names_of(&At::root(new).get("spec.devices")), errors);
+    check_allocation(&allocation, &request_names(&At::root(new).get("spec.devices")), errors);
 }
 
-fn check_allocation(allocation: &At<'_>, names: &Names<'_>, errors: &mut Errors) {
-    each(&allocation.get("devices.results"), RESULTS_MAX, errors, |result, errors| {
+fn check_allocation(allocation: &At<'_>, names: &RequestNames<'_>, errors: &mut Errors) {
+    check_list(&allocation.get("devices.results"), RESULTS_MAX, errors, |result, errors| {
         check_reference(&result.get("request"), names, errors);
         check_device_name(result, errors);
-        check_binding(result, errors);
-        check_share(&result.get("shareID"), errors);
+        check_binding_conditions(result, errors);
+        check_share_id(&result.get("shareID"), errors);
     });
-    each(&allocation.get("devices.config"), CONFIGURATIONS_MAX, errors, |configuration, errors| {
-        configuration.get("source").required_one_of(&["FromClaim", "FromClass"], errors);
-        check_references(&configuration.get("requests"), names, errors);
-        check_configuration(configuration, errors);
-    });
+    check_list(
+        &allocation.get("devices.config"),
+        CONFIGURATIONS_MAX,
+        errors,
+        |configuration, errors| {
+            configuration.get("source").required_one_of(&["FromClaim", "FromClass"], errors);
+            check_references(&configuration.get("requests"), names, errors);
+            check_configuration(configuration, errors);
+        },
+    );
     let nodes = allocation.get("nodeSelector");
     if nodes.is_set() {
         check_node_selector(&nodes, errors);
@@ -113,15 +120,15 @@ fn check_allocation(allocation: &At<'_>, names: &Names<'_>, errors: &mut Errors)
 /// Validates `status.devices`. Each entry must refer to a distinct allocated device.
 fn check_devices(devices: &At<'_>, allocation: &At<'_>, errors: &mut Errors) {
     let allocated: BTreeSet<_> =
-        allocation.items("devices.results").map(|result| identity(&result)).collect();
+        allocation.items("devices.results").map(|result| device_id(&result)).collect();
     let mut seen = BTreeSet::new();
     for device in devices.each() {
         check_device_name(&device, errors);
-        check_share(&device.get("shareID"), errors);
-        if !allocated.contains(&identity(&device)) {
+        check_share_id(&device.get("shareID"), errors);
+        if !allocated.contains(&device_id(&device)) {
             let detail = "must be an allocated device in the claim";
             errors.push(FieldError {
-                value: quoted(&device),
+                value: format_device_id(&device),
                 ..FieldError::invalid(&device.path, &Value::Null, detail)
             });
         }
@@ -132,9 +139,9 @@ fn check_devices(devices: &At<'_>, allocation: &At<'_>, errors: &mut Errors) {
             check_parameters(&data, errors);
         }
         check_network(&device.get("networkData"), errors);
-        if !seen.insert(identity(&device)) {
+        if !seen.insert(device_id(&device)) {
             errors.push(FieldError {
-                value: quoted(&device),
+                value: format_device_id(&device),
                 ..FieldError::duplicate(&device.path, &Value::Null)
             });
         }
@@ -142,8 +149,8 @@ fn check_devices(devices: &At<'_>, allocation: &At<'_>, errors: &mut Errors) {
 }
 
 /// Validates a `shareID`, the UUID of one allocation of a shared device.
-fn check_share(share: &At<'_>, errors: &mut Errors) {
-    const FORM: &str = "uid must be in RFC 4122 normalized form, \
+fn check_share_id(share: &At<'_>, errors: &mut Errors) {
+    const NORMALIZED_FORM_DETAIL: &str = "uid must be in RFC 4122 normalized form, \
                         `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx` with lowercase hexadecimal \
                         characters";
     let text = share.text();
@@ -157,14 +164,14 @@ fn check_share(share: &At<'_>, errors: &mut Errors) {
     } else if !is_well_formed {
         share.invalid("error validating uid: invalid UUID format", errors);
     } else if text.bytes().any(|byte| byte.is_ascii_uppercase()) {
-        share.invalid(FORM, errors);
+        share.invalid(NORMALIZED_FORM_DETAIL, errors);
     }
 }
 
 fn check_network(network: &At<'_>, errors: &mut Errors) {
     network.get("interfaceName").max_bytes(INTERFACE_BYTES_MAX, errors);
     network.get("hardwareAddress").max_bytes(HARDWARE_ADDRESS_BYTES_MAX, errors);
-    each_once(&network.get("ips"), ADDRESSES_MAX, "", errors, |address, errors| {
+    check_unique_list(&network.get("ips"), ADDRESSES_MAX, "", errors, |address, errors| {
         let parts =
             address.text().split_once('/').filter(|_| Cidr::parse(address.text()).is_some());
         let Some((Ok(ip), Ok(length))) =
@@ -222,17 +229,25 @@ mod tests {
 
     #[test]
     fn terminating_claim_rejects_new_reservations() {
-        let user = |uid: &str| json!({"resource": "pods", "name": "a", "uid": uid});
-        let claim = |users: Value| {
+        let consumer = |uid: &str| json!({"resource": "pods", "name": "a", "uid": uid});
+        let claim = |consumers: Value| {
             json!({
                 "metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"},
-                "status": {"allocation": {}, "reservedFor": users},
+                "status": {"allocation": {}, "reservedFor": consumers},
             })
         };
         let mut errors = Vec::new();
-        check(&claim(json!([user("a")])), &claim(json!([user("a"), user("b")])), &mut errors);
+        check(
+            &claim(json!([consumer("a")])),
+            &claim(json!([consumer("a"), consumer("b")])),
+            &mut errors,
+        );
         assert_eq!(errors, vec![]);
-        check(&claim(json!([user("a"), user("c")])), &claim(json!([user("a")])), &mut errors);
+        check(
+            &claim(json!([consumer("a"), consumer("c")])),
+            &claim(json!([consumer("a")])),
+            &mut errors,
+        );
         assert_eq!(errors[0].field, "status.reservedFor");
     }
 

@@ -21,7 +21,7 @@ const CONDITIONS_MAX: usize = 4;
 const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "None"];
 
 /// Validates each item, or reports only `TooMany` if the list exceeds `limit`.
-pub(super) fn each(
+pub(super) fn check_list(
     list: &At<'_>,
     limit: usize,
     errors: &mut Errors,
@@ -33,16 +33,16 @@ pub(super) fn each(
     list.each().for_each(|item| check(&item, errors));
 }
 
-/// Like [`each`], and also rejects duplicates of the field `key`, or of the whole item if `key` is
-/// empty.
-pub(super) fn each_once(
+/// Like [`check_list`], and also rejects duplicates of the field `key`, or of the whole item if
+/// `key` is empty.
+pub(super) fn check_unique_list(
     list: &At<'_>,
     limit: usize,
     key: &str,
     errors: &mut Errors,
     check: impl Fn(&At<'_>, &mut Errors),
 ) {
-    each(list, limit, errors, check);
+    check_list(list, limit, errors, check);
     if list.len() > limit {
         return;
     }
@@ -96,7 +96,7 @@ pub(super) fn check_attribute_name(name: &str, at: &At<'_>, errors: &mut Errors)
 }
 
 /// Like [`check_attribute_name`], but requires the domain prefix.
-pub(super) fn check_full_name(at: &At<'_>, errors: &mut Errors) {
+pub(super) fn check_fully_qualified_name(at: &At<'_>, errors: &mut Errors) {
     check_attribute_name(at.text(), at, errors);
     if !at.text().contains('/') {
         at.invalid_string(
@@ -153,20 +153,21 @@ pub(super) fn check_parameters(parameters: &At<'_>, errors: &mut Errors) {
 
 /// Validates `bindingConditions`, which delay a pod's binding, and `bindingFailureConditions`,
 /// which abort it.
-pub(super) fn check_conditions(device: &At<'_>, errors: &mut Errors) {
-    let [good, bad] =
+pub(super) fn check_binding_conditions(device: &At<'_>, errors: &mut Errors) {
+    let [binding_conditions, failure_conditions] =
         ["bindingConditions", "bindingFailureConditions"].map(|field| device.get(field));
-    for list in [&good, &bad] {
-        each(list, CONDITIONS_MAX, errors, |condition, errors| {
+    for list in [&binding_conditions, &failure_conditions] {
+        check_list(list, CONDITIONS_MAX, errors, |condition, errors| {
             condition.validate_with(names::qualified_name, errors)
         });
     }
     let mut seen = BTreeSet::new();
-    good.each()
+    binding_conditions
+        .each()
         .filter(|condition| !seen.insert(condition.text()))
         .for_each(|condition| condition.duplicate(errors));
     let mut failures = BTreeSet::new();
-    for condition in bad.each() {
+    for condition in failure_conditions.each() {
         if !failures.insert(condition.text()) {
             condition.duplicate(errors);
         }
@@ -177,13 +178,11 @@ pub(super) fn check_conditions(device: &At<'_>, errors: &mut Errors) {
             );
         }
     }
-    match (good.is_empty(), bad.is_empty()) {
-        (true, false) => {
-            good.invalid("bindingConditions are required to use bindingFailureConditions", errors)
-        }
-        (false, true) => {
-            bad.invalid("bindingFailureConditions are required to use bindingConditions", errors)
-        }
+    match (binding_conditions.is_empty(), failure_conditions.is_empty()) {
+        (true, false) => binding_conditions
+            .invalid("bindingConditions are required to use bindingFailureConditions", errors),
+        (false, true) => failure_conditions
+            .invalid("bindingFailureConditions are required to use bindingConditions", errors),
         _ => {}
     }
 }

@@ -28,18 +28,18 @@ pub static DEVICE_CLASS: Kind = Kind {
             extended.invalid("must be a valid extended resource name", errors);
         }
     },
-    ..Kind::COUNTED
+    ..Kind::WITH_GENERATION
 };
 
 pub static RESOURCE_CLAIM: Kind = Kind {
-    status_keeps: crate::strategy::USER_METADATA,
+    metadata_kept_by_status: crate::strategy::USER_METADATA,
     defaults: |object| {
         if let Some(spec) = object.get_mut("spec") {
             claim::set_defaults(spec);
         }
     },
     validate: |object, errors| claim::check(&At::root(object).get("spec"), errors),
-    validated_once: true,
+    validate_on_create_only: true,
     complete_status: |new, old, _now| claim_status::drop_deallocated_devices(new, old),
     validate_status: claim_status::check,
     validate_update: |new, old, errors| {
@@ -62,7 +62,7 @@ pub static RESOURCE_CLAIM: Kind = Kind {
             ("reserved", allocated && reserved),
         ];
         let states: Vec<_> =
-            states.into_iter().filter(|(_, is)| *is).map(|(state, _)| state).collect();
+            states.into_iter().filter(|(_, applies)| *applies).map(|(state, _)| state).collect();
         vec![name(object), json!(states.join(",")), age(object, now)]
     },
     ..Kind::WITH_STATUS
@@ -90,7 +90,7 @@ pub static RESOURCE_CLAIM_TEMPLATE: Kind = Kind {
 
 pub static RESOURCE_SLICE: Kind = Kind {
     create: slice::set_taint_timestamps,
-    complete_update: |_part, new, _old, now| slice::set_taint_timestamps(new, now),
+    complete_update: |_subresource, new, _old, now| slice::set_taint_timestamps(new, now),
     validate: slice::check,
     validate_update: slice::check_update,
     warnings: |object, _| {
@@ -120,5 +120,5 @@ pub static RESOURCE_SLICE: Kind = Kind {
             age(object, now),
         ]
     },
-    ..Kind::COUNTED
+    ..Kind::WITH_GENERATION
 };

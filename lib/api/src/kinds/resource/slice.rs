@@ -5,7 +5,10 @@ use serde_json::{Value, json};
 
 use super::{
     capacity,
-    device::{check_attribute_name, check_conditions, check_pool, check_taint, each, each_once},
+    device::{
+        check_attribute_name, check_binding_conditions, check_list, check_pool, check_taint,
+        check_unique_list,
+    },
 };
 use crate::{
     check::{At, Errors},
@@ -17,7 +20,7 @@ use crate::{
 
 const DEVICES_MAX: usize = 128;
 /// The lower device limit that applies if any device has taints, counters or list attributes.
-const RICH_DEVICES_MAX: usize = 64;
+const ADVANCED_DEVICES_MAX: usize = 64;
 const TAINTS_MAX: usize = 16;
 const COUNTER_SETS_MAX: usize = 8;
 const COUNTERS_MAX: usize = 32;
@@ -26,7 +29,7 @@ const CONSUMED_SETS_MAX: usize = 2;
 /// Limit on a device's attributes and capacities combined.
 const ATTRIBUTES_MAX: usize = 32;
 const VALUE_BYTES_MAX: usize = 64;
-const LISTS: [&str; 4] = ["bools", "ints", "strings", "versions"];
+const LIST_ATTRIBUTE_FIELDS: [&str; 4] = ["bools", "ints", "strings", "versions"];
 
 pub(super) fn check(object: &Value, errors: &mut Errors) {
     let spec = At::root(object).get("spec");
@@ -47,12 +50,15 @@ pub(super) fn check(object: &Value, errors: &mut Errors) {
         spec.quote(&json!(""), "only one of `sharedCounters` or `devices` is allowed", errors);
     }
     let per_device = *spec.get("perDeviceNodeSelection").value == json!(true);
-    let limit =
-        if devices.each().any(|device| is_rich(&device)) { RICH_DEVICES_MAX } else { DEVICES_MAX };
-    each_once(&devices, limit, "name", errors, |device, errors| {
+    let limit = if devices.each().any(|device| uses_advanced_features(&device)) {
+        ADVANCED_DEVICES_MAX
+    } else {
+        DEVICES_MAX
+    };
+    check_unique_list(&devices, limit, "name", errors, |device, errors| {
         check_device(device, per_device, errors)
     });
-    each_once(&counters, COUNTER_SETS_MAX, "name", errors, |set, errors| {
+    check_unique_list(&counters, COUNTER_SETS_MAX, "name", errors, |set, errors| {
         check_counters(set, "name", errors)
     });
 }
@@ -66,58 +72,62 @@ pub(super) fn set_taint_timestamps(slice: &mut Value, now: Timestamp) {
     }
 }
 
-fn is_rich(device: &At<'_>) -> bool {
-    let has_lists = device
-        .members("attributes")
-        .any(|(_, attribute)| LISTS.iter().any(|list| attribute.get(list).is_set()));
+fn uses_advanced_features(device: &At<'_>) -> bool {
+    let has_lists = device.members("attributes").any(|(_, attribute)| {
+        LIST_ATTRIBUTE_FIELDS.iter().any(|list| attribute.get(list).is_set())
+    });
     has_lists || !device.get("taints").is_empty() || !device.get("consumesCounters").is_empty()
 }
 
-/// Validates the node selection fields and returns the names of those that are set. `empty` is the
-/// error for an empty `nodeName`.
-fn node_selection_fields(holder: &At<'_>, empty: &str, errors: &mut Errors) -> Vec<&'static str> {
-    let mut places = Vec::new();
-    let [node, selector] = ["nodeName", "nodeSelector"].map(|field| holder.get(field));
+/// Validates the node selection fields and returns the names of those that are set.
+/// `empty_name_detail` is the error for an empty `nodeName`.
+fn node_selection_fields(
+    parent: &At<'_>,
+    empty_name_detail: &str,
+    errors: &mut Errors,
+) -> Vec<&'static str> {
+    let mut set_fields = Vec::new();
+    let [node, selector] = ["nodeName", "nodeSelector"].map(|field| parent.get(field));
     if node.is_set() && node.is_empty() {
-        node.invalid(empty, errors);
+        node.invalid(empty_name_detail, errors);
     } else if node.is_set() {
-        places.push("`nodeName`");
+        set_fields.push("`nodeName`");
         node.named(names::dns_subdomain, errors);
     }
     if selector.is_set() {
-        places.push("`nodeSelector`");
+        set_fields.push("`nodeSelector`");
         check_node_selector(&selector, errors);
     }
     for (field, name) in
         [("allNodes", "`allNodes`"), ("perDeviceNodeSelection", "`perDeviceNodeSelection`")]
     {
-        match holder.get(field).value {
-            Value::Bool(true) => places.push(name),
+        match parent.get(field).value {
+            Value::Bool(true) => set_fields.push(name),
             Value::Bool(false) => {
-                holder.get(field).invalid("must be either unset or set to true", errors)
+                parent.get(field).invalid("must be either unset or set to true", errors)
             }
             _ => {}
         }
     }
-    places
+    set_fields
 }
 
 fn check_node_selection(spec: &At<'_>, errors: &mut Errors) {
-    const ONE: &str = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, \
+    const EXACTLY_ONE_DETAIL: &str = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, \
                        `perDeviceNodeSelection` is required";
-    let places =
+    let set_fields =
         node_selection_fields(spec, "must be either unset or set to a non-empty string", errors);
     let terms = spec.get("nodeSelector.nodeSelectorTerms");
     if spec.get("nodeSelector").is_set() && terms.len() != 1 {
         terms.invalid("must have exactly one node selector term", errors);
     }
-    match places.len() {
-        0 => spec.required(ONE, errors),
+    match set_fields.len() {
+        0 => spec.required(EXACTLY_ONE_DETAIL, errors),
         1 => {}
         _ => {
             spec.quote(
-                &json!(format!("{{{}}}", places.join(", "))),
-                format!("{ONE}, but multiple fields are set"),
+                &json!(format!("{{{}}}", set_fields.join(", "))),
+                format!("{EXACTLY_ONE_DETAIL}, but multiple fields are set"),
                 errors,
             );
         }
@@ -147,8 +157,8 @@ fn check_device(device: &At<'_>, per_device: bool, errors: &mut Errors) {
             errors,
         );
     }
-    each(&device.get("taints"), TAINTS_MAX, errors, check_taint);
-    each_once(
+    check_list(&device.get("taints"), TAINTS_MAX, errors, check_taint);
+    check_unique_list(
         &device.get("consumesCounters"),
         CONSUMED_SETS_MAX,
         "counterSet",
@@ -157,13 +167,14 @@ fn check_device(device: &At<'_>, per_device: bool, errors: &mut Errors) {
             check_counters(set, "counterSet", errors);
         },
     );
-    check_place_of_device(device, per_device, errors);
-    check_conditions(device, errors);
+    check_device_node_selection(device, per_device, errors);
+    check_binding_conditions(device, errors);
 }
 
-fn check_place_of_device(device: &At<'_>, per_device: bool, errors: &mut Errors) {
-    const ONE: &str = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when \
-                       `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
+fn check_device_node_selection(device: &At<'_>, per_device: bool, errors: &mut Errors) {
+    const EXACTLY_ONE_DETAIL: &str = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is \
+                                      required when `perDeviceNodeSelection` is set to true in the \
+                                      ResourceSlice spec";
     if !per_device {
         if ["nodeName", "nodeSelector", "allNodes"].iter().any(|field| device.get(field).is_set()) {
             let detail = "`nodeName`, `nodeSelector` and `allNodes` can only be set if \
@@ -172,11 +183,15 @@ fn check_place_of_device(device: &At<'_>, per_device: bool, errors: &mut Errors)
         }
         return;
     }
-    let places = node_selection_fields(device, "must not be empty", errors);
-    match places.len() {
-        0 => device.required(ONE, errors),
+    let set_fields = node_selection_fields(device, "must not be empty", errors);
+    match set_fields.len() {
+        0 => device.required(EXACTLY_ONE_DETAIL, errors),
         1 => {}
-        _ => device.quote(&json!(format!("{{{}}}", places.join(", "))), ONE, errors),
+        _ => device.quote(
+            &json!(format!("{{{}}}", set_fields.join(", "))),
+            EXACTLY_ONE_DETAIL,
+            errors,
+        ),
     }
 }
 
@@ -192,11 +207,11 @@ fn check_attribute(attribute: &At<'_>, errors: &mut Errors) {
         }
         version.max_bytes(VALUE_BYTES_MAX, errors);
     }
-    let given = ["bool", "int", "string", "version"]
+    let set_values = ["bool", "int", "string", "version"]
         .into_iter()
-        .chain(LISTS)
+        .chain(LIST_ATTRIBUTE_FIELDS)
         .filter(|field| attribute.get(field).is_set());
-    match given.count() {
+    match set_values.count() {
         1 => {}
         0 => attribute.quote(&json!(""), "exactly one value must be specified", errors),
         _ => attribute.invalid("exactly one value must be specified", errors),
@@ -215,9 +230,9 @@ fn check_counters(set: &At<'_>, name: &str, errors: &mut Errors) {
         return counters.too_many(COUNTERS_MAX, errors);
     }
     for (counter, _) in set.members("counters") {
-        let wrong = names::dns_label(counter).into_iter();
+        let reasons = names::dns_label(counter).into_iter();
         errors.extend(
-            wrong.map(|reason| FieldError::invalid(&counters.path, &json!(counter), reason)),
+            reasons.map(|reason| FieldError::invalid(&counters.path, &json!(counter), reason)),
         );
     }
 }
@@ -235,7 +250,7 @@ mod tests {
 
     #[test]
     fn device_names_attributes_and_taints_are_validated() {
-        let first = |devices: Value| {
+        let first_error = |devices: Value| {
             let pool = json!({"name": "n", "resourceSliceCount": 1});
             let slice = json!({
                 "spec": {
@@ -271,9 +286,9 @@ mod tests {
                 ),
             ),
         ] {
-            assert_eq!(first(json!([device])), error);
+            assert_eq!(first_error(json!([device])), error);
         }
-        let twice = first(json!([{"name": "a"}, {"name": "a"}]));
+        let twice = first_error(json!([{"name": "a"}, {"name": "a"}]));
         assert_eq!(twice, "spec.devices[1]: Duplicate value: \"a\"");
     }
 }

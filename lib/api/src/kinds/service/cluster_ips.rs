@@ -36,9 +36,9 @@ pub(super) fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
         return;
     }
     let spec = At::root(service).get("spec");
-    let single = spec.get("clusterIP");
+    let cluster_ip = spec.get("clusterIP");
     let list = spec.get("clusterIPs");
-    match (single.text(), list.each().next()) {
+    match (cluster_ip.text(), list.each().next()) {
         ("", Some(_)) => list.invalid("must be empty when `clusterIP` is not specified", errors),
         ("", None) => {}
         (_, None) => list.required("", errors),
@@ -55,38 +55,38 @@ pub(super) fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
         }
     }
     spec.get("ipFamilyPolicy").one_of(POLICIES, errors);
-    let before = errors.len();
+    let errors_before = errors.len();
     for (index, address) in list.each().enumerate() {
         if index == 0 && address.text() == "None" {
             if list.len() > 1 {
                 list.invalid("'None' must be the first and only value", errors);
             }
         } else if !old
-            .is_some_and(|old| items(old, "/spec/clusterIPs").any(|known| known == address.value))
+            .is_some_and(|old| items(old, "/spec/clusterIPs").any(|old_ip| old_ip == address.value))
         {
             check_address(&address, errors);
         }
     }
-    let all_good = errors.len() == before;
+    let all_valid = errors.len() == errors_before;
     if list.len() > 2 {
         list.invalid("may only hold up to 2 values", errors);
     }
     // The remaining checks would only add redundant errors for invalid IPs.
-    if !all_good || is_headless(service) {
+    if !all_valid || is_headless(service) {
         return;
     }
     if list.len() > 1
         && !FAMILIES
             .iter()
-            .all(|wanted| list.each().any(|address| family(address.text()) == *wanted))
+            .all(|expected| list.each().any(|address| family(address.text()) == *expected))
     {
         list.invalid("may specify no more than one IP for each IP family", errors);
     }
-    for (index, (address, wanted)) in list.each().zip(&families).enumerate() {
-        if FAMILIES.contains(&wanted.text()) && family(address.text()) != wanted.text() {
+    for (index, (address, expected)) in list.each().zip(&families).enumerate() {
+        if FAMILIES.contains(&expected.text()) && family(address.text()) != expected.text() {
             let detail = format!(
                 "expected an {} value as indicated by `ipFamilies[{index}]`",
-                wanted.text()
+                expected.text()
             );
             address.invalid(detail, errors);
         }
@@ -112,44 +112,49 @@ pub(super) fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
 
 fn check_addresses(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     let list = new.get("clusterIPs");
-    let before = old.get("clusterIPs");
+    let old_list = old.get("clusterIPs");
     let at = |index: usize| At::new(list.value, format!("{}[{index}]", list.path));
-    let differs = |index: &usize| list.value[*index] != before.value[*index];
-    if list.len() == before.len() {
+    let differs = |index: &usize| list.value[*index] != old_list.value[*index];
+    if list.len() == old_list.len() {
         (0..list.len()).filter(differs).for_each(|index| at(index).invalid(MAY_NOT_CHANGE, errors));
     } else if list.is_empty() {
         at(0).invalid("primary clusterIP can not be unset", errors);
     } else {
-        if !before.is_empty() && differs(&0) {
+        if !old_list.is_empty() && differs(&0) {
             at(0).invalid(MAY_NOT_CHANGE, errors);
         }
-        check_release("clusterIP", list.len() < before.len(), new, errors);
+        check_secondary_release("clusterIP", list.len() < old_list.len(), new, errors);
     }
 }
 
 fn check_families(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     let list = new.get("ipFamilies");
-    let before = old.get("ipFamilies");
+    let old_list = old.get("ipFamilies");
     let first = format!("{}[0]", list.path);
-    if list.len() == before.len() {
-        if list.value != before.value {
+    if list.len() == old_list.len() {
+        if list.value != old_list.value {
             At::new(list.value, first).invalid(MAY_NOT_CHANGE, errors);
         }
         return;
     }
-    if !list.is_empty() && !before.is_empty() && list.value[0] != before.value[0] {
+    if !list.is_empty() && !old_list.is_empty() && list.value[0] != old_list.value[0] {
         // Kubernetes quotes the cluster IPs here instead of the families.
         At::new(new.get("clusterIPs").value, first).invalid(MAY_NOT_CHANGE, errors);
     }
-    check_release("ipFamily", !list.is_empty() && list.len() < before.len(), new, errors);
+    check_secondary_release(
+        "ipFamily",
+        !list.is_empty() && list.len() < old_list.len(),
+        new,
+        errors,
+    );
 }
 
 /// Requires the `SingleStack` policy when the secondary IP or family is released.
-fn check_release(what: &str, is_released: bool, new: &At<'_>, errors: &mut Errors) {
+fn check_secondary_release(field_name: &str, is_released: bool, new: &At<'_>, errors: &mut Errors) {
     let policy = new.get("ipFamilyPolicy");
     if is_released && policy.text() != "SingleStack" {
         policy.invalid(
-            format!("must be set to 'SingleStack' when releasing the secondary {what}"),
+            format!("must be set to 'SingleStack' when releasing the secondary {field_name}"),
             errors,
         );
     }

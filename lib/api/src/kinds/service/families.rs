@@ -16,57 +16,57 @@ use crate::{
     object::{Pointer, text},
 };
 
-const POLICY: &str = "spec.ipFamilyPolicy";
+const POLICY_PATH: &str = "spec.ipFamilyPolicy";
 
 /// A Service's `clusterIP`, `clusterIPs`, `ipFamilies` and `ipFamilyPolicy`. Absent fields are
 /// empty.
 #[derive(Clone, Default, PartialEq)]
-struct Fields {
-    address: String,
-    addresses: Vec<String>,
+struct IpFields {
+    cluster_ip: String,
+    cluster_ips: Vec<String>,
     families: Vec<String>,
     policy: String,
 }
 
-impl Fields {
-    fn of(service: &Value) -> Self {
+impl IpFields {
+    fn from_service(service: &Value) -> Self {
         let list = |pointer| {
             items(service, pointer).filter_map(Value::as_str).map(str::to_owned).collect()
         };
         Self {
-            address: text(service, "/spec/clusterIP").to_owned(),
-            addresses: list("/spec/clusterIPs"),
+            cluster_ip: text(service, "/spec/clusterIP").to_owned(),
+            cluster_ips: list("/spec/clusterIPs"),
             families: list("/spec/ipFamilies"),
             policy: text(service, "/spec/ipFamilyPolicy").to_owned(),
         }
     }
 
-    fn write(&self, spec: &mut Map<String, Value>) {
-        let mut put = |field: &str, is_empty: bool, value: Value| match is_empty {
+    fn write_to(&self, spec: &mut Map<String, Value>) {
+        let mut set_or_remove = |field: &str, is_empty: bool, value: Value| match is_empty {
             true => drop(spec.remove(field)),
             false => drop(spec.insert(field.to_owned(), value)),
         };
-        put("clusterIP", self.address.is_empty(), json!(self.address));
-        put("clusterIPs", self.addresses.is_empty(), json!(self.addresses));
-        put("ipFamilies", self.families.is_empty(), json!(self.families));
-        put("ipFamilyPolicy", self.policy.is_empty(), json!(self.policy));
+        set_or_remove("clusterIP", self.cluster_ip.is_empty(), json!(self.cluster_ip));
+        set_or_remove("clusterIPs", self.cluster_ips.is_empty(), json!(self.cluster_ips));
+        set_or_remove("ipFamilies", self.families.is_empty(), json!(self.families));
+        set_or_remove("ipFamilyPolicy", self.policy.is_empty(), json!(self.policy));
     }
 
     /// Syncs `clusterIPs` with `clusterIP`, for clients that support only the singular field.
-    fn join_addresses(&mut self, before: Option<&Self>) {
-        let Some(before) = before else {
-            if self.addresses.is_empty() && !self.address.is_empty() {
-                self.addresses = vec![self.address.clone()];
+    fn sync_cluster_ips(&mut self, old_fields: Option<&Self>) {
+        let Some(old_fields) = old_fields else {
+            if self.cluster_ips.is_empty() && !self.cluster_ip.is_empty() {
+                self.cluster_ips = vec![self.cluster_ip.clone()];
             }
             return;
         };
-        if self.address == before.address {
-            if self.addresses.is_empty() {
-                self.addresses.clone_from(&before.addresses);
+        if self.cluster_ip == old_fields.cluster_ip {
+            if self.cluster_ips.is_empty() {
+                self.cluster_ips.clone_from(&old_fields.cluster_ips);
             }
-        } else if self.addresses == before.addresses {
-            self.addresses = Some(self.address.clone())
-                .filter(|address| !address.is_empty())
+        } else if self.cluster_ips == old_fields.cluster_ips {
+            self.cluster_ips = Some(self.cluster_ip.clone())
+                .filter(|cluster_ip| !cluster_ip.is_empty())
                 .into_iter()
                 .collect();
         }
@@ -84,18 +84,18 @@ impl Fields {
 }
 
 /// Fills in the dual-stack fields of a stored Service that predates dual-stack support.
-pub fn complete_older(service: &mut Value) {
-    let mut own = Fields::of(service);
-    if own.address.is_empty() || !own.addresses.is_empty() {
+pub fn complete_pre_dual_stack(service: &mut Value) {
+    let mut fields = IpFields::from_service(service);
+    if fields.cluster_ip.is_empty() || !fields.cluster_ips.is_empty() {
         return;
     }
-    own.addresses = vec![own.address.clone()];
-    if own.address != "None" {
-        own.families = vec![family(&own.address).to_owned()];
-        "SingleStack".clone_into(&mut own.policy);
+    fields.cluster_ips = vec![fields.cluster_ip.clone()];
+    if fields.cluster_ip != "None" {
+        fields.families = vec![family(&fields.cluster_ip).to_owned()];
+        "SingleStack".clone_into(&mut fields.policy);
     }
     if let Some(spec) = service.get_mut("spec").and_then(Value::as_object_mut) {
-        own.write(spec);
+        fields.write_to(spec);
     }
 }
 
@@ -104,54 +104,59 @@ pub fn complete_older(service: &mut Value) {
 ///
 /// # Errors
 /// The fields are inconsistent or require a family that is not configured.
+#[deprecated(note = "complete=>complete_ip_families")]
 pub fn complete(
     service: &mut Value,
     old: Option<&Value>,
     configured: &[&str],
 ) -> Result<(), Errors> {
-    let before = old.map(Fields::of);
-    let mut own = Fields::of(service);
+    let old_fields = old.map(IpFields::from_service);
+    let mut fields = IpFields::from_service(service);
     let is_external = |service: &Value| text(service, "/spec/type") == "ExternalName";
     let external = is_external(service);
-    if let (Some(before), false) = (&before, external || old.is_some_and(is_external)) {
+    if let Some(old_fields) = &old_fields
+        && !external
+        && !old.is_some_and(is_external)
+    {
         // An update may omit the IPs that are already allocated.
-        if own.address.is_empty() {
-            own.address.clone_from(&before.address);
+        if fields.cluster_ip.is_empty() {
+            fields.cluster_ip.clone_from(&old_fields.cluster_ip);
         }
-        if own.addresses.is_empty() {
-            own.addresses.clone_from(&before.addresses);
+        if fields.cluster_ips.is_empty() {
+            fields.cluster_ips.clone_from(&old_fields.cluster_ips);
         }
     }
-    own.join_addresses(before.as_ref());
+    fields.sync_cluster_ips(old_fields.as_ref());
     let same_type = old.is_some_and(|old| old["spec"]["type"] == service["spec"]["type"]);
     // An unchanged `PreferDualStack` Service is not upgraded just because the cluster has become
     // dual-stack.
-    let is_left = same_type && own.policy == "PreferDualStack" && before.as_ref() == Some(&own);
-    let selectorless = own.address == "None" && has_no_selector(service);
-    if !external && !is_left && own.policy.is_empty() {
-        own.policy = match &before {
-            Some(before) if !before.policy.is_empty() => before.policy.clone(),
+    let is_unchanged_prefer_dual_stack =
+        same_type && fields.policy == "PreferDualStack" && old_fields.as_ref() == Some(&fields);
+    let selectorless = fields.cluster_ip == "None" && has_no_selector(service);
+    if !external && !is_unchanged_prefer_dual_stack && fields.policy.is_empty() {
+        fields.policy = match &old_fields {
+            Some(old_fields) if !old_fields.policy.is_empty() => old_fields.policy.clone(),
             _ if selectorless => "RequireDualStack".to_owned(),
             _ => "SingleStack".to_owned(),
         };
     }
     let Some(spec) = service.get_mut("spec").and_then(Value::as_object_mut) else { return Ok(()) };
-    own.write(spec);
-    if external || is_left {
+    fields.write_to(spec);
+    if external || is_unchanged_prefer_dual_stack {
         return Ok(());
     }
     let mut errors = Vec::new();
     check(service, old, &mut errors);
     if errors.is_empty() {
-        infer(&mut own, before.as_ref(), configured, &mut errors);
+        infer_families(&mut fields, old_fields.as_ref(), configured, &mut errors);
     }
     if errors.is_empty() {
-        choose(&mut own, selectorless, configured, &mut errors);
+        default_families(&mut fields, selectorless, configured, &mut errors);
     }
     if !errors.is_empty() {
         return Err(errors);
     }
-    service["spec"].as_object_mut().into_iter().for_each(|spec| own.write(spec));
+    service["spec"].as_object_mut().into_iter().for_each(|spec| fields.write_to(spec));
     Ok(())
 }
 
@@ -161,54 +166,59 @@ fn has_no_selector(service: &Value) -> bool {
 
 /// Checks the submitted lists against the family policy and infers the families from the cluster
 /// IPs.
-fn infer(own: &mut Fields, before: Option<&Fields>, configured: &[&str], errors: &mut Errors) {
-    let policy = json!(own.policy);
-    let mut refuse = |detail: &str| errors.push(FieldError::invalid(POLICY, &policy, detail));
-    if let Some(before) = before {
+fn infer_families(
+    fields: &mut IpFields,
+    old_fields: Option<&IpFields>,
+    configured: &[&str],
+    errors: &mut Errors,
+) {
+    let policy = json!(fields.policy);
+    let mut reject = |detail: &str| errors.push(FieldError::invalid(POLICY_PATH, &policy, detail));
+    if let Some(old_fields) = old_fields {
         let reduced = |new: &[String], old: &[String]| !new.is_empty() && new.len() < old.len();
-        if own.allows_dual_stack() {
-            if reduced(&own.addresses, &before.addresses) {
-                refuse("must be 'SingleStack' to release the secondary cluster IP");
+        if fields.allows_dual_stack() {
+            if reduced(&fields.cluster_ips, &old_fields.cluster_ips) {
+                reject("must be 'SingleStack' to release the secondary cluster IP");
             }
-            if reduced(&own.families, &before.families) {
-                refuse("must be 'SingleStack' to release the secondary IP family");
+            if reduced(&fields.families, &old_fields.families) {
+                reject("must be 'SingleStack' to release the secondary IP family");
             }
         } else {
             // On a downgrade to `SingleStack`, drop the secondary entry of each unchanged list.
-            if own.addresses == before.addresses {
-                own.addresses.truncate(1);
+            if fields.cluster_ips == old_fields.cluster_ips {
+                fields.cluster_ips.truncate(1);
             }
-            if own.families == before.families {
-                own.families.truncate(1);
+            if fields.families == old_fields.families {
+                fields.families.truncate(1);
             }
         }
     }
-    if !own.allows_dual_stack() {
-        if own.addresses.len() == 2 {
-            refuse(
+    if !fields.allows_dual_stack() {
+        if fields.cluster_ips.len() == 2 {
+            reject(
                 "must be 'RequireDualStack' or 'PreferDualStack' when multiple cluster IPs are \
                  specified",
             );
         }
-        if own.families.len() == 2 {
-            refuse(
+        if fields.families.len() == 2 {
+            reject(
                 "must be 'RequireDualStack' or 'PreferDualStack' when multiple IP families are \
                  specified",
             );
         }
     }
-    if own.address == "None" {
+    if fields.cluster_ip == "None" {
         return;
     }
-    for index in own.families.len()..own.addresses.len() {
-        let family = family(&own.addresses[index]);
+    for index in fields.families.len()..fields.cluster_ips.len() {
+        let family = family(&fields.cluster_ips[index]);
         if configured.contains(&family) {
-            own.families.push(family.to_owned());
+            fields.families.push(family.to_owned());
         } else {
             let detail = format!("{family} is not configured on this cluster");
             errors.push(FieldError::invalid(
                 format!("spec.clusterIPs[{index}]"),
-                &json!(own.addresses),
+                &json!(fields.cluster_ips),
                 detail,
             ));
         }
@@ -216,33 +226,41 @@ fn infer(own: &mut Fields, before: Option<&Fields>, configured: &[&str], errors:
 }
 
 /// Fills in the remaining families from the policy and the cluster's configuration.
-fn choose(own: &mut Fields, selectorless: bool, configured: &[&str], errors: &mut Errors) {
+fn default_families(
+    fields: &mut IpFields,
+    selectorless: bool,
+    configured: &[&str],
+    errors: &mut Errors,
+) {
     let default = || configured.first().map(|family| (*family).to_owned()).into_iter().collect();
     if selectorless {
         // A headless Service without a selector has user-managed endpoints, so it may use families
         // that the cluster lacks.
-        if own.families.is_empty() {
-            own.families = default();
+        if fields.families.is_empty() {
+            fields.families = default();
         }
-        if own.allows_dual_stack() {
-            own.add_other_family();
+        if fields.allows_dual_stack() {
+            fields.add_other_family();
         }
         return;
     }
-    if own.policy == "RequireDualStack" && configured.len() < 2 {
+    if fields.policy == "RequireDualStack" && configured.len() < 2 {
         let detail = "this cluster is not configured for dual-stack services";
-        errors.push(FieldError::invalid(POLICY, &json!(own.policy), detail));
+        errors.push(FieldError::invalid(POLICY_PATH, &json!(fields.policy), detail));
     }
-    for (index, family) in
-        own.families.iter().enumerate().filter(|(_, family)| !configured.contains(&family.as_str()))
+    for (index, family) in fields
+        .families
+        .iter()
+        .enumerate()
+        .filter(|(_, family)| !configured.contains(&family.as_str()))
     {
         let path = format!("spec.ipFamilies[{index}]");
         errors.push(FieldError::invalid(path, &json!(family), "not configured on this cluster"));
     }
-    if own.families.is_empty() {
-        own.families = default();
+    if fields.families.is_empty() {
+        fields.families = default();
     }
-    if own.allows_dual_stack() && configured.len() == 2 {
-        own.add_other_family();
+    if fields.allows_dual_stack() && configured.len() == 2 {
+        fields.add_other_family();
     }
 }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde_json::{Value, json};
 
-use super::ONLY_BALANCERS;
+use super::LOAD_BALANCER_ONLY_DETAIL;
 use crate::{
     check::{At, Errors},
     cidr,
@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Legacy annotation, superseded by `spec.loadBalancerSourceRanges`.
-const RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
 /// Defaults `ipMode` to `VIP` for ingress entries that have an IP.
 pub(super) fn set_defaults(service: &mut Value) {
@@ -32,20 +32,28 @@ pub(super) fn set_defaults(service: &mut Value) {
 
 /// Validates the source ranges in the field or the legacy annotation. The API allows whitespace
 /// around a CIDR.
-pub(super) fn check_ranges(service: &Value, errors: &mut Errors) {
+pub(super) fn check_source_ranges(service: &Value, errors: &mut Errors) {
     let ranges = At::root(service)
         .get("spec.loadBalancerSourceRanges")
         .with_path("spec.LoadBalancerSourceRanges");
-    let annotation = At::new(&Value::Null, format!("metadata.annotations[{RANGES}]"));
-    let older = meta::annotation(service, RANGES).filter(|_| ranges.is_empty());
-    let given = if older.is_some() { &annotation } else { &ranges };
-    if text(service, "/spec/type") != "LoadBalancer" && (older.is_some() || !ranges.is_empty()) {
-        given.forbidden(ONLY_BALANCERS, errors);
+    let annotation =
+        At::new(&Value::Null, format!("metadata.annotations[{SOURCE_RANGES_ANNOTATION}]"));
+    let annotation_ranges =
+        meta::annotation(service, SOURCE_RANGES_ANNOTATION).filter(|_| ranges.is_empty());
+    let source = if annotation_ranges.is_some() { &annotation } else { &ranges };
+    if text(service, "/spec/type") != "LoadBalancer"
+        && (annotation_ranges.is_some() || !ranges.is_empty())
+    {
+        source.forbidden(LOAD_BALANCER_ONLY_DETAIL, errors);
     }
-    let newer = ranges.each().map(|range| (range.text(), range.path));
-    let older =
-        older.filter(|text| !text.trim().is_empty()).into_iter().flat_map(|text| text.split(','));
-    for (range, path) in newer.chain(older.map(|range| (range, annotation.path.clone()))) {
+    let field_ranges = ranges.each().map(|range| (range.text(), range.path));
+    let annotation_ranges = annotation_ranges
+        .filter(|text| !text.trim().is_empty())
+        .into_iter()
+        .flat_map(|text| text.split(','));
+    for (range, path) in
+        field_ranges.chain(annotation_ranges.map(|range| (range, annotation.path.clone())))
+    {
         if let Some(error) = cidr::cidr_error(range.trim()) {
             At { value: &json!(range.trim()), path }.invalid(error, errors);
         }
@@ -58,11 +66,11 @@ pub(super) fn check(service: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     if service.get("spec.type").text() != "LoadBalancer" && !ingress.is_empty() {
         return ingress.forbidden("may only be used when `spec.type` is 'LoadBalancer'", errors);
     }
-    let known: Vec<&str> =
+    let old_ips: Vec<&str> =
         old.items("status.loadBalancer.ingress").map(|ingress| ingress.get("ip").text()).collect();
     for ingress in ingress.each() {
         let [address, mode, name] = ["ip", "ipMode", "hostname"].map(|field| ingress.get(field));
-        if !address.is_empty() && !known.contains(&address.text()) {
+        if !address.is_empty() && !old_ips.contains(&address.text()) {
             cidr::check_address(&address, errors);
         }
         match (address.is_empty(), mode.is_set()) {
@@ -85,30 +93,35 @@ mod tests {
     fn source_ranges_are_validated_in_field_and_annotation() {
         let texts = |service: Value| {
             let mut errors = Errors::new();
-            check_ranges(&service, &mut errors);
+            check_source_ranges(&service, &mut errors);
             errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
         };
-        let older = |type_: &str, ranges: &str| {
-            texts(
-                json!({"metadata": {"annotations": { RANGES: ranges }}, "spec": { "type": type_ }}),
-            )
+        let annotation_ranges = |type_: &str, ranges: &str| {
+            texts(json!({
+                "metadata": {"annotations": { SOURCE_RANGES_ANNOTATION: ranges }},
+                "spec": { "type": type_ },
+            }))
         };
-        let at = format!("metadata.annotations[{RANGES}]");
-        assert_eq!(older("LoadBalancer", "10.0.0.0/8, 11.0.0.0/8"), "");
-        assert_eq!(older("ClusterIP", ""), format!("{at}: Forbidden: {ONLY_BALANCERS}"));
+        let at = format!("metadata.annotations[{SOURCE_RANGES_ANNOTATION}]");
+        assert_eq!(annotation_ranges("LoadBalancer", "10.0.0.0/8, 11.0.0.0/8"), "");
+        assert_eq!(
+            annotation_ranges("ClusterIP", ""),
+            format!("{at}: Forbidden: {LOAD_BALANCER_ONLY_DETAIL}")
+        );
         assert!(
-            older("LoadBalancer", "10.0.0.0/8,x")
+            annotation_ranges("LoadBalancer", "10.0.0.0/8,x")
                 .starts_with(&format!("{at}: Invalid value: \"x\": must be a valid CIDR"))
         );
-        let newer = texts(json!({
+        let field_ranges = texts(json!({
             "spec": {
                 "type": "LoadBalancer",
                 "loadBalancerSourceRanges": [" 10.0.0.0/8 ", "10.0.0.1/8"],
             },
         }));
         assert!(
-            newer.starts_with("spec.LoadBalancerSourceRanges[1]: Invalid value: \"10.0.0.1/8\": "),
-            "{newer}"
+            field_ranges
+                .starts_with("spec.LoadBalancerSourceRanges[1]: Invalid value: \"10.0.0.1/8\": "),
+            "{field_ranges}"
         );
     }
 

@@ -22,22 +22,22 @@ fn uses_node_ports(service: &Value) -> bool {
 }
 
 /// Restores allocated node ports that an update omits, matching ports by name.
-pub(super) fn keep(new: &mut Value, old: &Value) {
-    let has_ports = |service: &Value| {
-        let balancer = text(service, "/spec/type") == "LoadBalancer";
+pub(super) fn restore_node_ports(new: &mut Value, old: &Value) {
+    let allocates_node_ports = |service: &Value| {
+        let is_load_balancer = text(service, "/spec/type") == "LoadBalancer";
         uses_node_ports(service)
-            && !(balancer && service["spec"]["allocateLoadBalancerNodePorts"] == false)
+            && !(is_load_balancer && service["spec"]["allocateLoadBalancerNodePorts"] == false)
     };
-    if !has_ports(new) || !has_ports(old) {
+    if !allocates_node_ports(new) || !allocates_node_ports(old) {
         return;
     }
     let used: BTreeSet<u64> = items(new, "/spec/ports").map(node_port).collect();
     for port in items_mut(new, "/spec/ports").filter(|port| node_port(port) == 0) {
-        let before = items(old, "/spec/ports")
-            .find(|before| text(before, "/name") == text(port, "/name"))
+        let old_port = items(old, "/spec/ports")
+            .find(|old_port| text(old_port, "/name") == text(port, "/name"))
             .map_or(0, node_port);
-        if before != 0 && !used.contains(&before) {
-            port["nodePort"] = before.into();
+        if old_port != 0 && !used.contains(&old_port) {
+            port["nodePort"] = old_port.into();
         }
     }
 }
@@ -49,8 +49,8 @@ pub(super) fn release_node_ports(new: &mut Value, old: &Value) {
         items(service, "/spec/ports").map(node_port).filter(|port| *port != 0).collect()
     };
     let requested: BTreeSet<u64> = numbers(new);
-    let had: BTreeSet<u64> = numbers(old);
-    if uses_node_ports(old) && !uses_node_ports(new) && requested.is_subset(&had) {
+    let allocated: BTreeSet<u64> = numbers(old);
+    if uses_node_ports(old) && !uses_node_ports(new) && requested.is_subset(&allocated) {
         items_mut(new, "/spec/ports")
             .filter_map(Value::as_object_mut)
             .for_each(|port| drop(port.remove("nodePort")));
@@ -70,9 +70,9 @@ pub(super) fn check(ports: &[&Value], errors: &mut Errors) {
                 errors.push(FieldError::required(format!("{path}.name"), ""));
             }
         } else {
-            let wrong =
+            let to_error =
                 |reason| FieldError::invalid(format!("{path}.name"), &json!(port_name), reason);
-            errors.extend(names::dns_label(port_name).into_iter().map(wrong));
+            errors.extend(names::dns_label(port_name).into_iter().map(to_error));
             if !seen_names.insert(port_name) {
                 errors.push(FieldError::duplicate(format!("{path}.name"), &json!(port_name)));
             }
@@ -119,7 +119,7 @@ mod tests {
         let old = service("NodePort", &[("web", 80, 30_001), ("admin", 81, 30_002)]);
         let mut new =
             service("LoadBalancer", &[("admin", 80, 0), ("web", 8080, 0), ("new", 81, 0)]);
-        keep(&mut new, &old);
+        restore_node_ports(&mut new, &old);
         assert_eq!(
             new,
             service(
@@ -127,9 +127,9 @@ mod tests {
                 &[("admin", 80, 30_002), ("web", 8080, 30_001), ("new", 81, 0)]
             )
         );
-        let mut taken = service("NodePort", &[("web", 80, 0), ("new", 82, 30_001)]);
-        keep(&mut taken, &old);
-        assert_eq!(taken, service("NodePort", &[("web", 80, 0), ("new", 82, 30_001)]));
+        let mut conflicting = service("NodePort", &[("web", 80, 0), ("new", 82, 30_001)]);
+        restore_node_ports(&mut conflicting, &old);
+        assert_eq!(conflicting, service("NodePort", &[("web", 80, 0), ("new", 82, 30_001)]));
     }
 
     #[test]

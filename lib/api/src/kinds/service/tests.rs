@@ -21,22 +21,22 @@ fn completed(spec: Value, old: Option<&Value>, configured: &[&str]) -> String {
     }
     let mut errors = Vec::new();
     old.into_iter().for_each(|old| cluster_ips::check_update(&service, old, &mut errors));
-    let families = joined(
+    let families = join_or_none(
         items(&service, "/spec/ipFamilies").map(|family| family.as_str().unwrap().to_owned()),
     );
-    let addresses = joined(
+    let addresses = join_or_none(
         items(&service, "/spec/clusterIPs").map(|address| address.as_str().unwrap().to_owned()),
     );
-    let shown = format!("{} {families} {addresses}", text(&service, "/spec/ipFamilyPolicy"));
-    errors.first().map_or(shown, ToString::to_string)
+    let summary = format!("{} {families} {addresses}", text(&service, "/spec/ipFamilyPolicy"));
+    errors.first().map_or(summary, ToString::to_string)
 }
 
 #[test]
 fn ip_families_are_inferred_from_spec_and_cluster_configuration() {
-    let six: &[&str] = &["IPv6", "IPv4"];
+    let ipv6_first: &[&str] = &["IPv6", "IPv4"];
     for (spec, configured, expected) in [
         (json!({}), &DUAL[..1], "SingleStack IPv4 <none>"),
-        (json!({}), six, "SingleStack IPv6 <none>"),
+        (json!({}), ipv6_first, "SingleStack IPv6 <none>"),
         (json!({"ipFamilyPolicy": "PreferDualStack"}), &DUAL[..1], "PreferDualStack IPv4 <none>"),
         (json!({"ipFamilyPolicy": "PreferDualStack"}), DUAL, "PreferDualStack IPv4,IPv6 <none>"),
         (
@@ -113,13 +113,13 @@ fn ip_families_are_inferred_from_spec_and_cluster_configuration() {
 
 #[test]
 fn secondary_family_can_be_added_and_removed_but_primary_is_immutable() {
-    let of = |policy: &str, families: &[&str], addresses: &[&str]| {
+    let service_with = |policy: &str, families: &[&str], addresses: &[&str]| {
         json!({"type": "ClusterIP", "ipFamilyPolicy": policy, "ipFamilies": families,
                "clusterIP": addresses[0], "clusterIPs": addresses})
     };
-    let one = of("SingleStack", &["IPv4"], &["10.96.0.5"]);
-    let two = of("RequireDualStack", DUAL, &["10.96.0.5", "fd00::5"]);
-    let preferred = of("PreferDualStack", &["IPv4"], &["10.96.0.5"]);
+    let single_stack = service_with("SingleStack", &["IPv4"], &["10.96.0.5"]);
+    let dual_stack = service_with("RequireDualStack", DUAL, &["10.96.0.5", "fd00::5"]);
+    let preferred = service_with("PreferDualStack", &["IPv4"], &["10.96.0.5"]);
     let headless = json!({
         "type": "ClusterIP",
         "ipFamilyPolicy": "SingleStack",
@@ -129,16 +129,20 @@ fn secondary_family_can_be_added_and_removed_but_primary_is_immutable() {
         "selector": {"a": "b"},
     });
     for (old, change, expected) in [
-        (&one, json!({"ipFamilyPolicy": "PreferDualStack"}), "PreferDualStack IPv4,IPv6 10.96.0.5"),
         (
-            &one,
+            &single_stack,
+            json!({"ipFamilyPolicy": "PreferDualStack"}),
+            "PreferDualStack IPv4,IPv6 10.96.0.5",
+        ),
+        (
+            &single_stack,
             json!({"ipFamilyPolicy": "RequireDualStack", "clusterIPs": ["10.96.0.5", "fd00::9"]}),
             "RequireDualStack IPv4,IPv6 10.96.0.5,fd00::9",
         ),
-        (&two, json!({"ipFamilyPolicy": "SingleStack"}), "SingleStack IPv4 10.96.0.5"),
+        (&dual_stack, json!({"ipFamilyPolicy": "SingleStack"}), "SingleStack IPv4 10.96.0.5"),
         // Omitted fields keep their old values.
         (
-            &two,
+            &dual_stack,
             json!({
                 "ipFamilyPolicy": null,
                 "ipFamilies": null,
@@ -150,35 +154,35 @@ fn secondary_family_can_be_added_and_removed_but_primary_is_immutable() {
         (&preferred, json!({}), "PreferDualStack IPv4 10.96.0.5"),
         (&headless, json!({"ipFamilies": ["IPv6"]}), "SingleStack IPv6 None"),
         (
-            &two,
+            &dual_stack,
             json!({"type": "ExternalName", "clusterIP": ""}),
             "RequireDualStack IPv4,IPv6 <none>",
         ),
         (
-            &two,
+            &dual_stack,
             json!({"ipFamilies": ["IPv4"]}),
             "spec.ipFamilyPolicy: Invalid value: \"RequireDualStack\": must be 'SingleStack' to \
              release the secondary IP family",
         ),
         (
-            &two,
+            &dual_stack,
             json!({"clusterIPs": ["10.96.0.5"]}),
             "spec.ipFamilyPolicy: Invalid value: \"RequireDualStack\": must be 'SingleStack' to \
              release the secondary cluster IP",
         ),
         (
-            &one,
+            &single_stack,
             json!({"clusterIP": "10.96.0.6"}),
             "spec.clusterIPs[0]: Invalid value: [\"10.96.0.6\"]: may not change once set",
         ),
         (
-            &two,
+            &dual_stack,
             json!({"clusterIPs": ["10.96.0.5", "fd00::6"]}),
             "spec.clusterIPs[1]: Invalid value: [\"10.96.0.5\",\"fd00::6\"]: may not change once \
              set",
         ),
         (
-            &one,
+            &single_stack,
             json!({"clusterIP": "None"}),
             "spec.clusterIPs[0]: Invalid value: [\"None\"]: may not change once set",
         ),
@@ -229,7 +233,10 @@ fn load_balancer_class_is_immutable_and_node_ports_can_be_released() {
     new["spec"]["loadBalancerClass"] = json!("example.com/b");
     let error = "spec.loadBalancerClass: Invalid value: \"example.com/b\": may not change once set";
     assert!(
-        ServiceStrategy.validate_update(&new, &old).iter().any(|found| found.to_string() == error)
+        ServiceStrategy
+            .validate_update(&new, &old)
+            .iter()
+            .any(|actual| actual.to_string() == error)
     );
 }
 

@@ -5,41 +5,47 @@ use serde_json::Value;
 use super::cluster_ips::is_headless;
 use crate::{
     check::At,
-    kinds::warnings::check_form,
+    kinds::warnings::check_canonical_ip,
     object::{meta, text},
 };
 
 /// The deprecated annotation for enabling topology-aware routing.
-pub(super) const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
+pub(super) const TOPOLOGY_HINTS_ANNOTATION: &str = "service.kubernetes.io/topology-aware-hints";
 
 /// Returns a Service's warnings, in the same order as Kubernetes.
-pub(super) fn of(service: &Value) -> Vec<String> {
+pub(super) fn for_service(service: &Value) -> Vec<String> {
     let spec = At::root(service).get("spec");
-    let by_name = text(service, "/spec/type") == "ExternalName";
-    let none = is_headless(service);
+    let is_external_name = text(service, "/spec/type") == "ExternalName";
+    let is_headless_service = is_headless(service);
     let has = |field: &str| !spec.get(field).is_empty();
     let cases = [
         (
-            meta::annotation(service, HINTS).is_some(),
+            meta::annotation(service, TOPOLOGY_HINTS_ANNOTATION).is_some(),
             "annotation service.kubernetes.io/topology-aware-hints is deprecated, please use \
              service.kubernetes.io/topology-mode instead",
         ),
-        (none && has("loadBalancerIP"), "spec.loadBalancerIP is ignored for headless services"),
-        (none && has("externalIPs"), "spec.externalIPs is ignored for headless services"),
         (
-            none && spec.get("sessionAffinity").text() != "None",
+            is_headless_service && has("loadBalancerIP"),
+            "spec.loadBalancerIP is ignored for headless services",
+        ),
+        (
+            is_headless_service && has("externalIPs"),
+            "spec.externalIPs is ignored for headless services",
+        ),
+        (
+            is_headless_service && spec.get("sessionAffinity").text() != "None",
             "spec.SessionAffinity is ignored for headless services",
         ),
         (
-            has("externalIPs") && !none && !by_name,
+            has("externalIPs") && !is_headless_service && !is_external_name,
             "spec.externalIPs is deprecated and may no longer be implemented in some clusters",
         ),
         (
-            by_name && has("externalIPs"),
+            is_external_name && has("externalIPs"),
             "spec.externalIPs is ignored when spec.type is \"ExternalName\"",
         ),
         (
-            !by_name && has("externalName"),
+            !is_external_name && has("externalName"),
             "spec.externalName is ignored when spec.type is not \"ExternalName\"",
         ),
         (
@@ -47,13 +53,16 @@ pub(super) fn of(service: &Value) -> Vec<String> {
             "spec.trafficDistribution: \"PreferClose\" is deprecated; use \"PreferSameZone\"",
         ),
     ];
-    let mut found =
-        cases.into_iter().filter(|(is, _)| *is).map(|(_, warning)| warning.to_owned()).collect();
-    let written = ["clusterIPs", "externalIPs", "loadBalancerSourceRanges"]
+    let mut warnings = cases
+        .into_iter()
+        .filter(|(applies, _)| *applies)
+        .map(|(_, warning)| warning.to_owned())
+        .collect();
+    let addresses = ["clusterIPs", "externalIPs", "loadBalancerSourceRanges"]
         .into_iter()
         .flat_map(|field| spec.items(field));
-    written.for_each(|address| check_form(&address, &mut found));
-    found
+    addresses.for_each(|address| check_canonical_ip(&address, &mut warnings));
+    warnings
 }
 
 #[cfg(test)]
@@ -63,18 +72,18 @@ mod tests {
 
     #[test]
     fn ignored_fields_and_non_canonical_ips_produce_warnings() {
-        let warned = |spec: Value| of(&json!({"spec": spec}));
+        let warned = |spec: Value| for_service(&json!({"spec": spec}));
         assert_eq!(
             warned(
                 json!({"type": "ClusterIP", "clusterIP": "10.96.0.9", "sessionAffinity": "None"})
             ),
             Vec::<String>::new()
         );
-        let written =
+        let addresses =
             json!({"type": "ClusterIP", "clusterIPs": ["FD00::1"], "sessionAffinity": "None"});
-        let wanted = "spec.clusterIPs[0]: IPv6 address \"FD00::1\" should be in RFC 5952 \
+        let expected = "spec.clusterIPs[0]: IPv6 address \"FD00::1\" should be in RFC 5952 \
                       canonical format (\"fd00::1\")";
-        assert_eq!(warned(written), [wanted]);
+        assert_eq!(warned(addresses), [expected]);
         let headless = json!({
             "type": "ClusterIP",
             "clusterIP": "None",

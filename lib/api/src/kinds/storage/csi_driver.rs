@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::{
     check::{At, Errors},
     kinds::{
-        common::{AGE, NAME, age, column, default, items, joined, map_of, name},
+        common::{AGE, NAME, age, column, default, ensure_map, items, join_or_none, name},
         kind::Kind,
         service_account, warnings,
     },
@@ -16,7 +16,7 @@ use crate::{
 
 pub static CSI_DRIVER: Kind = Kind {
     defaults: |object| {
-        let Some(spec) = map_of(object, "spec") else { return };
+        let Some(spec) = ensure_map(object, "spec") else { return };
         default(spec, "attachRequired", true);
         for field in ["podInfoOnMount", "storageCapacity", "requiresRepublish", "seLinuxMount"] {
             default(spec, field, false);
@@ -47,11 +47,11 @@ pub static CSI_DRIVER: Kind = Kind {
         }
     },
     validate_update: |new, old, errors| {
-        for (field, shown) in [
+        for (field, error_path) in [
             ("attachRequired", "spec.attachedRequired"),
             ("volumeLifecycleModes", "spec.volumeLifecycleModes"),
         ] {
-            At::new(&new["spec"][field], shown)
+            At::new(&new["spec"][field], error_path)
                 .immutable(&At::new(&old["spec"][field], ""), errors);
         }
     },
@@ -77,7 +77,7 @@ pub static CSI_DRIVER: Kind = Kind {
     ],
     cells: |object, now| {
         let spec = &object["spec"];
-        let flag = |field: &str, otherwise: bool| json!(spec[field].as_bool().unwrap_or(otherwise));
+        let flag = |field: &str, fallback: bool| json!(spec[field].as_bool().unwrap_or(fallback));
         let tokens = match spec["tokenRequests"].as_array() {
             None => "<unset>".to_owned(),
             Some(tokens) => {
@@ -86,7 +86,7 @@ pub static CSI_DRIVER: Kind = Kind {
                 audiences.join(",")
             }
         };
-        let modes = joined(
+        let modes = join_or_none(
             items(spec, "/volumeLifecycleModes").filter_map(Value::as_str).map(str::to_owned),
         );
         vec![
@@ -100,8 +100,8 @@ pub static CSI_DRIVER: Kind = Kind {
             age(object, now),
         ]
     },
-    warnings: warnings::of_csi_driver,
-    ..Kind::COUNTED
+    warnings: warnings::for_csi_driver,
+    ..Kind::WITH_GENERATION
 };
 
 fn check_tokens(spec: &At<'_>, errors: &mut Errors) {
@@ -112,6 +112,6 @@ fn check_tokens(spec: &At<'_>, errors: &mut Errors) {
             audience.duplicate(errors);
             continue;
         }
-        service_account::check_token_life(&token.get("expirationSeconds"), errors);
+        service_account::check_token_expiration(&token.get("expirationSeconds"), errors);
     }
 }

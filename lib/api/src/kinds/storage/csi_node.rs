@@ -14,8 +14,8 @@ use crate::{
     names,
 };
 
-const NODE_ID_MAX: usize = 256;
-const DRIVER_NAME_MAX: usize = 63;
+const NODE_ID_BYTES_MAX: usize = 256;
+const DRIVER_NAME_BYTES_MAX: usize = 63;
 
 pub static CSI_NODE: Kind = Kind {
     validate: |object, errors| {
@@ -25,11 +25,11 @@ pub static CSI_NODE: Kind = Kind {
             let id = driver.get("nodeID");
             // Driver names may contain uppercase letters.
             name.require_valid_name(|name| names::dns_subdomain(&name.to_lowercase()), errors);
-            if name.len() > DRIVER_NAME_MAX {
-                errors.push(FieldError::too_long(&name.path, DRIVER_NAME_MAX));
+            if name.len() > DRIVER_NAME_BYTES_MAX {
+                errors.push(FieldError::too_long(&name.path, DRIVER_NAME_BYTES_MAX));
             }
-            if id.must_be_set(errors) && id.len() > NODE_ID_MAX {
-                id.invalid(format!("must be {NODE_ID_MAX} characters or less"), errors);
+            if id.must_be_set(errors) && id.len() > NODE_ID_BYTES_MAX {
+                id.invalid(format!("must be {NODE_ID_BYTES_MAX} characters or less"), errors);
             }
             driver.get("allocatable.count").not_negative(errors);
             if !seen.insert(name.text().to_owned()) {
@@ -48,7 +48,7 @@ pub static CSI_NODE: Kind = Kind {
         }
     },
     validate_update: |new, old, errors| {
-        let fixed = |driver: &Value| {
+        let immutable_fields = |driver: &Value| {
             let mut driver = driver.clone();
             driver
                 .as_object_mut()
@@ -57,11 +57,11 @@ pub static CSI_NODE: Kind = Kind {
             driver
         };
         for driver in items(new, "/spec/drivers") {
-            let before =
-                items(old, "/spec/drivers").find(|before| before["name"] == driver["name"]);
-            if let Some(before) = before {
-                At::new(&fixed(driver), "spec.drivers")
-                    .immutable(&At::new(&fixed(before), ""), errors);
+            let old_driver =
+                items(old, "/spec/drivers").find(|old_driver| old_driver["name"] == driver["name"]);
+            if let Some(old_driver) = old_driver {
+                At::new(&immutable_fields(driver), "spec.drivers")
+                    .immutable(&At::new(&immutable_fields(old_driver), ""), errors);
             }
         }
     },

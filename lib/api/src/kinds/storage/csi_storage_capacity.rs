@@ -30,6 +30,6 @@ pub static CSI_STORAGE_CAPACITY: Kind = Kind {
     },
     columns: &[NAME, column("Created At", "date", 0, "When the object was created.")],
     cells: |object, _now| vec![name(object), json!(text(object, "/metadata/creationTimestamp"))],
-    warnings: warnings::of_csi_storage_capacity,
+    warnings: warnings::for_csi_storage_capacity,
     ..Kind::NEW
 };

@@ -68,7 +68,7 @@ pub static STORAGE_CLASS: Kind = Kind {
             age(object, now),
         ]
     },
-    warnings: warnings::of_storage_class,
+    warnings: warnings::for_storage_class,
     ..Kind::NEW
 };
 
@@ -115,15 +115,15 @@ pub(super) fn check_driver(at: &At<'_>, errors: &mut Errors) {
 
 /// Validates the number, keys and total size of provisioner parameters.
 pub(super) fn check_parameters(at: &At<'_>, errors: &mut Errors) {
-    let members = || at.value.as_object().into_iter().flatten();
+    let entries = || at.value.as_object().into_iter().flatten();
     if at.len() > PARAMETERS_MAX {
         errors.push(FieldError::too_long(&at.path, PARAMETERS_MAX));
         return;
     }
-    if members().any(|(key, _)| key.is_empty()) {
+    if entries().any(|(key, _)| key.is_empty()) {
         At::new(&json!(""), &at.path).invalid("field can not be empty.", errors);
     }
-    if members().map(|(key, value)| key.len() + value.as_str().map_or(0, str::len)).sum::<usize>()
+    if entries().map(|(key, value)| key.len() + value.as_str().map_or(0, str::len)).sum::<usize>()
         > PARAMETERS_BYTES_MAX
     {
         errors.push(crate::field::FieldError::too_long(&at.path, PARAMETERS_BYTES_MAX));

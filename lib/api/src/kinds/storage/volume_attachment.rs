@@ -18,7 +18,7 @@ const METADATA_BYTES_MAX: usize = 256 * 1024;
 const MESSAGE_BYTES_MAX: usize = 1024;
 
 pub static VOLUME_ATTACHMENT: Kind = Kind {
-    status_keeps: crate::strategy::USER_METADATA,
+    metadata_kept_by_status: crate::strategy::USER_METADATA,
     create: |object, _now| object["status"] = json!({"attached": false}),
     validate: |object, errors| {
         let spec = At::root(object).get("spec");
@@ -114,9 +114,9 @@ fn check_inline(volume: &At<'_>, errors: &mut Errors) {
 
 fn check_status(status: &At<'_>, errors: &mut Errors) {
     let metadata = status.get("attachmentMetadata");
-    let size: usize =
+    let total_bytes: usize =
         status.members("attachmentMetadata").map(|(key, value)| key.len() + value.len()).sum();
-    if size > METADATA_BYTES_MAX {
+    if total_bytes > METADATA_BYTES_MAX {
         errors.push(FieldError::too_long(&metadata.path, METADATA_BYTES_MAX));
     }
     for error in ["attachError", "detachError"].map(|field| status.get(field)) {

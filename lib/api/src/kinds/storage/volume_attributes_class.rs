@@ -12,7 +12,7 @@ use crate::object::text;
 
 pub static VOLUME_ATTRIBUTES_CLASS: Kind = Kind {
     validate: check,
-    validated_once: true,
+    validate_on_create_only: true,
     validate_update: |new, old, errors| {
         for field in
             ["driverName", "parameters"].into_iter().filter(|field| new[*field] != old[*field])

@@ -13,7 +13,7 @@ const ACCESS_MODES: &[&str] =
     &["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 /// Metadata fields forbidden in a claim template, with the order and spelling of Kubernetes'
 /// errors.
-const NOT_IN_TEMPLATES: [(&str, &str); 13] = [
+const FORBIDDEN_TEMPLATE_METADATA: [(&str, &str); 13] = [
     ("name", "name"),
     ("generateName", "generateName"),
     ("namespace", "namespace"),
@@ -48,15 +48,15 @@ pub fn check_spec(spec: &At<'_>, errors: &mut Errors) {
     }
     spec.get("storageClassName").named(names::dns_subdomain, errors);
     spec.get("volumeMode").one_of(VOLUME_MODES, errors);
-    let [source, newer] = ["dataSource", "dataSourceRef"].map(|field| spec.get(field));
-    check_source(&source, errors);
-    check_source(&newer, errors);
-    newer.get("namespace").named(names::dns_label, errors);
-    check_both_sources(spec, errors);
+    let [source, source_ref] = ["dataSource", "dataSourceRef"].map(|field| spec.get(field));
+    check_data_source(&source, errors);
+    check_data_source(&source_ref, errors);
+    source_ref.get("namespace").named(names::dns_label, errors);
+    check_data_sources_match(spec, errors);
     spec.get("volumeAttributesClassName").named(names::dns_subdomain, errors);
 }
 
-fn check_source(source: &At<'_>, errors: &mut Errors) {
+fn check_data_source(source: &At<'_>, errors: &mut Errors) {
     if source.is_absent() {
         return;
     }
@@ -73,20 +73,20 @@ fn check_source(source: &At<'_>, errors: &mut Errors) {
 }
 
 /// Requires `dataSource` and `dataSourceRef` to match if both are set.
-fn check_both_sources(spec: &At<'_>, errors: &mut Errors) {
-    let [source, newer] = ["dataSource", "dataSourceRef"].map(|field| spec.get(field));
-    let same = |field: &str| source.value.get(field) == newer.value.get(field);
+fn check_data_sources_match(spec: &At<'_>, errors: &mut Errors) {
+    let [source, source_ref] = ["dataSource", "dataSourceRef"].map(|field| spec.get(field));
+    let is_equal = |field: &str| source.value.get(field) == source_ref.value.get(field);
     // Kubernetes passes a field path as the invalid value here, which prints as `{}`.
     let path = json!({});
-    match source.is_set() && newer.is_set() {
-        true if !newer.get("namespace").is_empty() => {
+    match source.is_set() && source_ref.is_set() {
+        true if !source_ref.get("namespace").is_empty() => {
             spec.quote(
                 &path,
                 "may not be specified when dataSourceRef.namespace is specified",
                 errors,
             );
         }
-        true if !["apiGroup", "kind", "name"].iter().all(|field| same(field)) => {
+        true if !["apiGroup", "kind", "name"].iter().all(|field| is_equal(field)) => {
             spec.quote(&path, "must match dataSourceRef", errors);
         }
         _ => {}
@@ -108,9 +108,10 @@ pub fn check_template_metadata(metadata: &At<'_>, errors: &mut Errors) {
             .for_each(|reason| at.quote(&json!(key), reason, errors));
     }
     validate::labels(metadata.value.get("labels"), &format!("{}.labels", metadata.path), errors);
-    for (_, shown) in NOT_IN_TEMPLATES.into_iter().filter(|(field, _)| metadata.get(field).is_set())
+    for (_, reported_field) in
+        FORBIDDEN_TEMPLATE_METADATA.into_iter().filter(|(field, _)| metadata.get(field).is_set())
     {
-        metadata.get(shown).forbidden("cannot be set", errors);
+        metadata.get(reported_field).forbidden("cannot be set", errors);
     }
 }
 
@@ -119,8 +120,9 @@ pub fn check_access_modes(modes: &At<'_>, errors: &mut Errors) {
     for mode in modes.each() {
         mode.with_path(&modes.path).one_of(ACCESS_MODES, errors);
     }
-    let single = modes.each().any(|mode| mode.text() == "ReadWriteOncePod");
-    if single && modes.each().any(|mode| ACCESS_MODES[..3].contains(&mode.text())) {
+    let has_read_write_once_pod = modes.each().any(|mode| mode.text() == "ReadWriteOncePod");
+    if has_read_write_once_pod && modes.each().any(|mode| ACCESS_MODES[..3].contains(&mode.text()))
+    {
         modes.forbidden("may not use ReadWriteOncePod with other access modes", errors);
     }
 }

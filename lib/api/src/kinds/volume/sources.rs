@@ -31,7 +31,7 @@ const AZURE_BLOB: &str =
     "https://{account-name}.blob.core.windows.net/{container-name}/{disk-name}.vhd";
 /// Maximum length of a CSI driver name.
 const DRIVER_BYTES_MAX: usize = 63;
-const UNIT_MAX: i64 = 255;
+const LUN_OR_PARTITION_MAX: i64 = 255;
 /// Maximum length of `<volume name>:<target portal>`, the iSCSI interface name used with a custom
 /// `initiatorName`.
 const PORTAL_BYTES_MAX: usize = 64;
@@ -48,7 +48,7 @@ static ISCSI_NAMES: LazyLock<[(&str, Regex); 3]> = LazyLock::new(|| {
 
 /// The field name in the error for a second volume source, with Kubernetes' irregular spellings.
 #[must_use]
-pub fn name_of_second(kind: &str) -> &str {
+pub fn duplicate_source_field(kind: &str) -> &str {
     match kind {
         "cephfs" => "cephFS",
         "downwardAPI" => "downwarAPI",
@@ -56,8 +56,9 @@ pub fn name_of_second(kind: &str) -> &str {
     }
 }
 
-/// Validates a volume source. `lasting` is true for a PersistentVolume and false for a pod volume.
-pub fn check(kind: &str, source: &At<'_>, lasting: bool, errors: &mut Errors) {
+/// Validates a volume source. `is_persistent` is true for a PersistentVolume and false for a pod
+/// volume.
+pub fn check(kind: &str, source: &At<'_>, is_persistent: bool, errors: &mut Errors) {
     match kind {
         "hostPath" | "local" => check_path(source, errors),
         "nfs" => {
@@ -68,18 +69,18 @@ pub fn check(kind: &str, source: &At<'_>, lasting: bool, errors: &mut Errors) {
         }
         "gitRepo" => {
             source.require_fields(&["repository"], errors);
-            paths::relative(&source.get("directory"), errors);
+            paths::check_relative(&source.get("directory"), errors);
         }
         "gcePersistentDisk" | "awsElasticBlockStore" => {
             source.require_fields(
                 &[if kind.starts_with('g') { "pdName" } else { "volumeID" }],
                 errors,
             );
-            check_unit(&source.get("partition"), 1, errors);
+            check_lun_or_partition(&source.get("partition"), 1, errors);
         }
         "glusterfs" => {
             source.require_fields(&["endpoints", "path"], errors);
-            check_endpoints(&source.get("endpointsNamespace"), errors);
+            check_endpoints_namespace(&source.get("endpointsNamespace"), errors);
         }
         "flocker" => check_flocker(source, errors),
         "rbd" => source.require_fields(&["monitors", "image"], errors),
@@ -90,15 +91,15 @@ pub fn check(kind: &str, source: &At<'_>, lasting: bool, errors: &mut Errors) {
         "portworxVolume" => source.require_fields(&["volumeID"], errors),
         "cinder" => {
             source.require_fields(&["volumeID"], errors);
-            check_secret(&source.get("secretRef"), lasting, errors);
+            check_secret_ref(&source.get("secretRef"), is_persistent, errors);
         }
         "storageos" => {
             source.get("volumeName").require_valid_name(names::dns_label, errors);
             source.get("volumeNamespace").named(names::dns_label, errors);
-            check_secret(&source.get("secretRef"), lasting, errors);
+            check_secret_ref(&source.get("secretRef"), is_persistent, errors);
         }
         "quobyte" => check_quobyte(source, errors),
-        "iscsi" => check_iscsi(source, lasting, errors),
+        "iscsi" => check_iscsi(source, is_persistent, errors),
         "fc" => check_fibre_channel(source, errors),
         "flexVolume" => check_flex(source, errors),
         "azureFile" => {
@@ -108,7 +109,7 @@ pub fn check(kind: &str, source: &At<'_>, lasting: bool, errors: &mut Errors) {
             }
         }
         "azureDisk" => check_azure_disk(source, errors),
-        "csi" if lasting => check_persistent_csi(source, errors),
+        "csi" if is_persistent => check_persistent_csi(source, errors),
         "csi" => {
             check_driver(&source.get("driver"), errors);
             let secret = source.get("nodePublishSecretRef");
@@ -127,18 +128,21 @@ pub fn check(kind: &str, source: &At<'_>, lasting: bool, errors: &mut Errors) {
 fn check_path(source: &At<'_>, errors: &mut Errors) {
     let path = source.get("path");
     if path.must_be_set(errors) {
-        paths::no_back_steps(&path, errors);
+        paths::check_no_backsteps(&path, errors);
         source.get("type").one_of(HOST_PATH_TYPES, errors);
     }
 }
 
-fn check_unit(number: &At<'_>, least: i64, errors: &mut Errors) {
-    if number.number().is_some_and(|number| !(0..=UNIT_MAX).contains(&number)) {
-        number.invalid(format!("must be between {least} and {UNIT_MAX}, inclusive"), errors);
+fn check_lun_or_partition(number: &At<'_>, reported_min: i64, errors: &mut Errors) {
+    if number.number().is_some_and(|number| !(0..=LUN_OR_PARTITION_MAX).contains(&number)) {
+        number.invalid(
+            format!("must be between {reported_min} and {LUN_OR_PARTITION_MAX}, inclusive"),
+            errors,
+        );
     }
 }
 
-fn check_endpoints(namespace: &At<'_>, errors: &mut Errors) {
+fn check_endpoints_namespace(namespace: &At<'_>, errors: &mut Errors) {
     if namespace.value == "" {
         namespace
             .invalid("if the endpointnamespace is set, it must be a valid namespace name", errors);
@@ -148,9 +152,10 @@ fn check_endpoints(namespace: &At<'_>, errors: &mut Errors) {
 
 /// Validates a reference to a Secret with storage credentials. A PersistentVolume must also specify
 /// the namespace.
-fn check_secret(secret: &At<'_>, lasting: bool, errors: &mut Errors) {
+fn check_secret_ref(secret: &At<'_>, is_persistent: bool, errors: &mut Errors) {
     if secret.is_set() {
-        secret.require_fields(if lasting { &["name", "namespace"] } else { &["name"] }, errors);
+        secret
+            .require_fields(if is_persistent { &["name", "namespace"] } else { &["name"] }, errors);
     }
 }
 
@@ -174,12 +179,13 @@ fn check_flocker(source: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_quobyte(source: &At<'_>, errors: &mut Errors) {
-    const PAIRS: &str = "must be a host:port pair or multiple pairs separated by commas";
+    const REGISTRY_FORMAT_DETAIL: &str =
+        "must be a host:port pair or multiple pairs separated by commas";
     const TENANT_BYTES_MAX: usize = 64;
     let registry = source.get("registry");
     let tenant = source.get("tenant");
     if registry.is_empty() {
-        registry.required(PAIRS, errors);
+        registry.required(REGISTRY_FORMAT_DETAIL, errors);
     } else if tenant.len() > TENANT_BYTES_MAX {
         tenant.required("must be a UUID and may not exceed a length of 64 characters", errors);
     } else {
@@ -188,52 +194,56 @@ fn check_quobyte(source: &At<'_>, errors: &mut Errors) {
                 .is_some_and(|(host, _)| !host.contains(':') || host.starts_with('['))
         };
         for _ in registry.text().split(',').filter(|pair| !is_pair(pair)) {
-            registry.invalid(PAIRS, errors);
+            registry.invalid(REGISTRY_FORMAT_DETAIL, errors);
         }
     }
     source.require_fields(&["volume"], errors);
 }
 
-fn check_iscsi(source: &At<'_>, lasting: bool, errors: &mut Errors) {
+fn check_iscsi(source: &At<'_>, is_persistent: bool, errors: &mut Errors) {
     source.require_fields(&["targetPortal"], errors);
     let name = source.get("iqn");
     let initiator = source.get("initiatorName");
     if name.must_be_set(errors) {
-        check_iscsi_name(&name, lasting, errors);
+        check_iscsi_name(&name, is_persistent, errors);
     }
-    check_unit(&source.get("lun"), 0, errors);
-    let authenticates = ["chapAuthDiscovery", "chapAuthSession"]
+    check_lun_or_partition(&source.get("lun"), 0, errors);
+    let uses_chap = ["chapAuthDiscovery", "chapAuthSession"]
         .iter()
         .any(|field| *source.get(field).value == json!(true));
     let secret = source.get("secretRef");
-    if authenticates && secret.is_absent() {
+    if uses_chap && secret.is_absent() {
         secret.required("", errors);
     }
-    if lasting && secret.is_set() {
+    if is_persistent && secret.is_set() {
         secret.require_fields(&["name"], errors);
     }
     if initiator.is_set() {
-        check_iscsi_name(&initiator.with_path(source.path.field("initiatorname")), lasting, errors);
+        check_iscsi_name(
+            &initiator.with_path(source.path.field("initiatorname")),
+            is_persistent,
+            errors,
+        );
     }
 }
 
 /// Limits the combined length of the volume name and iSCSI target portal if `initiatorName` is set.
-/// Reports the error at `shown`.
-pub fn check_portal(name: &str, source: &At<'_>, shown: &At<'_>, errors: &mut Errors) {
+/// Reports the error at `error_at`.
+pub fn check_iscsi_portal(name: &str, source: &At<'_>, error_at: &At<'_>, errors: &mut Errors) {
     if source.get("initiatorName").is_set()
         && name.len() + 1 + source.get("targetPortal").len() > PORTAL_BYTES_MAX
     {
         let detail = "Total length of <volume name>:<iscsi.targetPortal> must be under 64 \
                       characters if iscsi.initiatorName is specified.";
-        shown.invalid(detail, errors);
+        error_at.invalid(detail, errors);
     }
 }
 
-fn check_iscsi_name(name: &At<'_>, lasting: bool, errors: &mut Errors) {
+fn check_iscsi_name(name: &At<'_>, is_persistent: bool, errors: &mut Errors) {
     match ISCSI_NAMES.iter().find(|(prefix, _)| name.text().starts_with(prefix)) {
-        None if lasting => name.invalid("must be valid format", errors),
+        None if is_persistent => name.invalid("must be valid format", errors),
         None => name.invalid("must be valid format starting with iqn, eui, or naa", errors),
-        Some((_, form)) if !form.is_match(name.text()) => {
+        Some((_, format)) if !format.is_match(name.text()) => {
             name.invalid("must be valid format", errors)
         }
         Some(_) => {}
@@ -243,7 +253,7 @@ fn check_iscsi_name(name: &At<'_>, lasting: bool, errors: &mut Errors) {
 fn check_fibre_channel(source: &At<'_>, errors: &mut Errors) {
     let targets = source.get("targetWWNs");
     let ids = source.get("wwids");
-    let unit = source.get("lun");
+    let lun = source.get("lun");
     match (targets.is_empty(), ids.is_empty()) {
         (true, true) => {
             targets.required("must specify either targetWWNs or wwids, but not both", errors)
@@ -254,10 +264,10 @@ fn check_fibre_channel(source: &At<'_>, errors: &mut Errors) {
         _ => {}
     }
     if !targets.is_empty() {
-        if unit.is_absent() {
-            unit.required("lun is required if targetWWNs is specified", errors);
+        if lun.is_absent() {
+            lun.required("lun is required if targetWWNs is specified", errors);
         }
-        check_unit(&unit, 0, errors);
+        check_lun_or_partition(&lun, 0, errors);
     }
 }
 
@@ -274,16 +284,16 @@ fn check_flex(source: &At<'_>, errors: &mut Errors) {
 fn check_azure_disk(source: &At<'_>, errors: &mut Errors) {
     source.require_fields(&["diskName", "diskURI"], errors);
     let kind = source.get("kind");
-    let address = source.get("diskURI");
+    let disk_uri = source.get("diskURI");
     source.get("cachingMode").one_of(AZURE_CACHING, errors);
     kind.one_of(AZURE_KINDS, errors);
-    let (begins, form) = if kind.text() == "Managed" {
+    let (prefix, format) = if kind.text() == "Managed" {
         ("/subscriptions/", AZURE_MANAGED)
     } else {
         ("https://", AZURE_BLOB)
     };
-    if kind.is_set() && !address.text().starts_with(begins) {
-        errors.push(FieldError::not_supported(&address.path, &json!(address.text()), &[form]));
+    if kind.is_set() && !disk_uri.text().starts_with(prefix) {
+        errors.push(FieldError::not_supported(&disk_uri.path, &json!(disk_uri.text()), &[format]));
     }
 }
 
@@ -313,7 +323,7 @@ fn check_persistent_csi(source: &At<'_>, errors: &mut Errors) {
 }
 
 /// Applies the volume source defaults shared by PersistentVolume specs and pod volumes.
-pub fn set_defaults(holder: &mut Map<String, Value>) {
+pub fn set_defaults(volume_source: &mut Map<String, Value>) {
     for (kind, values) in [
         ("hostPath", &[("type", "")][..]),
         ("iscsi", &[("iscsiInterface", "default")]),
@@ -321,7 +331,9 @@ pub fn set_defaults(holder: &mut Map<String, Value>) {
         ("scaleIO", &[("storageMode", "ThinProvisioned"), ("fsType", "xfs")]),
         ("azureDisk", &[("cachingMode", "ReadWrite"), ("kind", "Shared"), ("fsType", "ext4")]),
     ] {
-        let Some(source) = holder.get_mut(kind).and_then(Value::as_object_mut) else { continue };
+        let Some(source) = volume_source.get_mut(kind).and_then(Value::as_object_mut) else {
+            continue;
+        };
         values.iter().for_each(|(field, value)| default(source, field, *value));
         if kind == "azureDisk" {
             default(source, "readOnly", false);
@@ -335,12 +347,12 @@ mod tests {
 
     #[test]
     fn volume_sources_require_valid_fields() {
-        let first = |kind: &str, source: Value, lasting: bool| {
+        let first_error = |kind: &str, source: Value, is_persistent: bool| {
             let mut errors = Vec::new();
-            check(kind, &At::new(&source, kind), lasting, &mut errors);
+            check(kind, &At::new(&source, kind), is_persistent, &mut errors);
             errors.first().map(ToString::to_string).unwrap_or_default()
         };
-        for (kind, source, lasting, error) in [
+        for (kind, source, is_persistent, error) in [
             (
                 "hostPath",
                 json!({"path": "/a/../b"}),
@@ -388,7 +400,7 @@ mod tests {
                  k8s.io namespaces are reserved",
             ),
         ] {
-            assert_eq!(first(kind, source, lasting), error);
+            assert_eq!(first_error(kind, source, is_persistent), error);
         }
     }
 }
