@@ -35,9 +35,9 @@ async fn main() -> Result<()> {
     loop {
         tokio::select! {
             change = changes.try_next() => match change?.context("the watch has ended")? {
-                Change::Listed(objects) => pending = objects.iter().map(keyed).collect::<Result<_>>()?,
-                Change::Applied(object) => pending.extend([keyed(&object)?]),
-                Change::Deleted(object) => drop(pending.remove(&keyed(&object)?.0)),
+                Change::Listed(objects) => pending = objects.iter().map(decode_with_uid).collect::<Result<_>>()?,
+                Change::Applied(object) => pending.extend([decode_with_uid(&object)?]),
+                Change::Deleted(object) => drop(pending.remove(&decode_with_uid(&object)?.0)),
             },
             () = tokio::time::sleep(RETRY_INTERVAL), if !pending.is_empty() => {}
         }
@@ -56,7 +56,7 @@ async fn main() -> Result<()> {
     }
 }
 
-fn keyed(object: &Object) -> Result<(String, Deployment)> {
+fn decode_with_uid(object: &Object) -> Result<(String, Deployment)> {
     let deployment: Deployment = grpc::from_object(object)?;
     Ok((deployment.metadata.uid.clone().unwrap_or_default(), deployment))
 }

@@ -13,14 +13,14 @@ use tokio::time::Instant;
 use crate::{
     error::Error,
     metrics,
-    params::{DeleteOptions, List, ListParams, Patch, push},
+    params::{DeleteOptions, List, ListParams, Patch, push_parameter},
     retry,
     transport::{ControllerName, ResponseBody, Transport},
     watch::{WatchParams, WatchStream},
 };
 
 /// Deadline of a non-watch request, including retries.
-const REQUEST_DEADLINE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of retries after 429 responses.
 const RETRIES_MAX: u32 = 10;
 
@@ -69,12 +69,12 @@ impl Client {
         (Self { handoff: Some(handoff.clone()), ..self.clone() }, handoff)
     }
 
-    /// Returns a copy of this client with its transport wrapped by `transport`.
-    pub(crate) fn over(
+    /// Returns a copy of this client with its transport wrapped by `wrap`.
+    pub(crate) fn wrap_transport(
         &self,
-        transport: impl FnOnce(Arc<dyn Transport>) -> Arc<dyn Transport>,
+        wrap: impl FnOnce(Arc<dyn Transport>) -> Arc<dyn Transport>,
     ) -> Self {
-        Self { transport: transport(Arc::clone(&self.transport)), ..self.clone() }
+        Self { transport: wrap(Arc::clone(&self.transport)), ..self.clone() }
     }
 
     /// A client with its own connections to one or more API servers.
@@ -85,142 +85,143 @@ impl Client {
     /// Reads one object. `namespace` is empty for cluster-scoped resources.
     pub async fn get<T: DeserializeOwned>(
         &self,
-        key: ResourceKey,
+        resource: ResourceKey,
         namespace: &str,
         name: &str,
     ) -> Result<T, Error> {
-        self.decoded(Method::GET, path_of(key, namespace, name)?, "", Bytes::new()).await
+        self.request_json(Method::GET, object_path(resource, namespace, name)?, "", Bytes::new())
+            .await
     }
 
     /// Reads a subresource, such as `scale`.
     pub async fn get_subresource<T: DeserializeOwned>(
         &self,
-        key: ResourceKey,
+        resource: ResourceKey,
         namespace: &str,
         name: &str,
         subresource: &str,
     ) -> Result<T, Error> {
-        let path = format!("{}/{subresource}", path_of(key, namespace, name)?);
-        self.decoded(Method::GET, path, "", Bytes::new()).await
+        let path = format!("{}/{subresource}", object_path(resource, namespace, name)?);
+        self.request_json(Method::GET, path, "", Bytes::new()).await
     }
 
     /// Lists objects; an empty `namespace` means all namespaces.
     pub async fn list<T: DeserializeOwned>(
         &self,
-        key: ResourceKey,
+        resource: ResourceKey,
         namespace: &str,
         params: &ListParams,
     ) -> Result<List<T>, Error> {
-        let path = with_query(collection_of(key, namespace)?, params.query(), self.view);
-        self.decoded(Method::GET, path, "", Bytes::new()).await
+        let path = with_query(collection_path(resource, namespace)?, params.query(), self.view);
+        self.request_json(Method::GET, path, "", Bytes::new()).await
     }
 
     /// Creates an object.
     pub async fn create<T: DeserializeOwned>(
         &self,
-        key: ResourceKey,
+        resource: ResourceKey,
         namespace: &str,
         body: &impl Serialize,
     ) -> Result<T, Error> {
-        let path = collection_of(key, namespace)?;
+        let path = collection_path(resource, namespace)?;
         let body = encode(&path, body)?;
-        self.decoded(Method::POST, path, JSON, body).await
+        self.request_json(Method::POST, path, JSON_CONTENT_TYPE, body).await
     }
 
     /// Replaces an object; its `metadata.resourceVersion`, if set, must be the current one.
     pub async fn update<T: DeserializeOwned>(
         &self,
-        key: ResourceKey,
+        resource: ResourceKey,
         namespace: &str,
         name: &str,
         body: &impl Serialize,
     ) -> Result<T, Error> {
-        let path = path_of(key, namespace, name)?;
+        let path = object_path(resource, namespace, name)?;
         let body = encode(&path, body)?;
-        self.decoded(Method::PUT, path, JSON, body).await
+        self.request_json(Method::PUT, path, JSON_CONTENT_TYPE, body).await
     }
 
     /// Replaces an object's status.
     pub async fn update_status<T: DeserializeOwned>(
         &self,
-        key: ResourceKey,
+        resource: ResourceKey,
         namespace: &str,
         name: &str,
         body: &impl Serialize,
     ) -> Result<T, Error> {
-        self.update_subresource(key, namespace, name, "status", body).await
+        self.update_subresource(resource, namespace, name, "status", body).await
     }
 
     /// Replaces a subresource, such as `status` or `finalize`.
     pub async fn update_subresource<T: DeserializeOwned>(
         &self,
-        key: ResourceKey,
+        resource: ResourceKey,
         namespace: &str,
         name: &str,
         subresource: &str,
         body: &impl Serialize,
     ) -> Result<T, Error> {
-        let path = format!("{}/{subresource}", path_of(key, namespace, name)?);
+        let path = format!("{}/{subresource}", object_path(resource, namespace, name)?);
         let body = encode(&path, body)?;
-        self.decoded(Method::PUT, path, JSON, body).await
+        self.request_json(Method::PUT, path, JSON_CONTENT_TYPE, body).await
     }
 
     /// Patches an object or one of its subresources.
     pub async fn patch<T: DeserializeOwned>(
         &self,
-        key: ResourceKey,
+        resource: ResourceKey,
         namespace: &str,
         name: &str,
         subresource: Option<&str>,
         patch: Patch,
     ) -> Result<T, Error> {
-        let mut path = path_of(key, namespace, name)?;
+        let mut path = object_path(resource, namespace, name)?;
         if let Some(subresource) = subresource {
             path.push('/');
             path.push_str(subresource);
         }
         let body = encode(&path, patch.body())?;
-        self.decoded(Method::PATCH, path, patch.content_type(), body).await
+        self.request_json(Method::PATCH, path, patch.content_type(), body).await
     }
 
     /// Deletes an object. Does not wait for its finalizers or grace period.
     pub async fn delete(
         &self,
-        key: ResourceKey,
+        resource: ResourceKey,
         namespace: &str,
         name: &str,
         options: &DeleteOptions,
     ) -> Result<(), Error> {
-        let path = path_of(key, namespace, name)?;
+        let path = object_path(resource, namespace, name)?;
         let body = encode(&path, options)?;
-        self.request(Method::DELETE, path, JSON, body).await.map(drop)
+        self.request(Method::DELETE, path, JSON_CONTENT_TYPE, body).await.map(drop)
     }
 
     /// Creates a subresource, such as `binding` or `token`.
     pub async fn create_subresource<T: DeserializeOwned>(
         &self,
-        key: ResourceKey,
+        resource: ResourceKey,
         namespace: &str,
         name: &str,
         subresource: &str,
         body: &impl Serialize,
     ) -> Result<T, Error> {
-        let path = format!("{}/{subresource}", path_of(key, namespace, name)?);
+        let path = format!("{}/{subresource}", object_path(resource, namespace, name)?);
         let body = encode(&path, body)?;
-        self.decoded(Method::POST, path, JSON, body).await
+        self.request_json(Method::POST, path, JSON_CONTENT_TYPE, body).await
     }
 
     /// Starts a watch. The stream does not resume; see [`crate::list_watch`] for that.
     pub async fn watch(
         &self,
-        key: ResourceKey,
+        resource: ResourceKey,
         namespace: &str,
         params: &WatchParams,
     ) -> Result<WatchStream, Error> {
-        let path = with_query(collection_of(key, namespace)?, params.query(), self.view);
+        let path = with_query(collection_path(resource, namespace)?, params.query(), self.view);
         let response = self.send(Method::GET, &path, "", Bytes::new()).await?;
         if !response.status().is_success() {
-            return Err(failure(&path, response).await);
+            return Err(error_from_response(&path, response).await);
         }
         Ok(WatchStream::new(path, response.into_body()))
     }
@@ -234,11 +235,11 @@ impl Client {
         content_type: &str,
         body: Bytes,
     ) -> Result<Bytes, Error> {
-        let deadline = Instant::now() + REQUEST_DEADLINE;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         let delay = |error: &Error, retries| {
             retry::retry_after(error.status()?).filter(|_| retries < RETRIES_MAX)
         };
-        retry::until(
+        retry::until_deadline(
             deadline,
             || self.attempt(&method, &path, content_type, body.clone(), deadline),
             delay,
@@ -252,28 +253,28 @@ impl Client {
         path: &str,
         content_type: &str,
         body: Bytes,
-        end: Instant,
+        deadline: Instant,
     ) -> Result<Bytes, Error> {
-        let work = async {
+        let exchange = async {
             let response = self.send(method.clone(), path, content_type, body).await?;
             if !response.status().is_success() {
-                return Err(failure(path, response).await);
+                return Err(error_from_response(path, response).await);
             }
             collect(path, response.into_body()).await
         };
-        let began = Instant::now();
-        let result = tokio::time::timeout_at(end, work).await;
+        let started_at = Instant::now();
+        let result = tokio::time::timeout_at(deadline, exchange).await;
         let timeout = |_| Error::Timeout {
             method: method.to_string(),
             path: path.to_owned(),
-            deadline: REQUEST_DEADLINE,
+            deadline: REQUEST_TIMEOUT,
         };
         let result = result.map_err(timeout).flatten();
-        metrics::count_request(method, &result, began.elapsed());
+        metrics::count_request(method, &result, started_at.elapsed());
         result
     }
 
-    async fn decoded<T: DeserializeOwned>(
+    async fn request_json<T: DeserializeOwned>(
         &self,
         method: Method,
         path: String,
@@ -301,7 +302,7 @@ impl Client {
             .method(method)
             .uri(path)
             .header(header::USER_AGENT, &*self.user_agent)
-            .header(header::ACCEPT, JSON);
+            .header(header::ACCEPT, JSON_CONTENT_TYPE);
         if !content_type.is_empty() {
             request = request.header(header::CONTENT_TYPE, content_type);
         }
@@ -318,10 +319,11 @@ impl Client {
     }
 }
 
-const JSON: &str = "application/json";
+const JSON_CONTENT_TYPE: &str = "application/json";
 
 /// Characters that are percent-encoded in a path segment.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b':');
+const PATH_SEGMENT_ESCAPES: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b':');
 
 /// Percent-encodes a name as a path segment, or returns why it is invalid. Names are untrusted
 /// input, as in owner references, and must not address another path: an empty name would address
@@ -330,27 +332,28 @@ pub fn path_segment(name: &str) -> Result<Cow<'_, str>, String> {
     if name.contains('/') || matches!(name, "" | "." | "..") {
         return Err(format!("invalid resource name {name:?}"));
     }
-    Ok(utf8_percent_encode(name, ESCAPED).into())
+    Ok(utf8_percent_encode(name, PATH_SEGMENT_ESCAPES).into())
 }
 
-fn segment_of(key: ResourceKey, name: &str) -> Result<Cow<'_, str>, Error> {
-    path_segment(name).map_err(|message| Error::Encode { path: key.plural.to_owned(), message })
+fn encode_segment(resource: ResourceKey, name: &str) -> Result<Cow<'_, str>, Error> {
+    path_segment(name)
+        .map_err(|message| Error::Encode { path: resource.plural.to_owned(), message })
 }
 
 /// The path of a collection.
-fn collection_of(key: ResourceKey, namespace: &str) -> Result<String, Error> {
+fn collection_path(resource: ResourceKey, namespace: &str) -> Result<String, Error> {
     let namespace =
-        if namespace.is_empty() { Cow::Borrowed("") } else { segment_of(key, namespace)? };
-    Ok(key.path(&namespace, ""))
+        if namespace.is_empty() { Cow::Borrowed("") } else { encode_segment(resource, namespace)? };
+    Ok(resource.path(&namespace, ""))
 }
 
 /// The path of an object.
-fn path_of(key: ResourceKey, namespace: &str, name: &str) -> Result<String, Error> {
-    Ok(format!("{}/{}", collection_of(key, namespace)?, segment_of(key, name)?))
+fn object_path(resource: ResourceKey, namespace: &str, name: &str) -> Result<String, Error> {
+    Ok(format!("{}/{}", collection_path(resource, namespace)?, encode_segment(resource, name)?))
 }
 
 fn with_query(mut path: String, mut query: String, view: &str) -> String {
-    push(&mut query, "view", view);
+    push_parameter(&mut query, "view", view);
     if !query.is_empty() {
         path.push('?');
         path.push_str(&query);
@@ -374,9 +377,9 @@ async fn collect(path: &str, body: ResponseBody) -> Result<Bytes, Error> {
 
 /// Converts a failed response to an error. If the body is not a Status, one is built from the
 /// status code and `Retry-After`.
-async fn failure(path: &str, response: http::Response<ResponseBody>) -> Error {
+async fn error_from_response(path: &str, response: http::Response<ResponseBody>) -> Error {
     let code = response.status();
-    let pause = response
+    let retry_after = response
         .headers()
         .get(header::RETRY_AFTER)
         .and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
@@ -389,7 +392,7 @@ async fn failure(path: &str, response: http::Response<ResponseBody>) -> Error {
         _ => {
             let reason = code.canonical_reason().unwrap_or_default().replace(' ', "");
             let status = Status::failure(code.as_u16(), &reason, String::from_utf8_lossy(&body));
-            Error::Status(Box::new(match pause {
+            Error::Status(Box::new(match retry_after {
                 Some(seconds) => status.with_retry_after(seconds),
                 None => status,
             }))
@@ -437,8 +440,8 @@ mod tests {
             );
         }
         for (namespace, name) in [("n", "a/proxy/admin"), ("n", ".."), ("n/secrets", "a")] {
-            let answer = client.get::<String>(PODS, namespace, name).await;
-            assert!(matches!(answer, Err(Error::Encode { .. })), "{answer:?}");
+            let result = client.get::<String>(PODS, namespace, name).await;
+            assert!(matches!(result, Err(Error::Encode { .. })), "{result:?}");
         }
     }
 
@@ -449,33 +452,33 @@ mod tests {
 
     #[tokio::test]
     async fn delete_with_empty_name_is_rejected() {
-        let answer = Client::new(Arc::new(Echo), "test")
+        let result = Client::new(Arc::new(Echo), "test")
             .delete(PODS, "n", "", &DeleteOptions::default())
             .await;
-        assert!(matches!(answer, Err(Error::Encode { .. })), "{answer:?}");
+        assert!(matches!(result, Err(Error::Encode { .. })), "{result:?}");
     }
 
-    /// Rejects the first `refusals` requests with a 429 whose body is not a Status, as
+    /// Rejects the first `rejections` requests with a 429 whose body is not a Status, as
     /// kube-apiserver does.
-    struct Busy {
-        refusals: usize,
-        pause: Option<u32>,
+    struct Throttling {
+        rejections: usize,
+        retry_after: Option<u32>,
         calls: AtomicUsize,
     }
 
     #[async_trait]
-    impl Transport for Busy {
+    impl Transport for Throttling {
         async fn send(
             &self,
             request: Request<Bytes>,
         ) -> Result<http::Response<ResponseBody>, Error> {
             let mut response = Echo.send(request).await?;
-            if self.calls.fetch_add(1, Ordering::Relaxed) < self.refusals {
+            if self.calls.fetch_add(1, Ordering::Relaxed) < self.rejections {
                 *response.status_mut() = http::StatusCode::TOO_MANY_REQUESTS;
-                if let Some(pause) = self.pause {
+                if let Some(retry_after) = self.retry_after {
                     response
                         .headers_mut()
-                        .insert(header::RETRY_AFTER, http::HeaderValue::from(pause));
+                        .insert(header::RETRY_AFTER, http::HeaderValue::from(retry_after));
                 }
             }
             Ok(response)
@@ -484,19 +487,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn throttled_requests_honour_retry_after_with_bounded_retries() {
-        for (refusals, pause, wanted) in [
+        for (rejections, retry_after, expected) in [
             (2, Some(3), (None, 3, 6)),
             (99, None, (Some(429), 1, 0)),
             (99, Some(1), (Some(429), 11, 10)),
             (99, Some(20), (Some(429), 2, 20)),
         ] {
-            let server = Arc::new(Busy { refusals, pause, calls: AtomicUsize::new(0) });
-            let began = tokio::time::Instant::now();
-            let answer = Client::new(server.clone(), "test").get::<String>(PODS, "n", "p").await;
-            let code = answer.err().map(|error| error.status().unwrap().code);
+            let server =
+                Arc::new(Throttling { rejections, retry_after, calls: AtomicUsize::new(0) });
+            let started_at = tokio::time::Instant::now();
+            let result = Client::new(server.clone(), "test").get::<String>(PODS, "n", "p").await;
+            let code = result.err().map(|error| error.status().unwrap().code);
             assert_eq!(
-                (code, server.calls.load(Ordering::Relaxed), began.elapsed().as_secs()),
-                wanted
+                (code, server.calls.load(Ordering::Relaxed), started_at.elapsed().as_secs()),
+                expected
             );
         }
     }

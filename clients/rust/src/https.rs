@@ -31,19 +31,19 @@ use tower::{Service, util::MapFuture};
 
 use crate::{
     error::Error,
-    servers::{Servers, Unanswered},
+    servers::{SendError, Servers},
     transport::{ResponseBody, Transport},
 };
 
 /// Timeout of the TCP connect to one server.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout that includes the TLS handshake: the kernel accepts TCP connections even for a stalled
 /// process.
-const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Keep-alive interval and timeout; a dead peer is detected after twice this.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// Idle connections are closed after this.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The server addresses and credentials of a cluster.
 #[derive(Clone, Debug, Default)]
@@ -61,7 +61,7 @@ pub struct HttpsConfig {
 
 type Connector = HttpsConnector<HttpConnector>;
 type Connecting = <Connector as Service<Uri>>::Future;
-/// A connector bounded by `HANDSHAKE_DEADLINE`.
+/// A connector bounded by `HANDSHAKE_TIMEOUT`.
 type TimeoutConnector = MapFuture<Connector, fn(Connecting) -> Connecting>;
 
 /// A connection pool, and the connector and client certificate that were current when it was
@@ -103,7 +103,7 @@ impl Pool {
         let client = Client::builder(executor.clone())
             .timer(TokioTimer::new())
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE)
+            .pool_idle_timeout(IDLE_TIMEOUT)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .http2_keep_alive_timeout(KEEP_ALIVE)
             .http2_keep_alive_while_idle(true)
@@ -121,9 +121,9 @@ fn current_certificate(
 
 fn with_handshake_timeout(connecting: Connecting) -> Connecting {
     Box::pin(async move {
-        let connected = tokio::time::timeout(HANDSHAKE_DEADLINE, connecting).await;
+        let connected = tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await;
         connected.unwrap_or_else(|_| {
-            Err(format!("handshake timed out after {HANDSHAKE_DEADLINE:?}").into())
+            Err(format!("handshake timed out after {HANDSHAKE_TIMEOUT:?}").into())
         })
     })
 }
@@ -132,11 +132,12 @@ fn connector(
     roots: RootCertStore,
     identity: Option<&Arc<dyn ResolvesClientCert>>,
 ) -> Result<Connector, Error> {
-    let tls = tls_config(roots, identity).map_err(Error::Configuration)?;
+    let tls =
+        tls_config(roots, identity).map_err(|error| Error::Configuration(error.to_string()))?;
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
-    tcp.set_connect_timeout(Some(CONNECT_DEADLINE));
+    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
     tcp.set_keepalive(Some(KEEP_ALIVE));
     Ok(HttpsConnectorBuilder::new()
         .with_tls_config(tls)
@@ -154,7 +155,8 @@ fn is_watch(uri: &Uri) -> bool {
 impl HttpsTransport {
     /// Validates the configuration. The first request connects.
     pub fn new(config: HttpsConfig) -> Result<Self, Error> {
-        let roots = root_store(&config.authority_pem).map_err(Error::Configuration)?;
+        let roots = root_store(&config.authority_pem)
+            .map_err(|error| Error::Configuration(error.to_string()))?;
         Self::with_connector(Reloading::fixed(connector(roots, config.identity.as_ref())?), config)
     }
 
@@ -166,7 +168,7 @@ impl HttpsTransport {
             let invalid =
                 |reason: String| Error::Configuration(format!("read {}: {reason}", path.display()));
             let pem = std::fs::read_to_string(&path).map_err(|error| invalid(error.to_string()))?;
-            let roots = root_store(&pem).map_err(invalid)?;
+            let roots = root_store(&pem).map_err(|error| invalid(error.to_string()))?;
             if roots.is_empty() {
                 return Err(invalid("no CA certificate in PEM".to_owned()));
             }
@@ -202,7 +204,9 @@ impl HttpsTransport {
     /// another server remains. That closes all connections, so in-flight requests and watches fail
     /// with a transport error.
     pub fn disconnect_from(&self, addresses: &BTreeSet<IpAddr>) {
-        if self.servers.skip(|host| host.parse().is_ok_and(|address| addresses.contains(&address)))
+        if self
+            .servers
+            .skip_dead(|host| host.parse().is_ok_and(|address| addresses.contains(&address)))
         {
             let fresh = Pool::new(
                 self.connector.now(),
@@ -218,8 +222,8 @@ impl HttpsTransport {
         let mut pool = self.pool.lock();
         let connector = self.connector.now();
         let certificate = current_certificate(self.identity.as_ref());
-        let is_renewed = certificate.as_ref().map(|own| &own.cert)
-            != pool.certificate.as_ref().map(|own| &own.cert);
+        let is_renewed = certificate.as_ref().map(|new| &new.cert)
+            != pool.certificate.as_ref().map(|old| &old.cert);
         if is_renewed || !Arc::ptr_eq(&connector, &pool.connector) {
             pool.outdated.cancel();
             *pool = Arc::new(Pool::new(connector, certificate, pool.executor.clone()));
@@ -227,7 +231,7 @@ impl HttpsTransport {
         Arc::clone(&pool)
     }
 
-    async fn ask(
+    async fn send_with_failover(
         &self,
         pool: &Pool,
         head: &Parts,
@@ -240,23 +244,23 @@ impl HttpsTransport {
                 current.as_deref().unwrap_or(pool).client.request(attempt.map(Full::new));
             async move {
                 // After a connect error, the server cannot have received the request.
-                response.await.map_err(|error| Unanswered {
+                response.await.map_err(|error| SendError {
                     was_sent: !error.is_connect(),
-                    message: describe(&error),
+                    message: format_error_chain(&error),
                 })
             }
         };
-        self.servers.ask(head, body, send).await
+        self.servers.send_with_failover(head, body, send).await
     }
 
     async fn authorization(&self) -> Result<Option<HeaderValue>, Error> {
         let Some(path) = &self.token_file else { return Ok(None) };
-        let wrong = |error: &dyn std::fmt::Display| {
+        let config_error = |error: &dyn std::fmt::Display| {
             Error::Configuration(format!("token file {}: {error}", path.display()))
         };
-        let token = tokio::fs::read_to_string(path).await.map_err(|error| wrong(&error))?;
+        let token = tokio::fs::read_to_string(path).await.map_err(|error| config_error(&error))?;
         let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim()))
-            .map_err(|error| wrong(&error))?;
+            .map_err(|error| config_error(&error))?;
         value.set_sensitive(true);
         Ok(Some(value))
     }
@@ -264,25 +268,35 @@ impl HttpsTransport {
 
 /// Builds a static client identity from a PEM certificate chain and private key.
 pub fn identity(certificate: &str, key: &str) -> Result<Arc<dyn ResolvesClientCert>, Error> {
-    let wrong = |what: &str, error: &dyn std::fmt::Display| {
-        Error::Configuration(format!("{what}: {error}"))
+    let config_error = |description: &str, error: &dyn std::fmt::Display| {
+        Error::Configuration(format!("{description}: {error}"))
     };
     let chain =
         CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<Result<Vec<_>, _>>();
-    let chain = chain.map_err(|error| wrong("client certificate", &error))?;
+    let chain = chain.map_err(|error| config_error("client certificate", &error))?;
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
-        .map_err(|error| wrong("client key", &error))?;
+        .map_err(|error| config_error("client key", &error))?;
     let key = CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider());
-    Ok(Arc::new(SingleCertAndKey::from(key.map_err(|error| wrong("client certificate", &error))?)))
+    Ok(Arc::new(SingleCertAndKey::from(
+        key.map_err(|error| config_error("client certificate", &error))?,
+    )))
 }
 
-pub(crate) fn root_store(ca_pem: &str) -> Result<RootCertStore, String> {
-    let invalid = |error: &dyn std::fmt::Display| format!("certificate authority: {error}");
+/// Why a TLS configuration cannot be built.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TlsError {
+    #[error("certificate authority: {0}")]
+    CaPem(rustls::pki_types::pem::Error),
+    #[error("certificate authority: {0}")]
+    CaCertificate(rustls::Error),
+    #[error("TLS versions: {0}")]
+    ProtocolVersions(rustls::Error),
+}
+
+pub(crate) fn root_store(ca_pem: &str) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(ca_pem.as_bytes()) {
-        roots
-            .add(certificate.map_err(|error| invalid(&error))?)
-            .map_err(|error| invalid(&error))?;
+        roots.add(certificate.map_err(TlsError::CaPem)?).map_err(TlsError::CaCertificate)?;
     }
     Ok(roots)
 }
@@ -290,11 +304,11 @@ pub(crate) fn root_store(ca_pem: &str) -> Result<RootCertStore, String> {
 pub(crate) fn tls_config(
     roots: RootCertStore,
     identity: Option<&Arc<dyn ResolvesClientCert>>,
-) -> Result<ClientConfig, String> {
+) -> Result<ClientConfig, TlsError> {
     let builder =
         ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()
-            .map_err(|error| format!("TLS versions: {error}"))?
+            .map_err(TlsError::ProtocolVersions)?
             .with_root_certificates(roots);
     let Some(identity) = identity else { return Ok(builder.with_no_client_auth()) };
     let mut tls = builder.with_client_cert_resolver(Arc::clone(identity));
@@ -311,24 +325,24 @@ impl Transport for HttpsTransport {
             head.headers.insert(header::AUTHORIZATION, value);
         }
         let mut pool = self.current_pool();
-        let mut response = self.ask(&pool, &head, &body).await?;
+        let mut response = self.send_with_failover(&pool, &head, &body).await?;
         // The certificate may have been replaced while the request was in flight.
         if response.status() == StatusCode::UNAUTHORIZED {
             let used = std::mem::replace(&mut pool, self.current_pool());
             if !Arc::ptr_eq(&used, &pool) {
-                response = self.ask(&pool, &head, &body).await?;
+                response = self.send_with_failover(&pool, &head, &body).await?;
             }
         }
-        let until =
+        let cancel =
             (response.status().is_success() && is_watch(&head.uri)).then(|| pool.outdated.clone());
-        Ok(response.map(|body| response_body(body, until)))
+        Ok(response.map(|body| response_body(body, cancel)))
     }
 }
 
-/// Boxes a body, which ends early if `until` is cancelled.
-fn response_body(body: Incoming, until: Option<CancellationToken>) -> ResponseBody {
+/// Boxes a body, which ends early if `cancel` is cancelled.
+fn response_body(body: Incoming, cancel: Option<CancellationToken>) -> ResponseBody {
     let body: ResponseBody = body.map_err(Into::into).boxed_unsync();
-    match until {
+    match cancel {
         Some(token) => StreamBody::new(BodyStream::new(body).take_until(token.cancelled_owned()))
             .boxed_unsync(),
         None => body,
@@ -336,7 +350,7 @@ fn response_body(body: Incoming, until: Option<CancellationToken>) -> ResponseBo
 }
 
 /// Formats the whole error chain: the outermost error reports only that the connection failed.
-fn describe(error: &dyn std::error::Error) -> String {
+fn format_error_chain(error: &dyn std::error::Error) -> String {
     std::iter::successors(Some(error), |error| (*error).source())
         .map(ToString::to_string)
         .collect::<Vec<_>>()
@@ -361,9 +375,9 @@ mod tests {
 
     /// A client certificate that the test can replace.
     #[derive(Debug)]
-    struct Own(Certificate);
+    struct ReplaceableCertificate(Certificate);
 
-    impl ResolvesClientCert for Own {
+    impl ResolvesClientCert for ReplaceableCertificate {
         fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
             Some(Arc::clone(&self.0.lock()))
         }
@@ -373,7 +387,7 @@ mod tests {
         }
     }
 
-    fn signed(issuer: &Issuer<'_, KeyPair>) -> Arc<CertifiedKey> {
+    fn issue_certificate(issuer: &Issuer<'_, KeyPair>) -> Arc<CertifiedKey> {
         let key = KeyPair::generate().unwrap();
         let certificate = CertificateParams::new(vec!["127.0.0.1".to_owned()])
             .unwrap()
@@ -384,15 +398,15 @@ mod tests {
         Arc::new(CertifiedKey::from_der(vec![certificate.der().clone()], key, &provider).unwrap())
     }
 
-    /// Responds with 200 to clients that presented the current `good` certificate, and with 401 to
-    /// others. Watches never end.
-    async fn serve(listener: TcpListener, tls: TlsAcceptor, good: Certificate) {
+    /// Responds with 200 to clients that presented the current `accepted` certificate, and with 401
+    /// to others. Watches never end.
+    async fn serve(listener: TcpListener, tls: TlsAcceptor, accepted: Certificate) {
         while let Ok((stream, _)) = listener.accept().await {
             let Ok(stream) = tls.accept(stream).await else { continue };
-            let seen = stream.get_ref().1.peer_certificates().unwrap().to_vec();
-            let good = Arc::clone(&good);
-            let answer = service_fn(move |request: Request<Incoming>| {
-                let status = if good.lock().cert == seen {
+            let presented = stream.get_ref().1.peer_certificates().unwrap().to_vec();
+            let accepted = Arc::clone(&accepted);
+            let service = service_fn(move |request: Request<Incoming>| {
+                let status = if accepted.lock().cert == presented {
                     StatusCode::OK
                 } else {
                     StatusCode::UNAUTHORIZED
@@ -402,24 +416,24 @@ mod tests {
                 let response = Response::builder().status(status).body(body).unwrap();
                 async move { Ok::<_, Infallible>(response) }
             });
-            tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), answer));
+            tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
         }
     }
 
     #[tokio::test]
     async fn requests_and_watches_follow_the_client_certificate_and_the_ca_file() {
-        let mut authority = CertificateParams::new(vec![]).unwrap();
-        authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let mut ca_params = CertificateParams::new(vec![]).unwrap();
+        ca_params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
-        let authority_certificate = authority.self_signed(&key).unwrap();
-        let issuer = Issuer::new(authority, key);
-        let first = signed(&issuer);
-        let second = signed(&issuer);
-        let server = signed(&issuer);
+        let ca_certificate = ca_params.self_signed(&key).unwrap();
+        let issuer = Issuer::new(ca_params, key);
+        let first = issue_certificate(&issuer);
+        let second = issue_certificate(&issuer);
+        let server = issue_certificate(&issuer);
 
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
-        roots.add(authority_certificate.der().clone()).unwrap();
+        roots.add(ca_certificate.der().clone()).unwrap();
         let clients =
             WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
                 .build()
@@ -432,13 +446,13 @@ mod tests {
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(server)));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let good = Arc::new(Mutex::new(Arc::clone(&first)));
-        let own = Arc::new(Mutex::new(first));
-        tokio::spawn(serve(listener, TlsAcceptor::from(Arc::new(tls)), Arc::clone(&good)));
+        let accepted = Arc::new(Mutex::new(Arc::clone(&first)));
+        let client_certificate = Arc::new(Mutex::new(first));
+        tokio::spawn(serve(listener, TlsAcceptor::from(Arc::new(tls)), Arc::clone(&accepted)));
 
         let config = HttpsConfig {
             servers: vec![format!("https://{address}")],
-            identity: Some(Arc::new(Own(Arc::clone(&own)))),
+            identity: Some(Arc::new(ReplaceableCertificate(Arc::clone(&client_certificate)))),
             ..HttpsConfig::default()
         };
         let directory = tempfile::tempdir().unwrap();
@@ -448,21 +462,21 @@ mod tests {
         let transport = HttpsTransport::with_ca_file(config, ca_file.clone()).unwrap();
         let watch = || transport.send(Request::get("/?watch=true").body(Bytes::new()).unwrap());
         assert!(watch().await.is_err(), "the server's CA is not trusted yet");
-        std::fs::write(&ca_file, format!("{other_ca}{}", authority_certificate.pem())).unwrap();
+        std::fs::write(&ca_file, format!("{other_ca}{}", ca_certificate.pem())).unwrap();
         let mut events = watch().await.unwrap().into_body();
-        let ask = async || {
+        let post = async || {
             let response = transport.send(Request::post("/").body(Bytes::new()).unwrap());
             tokio::time::timeout(Duration::from_secs(60), response).await.unwrap().unwrap().status()
         };
-        assert_eq!(ask().await, StatusCode::OK);
-        *good.lock() = Arc::clone(&second);
+        assert_eq!(post().await, StatusCode::OK);
+        *accepted.lock() = Arc::clone(&second);
         assert_eq!(
-            ask().await,
+            post().await,
             StatusCode::UNAUTHORIZED,
             "the client still has only the old certificate"
         );
-        *own.lock() = second;
-        assert_eq!(ask().await, StatusCode::OK);
+        *client_certificate.lock() = second;
+        assert_eq!(post().await, StatusCode::OK);
         assert!(
             tokio::time::timeout(Duration::from_secs(60), events.frame()).await.unwrap().is_none()
         );

@@ -13,7 +13,7 @@
 //! <https://kubernetes.io/docs/concepts/architecture/leases/>
 
 mod options;
-mod tenure;
+mod term;
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -24,7 +24,7 @@ use tokio::{task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 pub use self::options::LeaderOptions;
-use self::tenure::{FencedTransport, Tenure};
+use self::term::{FencedTransport, Term};
 use crate::{client::Client, error::Error};
 
 /// The last observed version of the Lease, and when it was first observed.
@@ -34,15 +34,15 @@ struct ObservedLease {
     holder: String,
     /// The duration recorded in the Lease. It may exceed this candidate's setting, for example if
     /// another implementation is the leader.
-    lasts: Duration,
-    at: Instant,
+    duration: Duration,
+    observed_at: Instant,
 }
 
 /// A Lease to write, and the deadline until which its holder may act. The deadline is computed
 /// before the write, so it precedes the expiry that other candidates compute.
-struct Claim {
+struct LeaseUpdate {
     lease: Value,
-    until: Instant,
+    deadline: Instant,
 }
 
 /// How long a suspended leader keeps trying to renew. After that, its state is too stale to resume.
@@ -66,36 +66,37 @@ where
     F: Fn(Client, CancellationToken) -> Fut,
     Fut: Future<Output = ()>,
 {
-    let mut candidate = Candidate { client, options, seen: None, took: Duration::ZERO };
+    let mut candidate = Candidate { client, options, observed: None, latency: Duration::ZERO };
     loop {
-        let until = tokio::select! {
+        let deadline = tokio::select! {
             () = cancel.cancelled() => return,
-            until = candidate.acquire() => until,
+            deadline = candidate.acquire() => deadline,
         };
         tracing::info!(lease = candidate.options.name, "leading");
         let leading = cancel.child_token();
-        let tenure = Arc::new(Tenure::new(until, leading.clone()));
+        let term = Arc::new(Term::new(deadline, leading.clone()));
         // Renew in a separate task, so that CPU-bound work cannot delay it.
         let mut renewal = JoinSet::new();
-        renewal.spawn(candidate.clone().hold(Arc::clone(&tenure), leading.clone()));
+        renewal.spawn(candidate.clone().renew_until_lost(Arc::clone(&term), leading.clone()));
         // A newly spawned task does not start until its parent yields.
         tokio::task::yield_now().await;
-        let client =
-            candidate.client.over(|transport| Arc::new(FencedTransport { transport, tenure }));
+        let client = candidate
+            .client
+            .wrap_transport(|transport| Arc::new(FencedTransport { transport, term }));
         let work = lead(client, leading.clone());
         tokio::pin!(work);
-        let ended = tokio::select! {
+        let has_work_finished = tokio::select! {
             () = &mut work => true,
             () = leading.cancelled() => false,
         };
         leading.cancel();
-        if !ended {
+        if !has_work_finished {
             // The work must not outlive leadership, so bound its shutdown.
             let _ = tokio::time::timeout(candidate.options.margin(), work).await;
         }
         // Stop renewing first, or a renewal could reclaim the Lease while it is being released.
         renewal.shutdown().await;
-        if cancel.is_cancelled() || ended {
+        if cancel.is_cancelled() || has_work_finished {
             candidate.release().await;
         }
         if cancel.is_cancelled() {
@@ -109,46 +110,46 @@ where
 struct Candidate {
     client: Client,
     options: LeaderOptions,
-    seen: Option<ObservedLease>,
+    observed: Option<ObservedLease>,
     /// Latency of the last attempt, including the read before the write.
-    took: Duration,
+    latency: Duration,
 }
 
 impl Candidate {
     /// Waits until the Lease is acquired. Returns the deadline until which this candidate may act.
     async fn acquire(&mut self) -> Instant {
-        let limit = self.options.attempt_max();
+        let attempt_timeout = self.options.attempt_timeout();
         loop {
-            match tokio::time::timeout(limit, self.try_acquire()).await {
-                Ok(Ok(Some(until))) => return until,
+            match tokio::time::timeout(attempt_timeout, self.try_acquire()).await {
+                Ok(Ok(Some(deadline))) => return deadline,
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => tracing::debug!(lease = self.options.name, %error, "campaign"),
-                Err(_) => self.took = limit,
+                Err(_) => self.latency = attempt_timeout,
             }
             tokio::time::sleep(self.options.retry_period.mul_f64(rand::random_range(0.8..1.2)))
                 .await;
         }
     }
 
-    /// Keeps renewing the Lease. Ends the tenure when another candidate takes it or renewals have
+    /// Keeps renewing the Lease. Ends the term when another candidate takes it or renewals have
     /// failed for too long.
-    async fn hold(mut self, tenure: Arc<Tenure>, over: CancellationToken) {
-        let _over = over.drop_guard();
-        let limit = self.options.attempt_max();
-        while Instant::now() < tenure.until() + SUSPENDED_MAX {
+    async fn renew_until_lost(mut self, term: Arc<Term>, ended: CancellationToken) {
+        let _end_on_drop = ended.drop_guard();
+        let attempt_timeout = self.options.attempt_timeout();
+        while Instant::now() < term.deadline() + SUSPENDED_MAX {
             tokio::time::sleep(self.options.retry_period).await;
-            match tokio::time::timeout(limit, self.renew(&tenure)).await {
+            match tokio::time::timeout(attempt_timeout, self.renew(&term)).await {
                 Ok(Ok(true)) => {}
                 Ok(Ok(false)) => return,
                 Ok(Err(error)) => tracing::debug!(lease = self.options.name, %error, "renewal"),
-                Err(_) => self.took = limit,
+                Err(_) => self.latency = attempt_timeout,
             }
         }
     }
 
     /// Renews the Lease. Returns false if it was deleted or its holder has changed.
-    async fn renew(&mut self, tenure: &Tenure) -> Result<bool, Error> {
-        let began = Instant::now();
+    async fn renew(&mut self, term: &Term) -> Result<bool, Error> {
+        let started_at = Instant::now();
         let lease: Value =
             match self.client.get(LEASES, &self.options.namespace, &self.options.name).await {
                 Err(error) if error.is_not_found() => return Ok(false),
@@ -157,25 +158,25 @@ impl Candidate {
         if lease["spec"]["holderIdentity"] != self.options.identity.as_str() {
             return Ok(false);
         }
-        let claim = self.claim(lease, false, began);
+        let update = self.prepare_update(lease, false, started_at);
         // Apply an earlier deadline before writing: other candidates may observe the shorter
         // duration before the response arrives.
-        tenure.shorten(claim.until);
-        let until = claim.until;
+        term.shorten(update.deadline);
+        let deadline = update.deadline;
         // A conflict may come from this candidate's own delayed write. The next attempt checks the
         // holder.
-        self.write(claim, began).await?;
-        tenure.renew(until);
+        self.write(update, started_at).await?;
+        term.renew(deadline);
         Ok(true)
     }
 
     /// Acquires or reacquires the Lease. Returns the deadline for acting, or `None` if another
     /// candidate holds it.
     async fn try_acquire(&mut self) -> Result<Option<Instant>, Error> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let namespace = &self.options.namespace;
         let name = &self.options.name;
-        let (lease, transition) = match self.client.get::<Value>(LEASES, namespace, name).await {
+        let (lease, is_transition) = match self.client.get::<Value>(LEASES, namespace, name).await {
             Err(error) if error.is_not_found() => {
                 (json!({ "metadata": { "name": name, "namespace": namespace } }), true)
             }
@@ -183,34 +184,36 @@ impl Candidate {
                 let lease = lease?;
                 self.observe(&lease);
                 let now = Instant::now();
-                let seen = self.seen.as_ref();
-                let ours = seen.is_some_and(|seen| seen.holder == self.options.identity);
-                let free = seen.is_none_or(|seen| {
-                    seen.holder.is_empty() || now.duration_since(seen.at) >= seen.lasts
+                let observed = self.observed.as_ref();
+                let is_holder =
+                    observed.is_some_and(|observed| observed.holder == self.options.identity);
+                let is_available = observed.is_none_or(|observed| {
+                    observed.holder.is_empty()
+                        || now.duration_since(observed.observed_at) >= observed.duration
                 });
-                if !ours && !free {
+                if !is_holder && !is_available {
                     return Ok(None);
                 }
-                (lease, !ours)
+                (lease, !is_holder)
             }
         };
-        let claim = self.claim(lease, transition, began);
-        let until = claim.until;
-        self.write(claim, began).await?;
-        Ok(Some(until))
+        let update = self.prepare_update(lease, is_transition, started_at);
+        let deadline = update.deadline;
+        self.write(update, started_at).await?;
+        Ok(Some(deadline))
     }
 
-    /// Creates or updates the Lease, and records the latency since `began`.
-    async fn write(&mut self, claim: Claim, began: Instant) -> Result<(), Error> {
+    /// Creates or updates the Lease, and records the latency since `started_at`.
+    async fn write(&mut self, update: LeaseUpdate, started_at: Instant) -> Result<(), Error> {
         let namespace = &self.options.namespace;
         let name = &self.options.name;
         let written: Result<Value, Error> =
-            if claim.lease["metadata"].get("resourceVersion").is_none() {
-                self.client.create(LEASES, namespace, &claim.lease).await
+            if update.lease["metadata"].get("resourceVersion").is_none() {
+                self.client.create(LEASES, namespace, &update.lease).await
             } else {
-                self.client.update(LEASES, namespace, name, &claim.lease).await
+                self.client.update(LEASES, namespace, name, &update.lease).await
             };
-        self.took = began.elapsed();
+        self.latency = started_at.elapsed();
         self.observe(&written?);
         Ok(())
     }
@@ -220,42 +223,51 @@ impl Candidate {
             lease.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned()
         };
         let resource_version = text("/metadata/resourceVersion");
-        if self.seen.as_ref().is_none_or(|seen| seen.resource_version != resource_version) {
-            let lasts = lease.pointer("/spec/leaseDurationSeconds").and_then(Value::as_u64);
-            let lasts = lasts.map_or(self.options.lease_duration, Duration::from_secs);
-            self.seen = Some(ObservedLease {
+        if self
+            .observed
+            .as_ref()
+            .is_none_or(|observed| observed.resource_version != resource_version)
+        {
+            let duration = lease.pointer("/spec/leaseDurationSeconds").and_then(Value::as_u64);
+            let duration = duration.map_or(self.options.lease_duration, Duration::from_secs);
+            self.observed = Some(ObservedLease {
                 resource_version,
                 holder: text("/spec/holderIdentity"),
-                lasts,
-                at: Instant::now(),
+                duration,
+                observed_at: Instant::now(),
             });
         }
     }
 
-    /// Builds a claim to send immediately. `began` is the start of the attempt, whose latency
-    /// determines the duration.
-    fn claim(&self, mut lease: Value, transition: bool, began: Instant) -> Claim {
-        let lasts = self.options.lasts(self.took.max(began.elapsed()));
-        let until = Instant::now() + lasts - self.options.margin();
+    /// Builds an update to send immediately. `started_at` is the start of the attempt, whose
+    /// latency determines the duration.
+    fn prepare_update(
+        &self,
+        mut lease: Value,
+        is_transition: bool,
+        started_at: Instant,
+    ) -> LeaseUpdate {
+        let duration = self.options.duration_for_latency(self.latency.max(started_at.elapsed()));
+        let deadline = Instant::now() + duration - self.options.margin();
         let now = micro_time(Timestamp::now());
         let transitions =
             lease.pointer("/spec/leaseTransitions").and_then(Value::as_i64).unwrap_or(-1);
-        let acquired = match lease.pointer("/spec/acquireTime") {
-            Some(time) if !transition => time.clone(),
+        let acquire_time = match lease.pointer("/spec/acquireTime") {
+            Some(time) if !is_transition => time.clone(),
             _ => json!(now),
         };
         lease["apiVersion"] = json!("coordination.k8s.io/v1");
         lease["kind"] = json!("Lease");
         lease["spec"] = json!({
             "holderIdentity": self.options.identity,
-            "leaseDurationSeconds": lasts.as_secs(),
-            "acquireTime": acquired,
+            "leaseDurationSeconds": duration.as_secs(),
+            "acquireTime": acquire_time,
             "renewTime": now,
             "leaseTransitions": transitions.max(
-                if transition { -1 } else { 0 }
-            ) + i64::from(transition),
+                if is_transition { -1 } else { 0 }
+            ) + i64::from(is_transition),
         });
-        Claim { lease, until }
+        LeaseUpdate { lease, deadline }
     }
 
     /// Releases the Lease, so that the next leader need not wait for it to expire.
@@ -305,7 +317,7 @@ mod tests {
     struct OneLease {
         lease: Mutex<Value>,
         is_unresponsive: AtomicBool,
-        has_newer: AtomicBool,
+        conflicts_next_write: AtomicBool,
         /// How long each write takes.
         delay: Duration,
     }
@@ -321,7 +333,9 @@ mod tests {
             {
                 return std::future::pending().await;
             }
-            if !request.body().is_empty() && self.has_newer.swap(false, Ordering::Relaxed) {
+            if !request.body().is_empty()
+                && self.conflicts_next_write.swap(false, Ordering::Relaxed)
+            {
                 let body = Full::new(Bytes::from(
                     json!({"kind": "Status", "reason": "Conflict", "code": 409}).to_string(),
                 ));
@@ -351,9 +365,9 @@ mod tests {
         let client = Client::new(Arc::default() as Arc<OneLease>, "test");
         let cancel = CancellationToken::new();
         let options = LeaderOptions::new("test", "a");
-        let longer = options.renew_deadline + Duration::from_secs(1);
-        let leads = Arc::new(Mutex::new(None));
-        let shared = Arc::clone(&leads);
+        let blocking_time = options.renew_deadline + Duration::from_secs(1);
+        let outcome = Arc::new(Mutex::new(None));
+        let shared = Arc::clone(&outcome);
         let end = cancel.clone();
         let lead = move |client: Client, leading: CancellationToken| {
             let shared = Arc::clone(&shared);
@@ -363,15 +377,15 @@ mod tests {
                 // server.
                 (0..2).for_each(|_| drop(tokio::spawn(async {})));
                 // Simulate CPU-bound work.
-                std::thread::sleep(longer);
-                let answer = client.get::<Value>(PODS, "n", "p").await;
-                *shared.lock() = Some((leading.is_cancelled(), answer.is_ok()));
+                std::thread::sleep(blocking_time);
+                let result = client.get::<Value>(PODS, "n", "p").await;
+                *shared.lock() = Some((leading.is_cancelled(), result.is_ok()));
                 end.cancel();
             }
         };
         // Run on a worker thread, as in a server.
         tokio::spawn(run(client, options, cancel, lead)).await.unwrap();
-        assert_eq!(*leads.lock(), Some((false, true)));
+        assert_eq!(*outcome.lock(), Some((false, true)));
     }
 
     /// Starts a candidate. Returns its cancellation token, its task, and a channel that receives
@@ -398,9 +412,12 @@ mod tests {
         let api = Arc::new(OneLease::default());
         let (cancel, running, mut clients) = campaign(&api);
         let leader = clients.recv().await.unwrap();
-        api.has_newer.store(true, Ordering::Relaxed);
+        api.conflicts_next_write.store(true, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_secs(6)).await;
-        assert!(!api.has_newer.load(Ordering::Relaxed), "the leader never attempted a renewal");
+        assert!(
+            !api.conflicts_next_write.load(Ordering::Relaxed),
+            "the leader never attempted a renewal"
+        );
         assert!(leader.get::<Value>(PODS, "n", "p").await.is_ok());
         cancel.cancel();
         running.await.unwrap();
@@ -433,11 +450,11 @@ mod tests {
         // The first claim may have expired by the time its response arrives.
         tokio::time::sleep(Duration::from_secs(10)).await;
         for _ in 0..60 {
-            let answer =
+            let result =
                 tokio::time::timeout(Duration::from_millis(1), leader.get::<Value>(PODS, "n", "p"))
                     .await;
             assert!(
-                answer.is_ok_and(|answer| answer.is_ok()),
+                result.is_ok_and(|result| result.is_ok()),
                 "the leader's request was blocked or failed"
             );
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -453,16 +470,16 @@ mod tests {
         *api.lease.lock() = json!({"metadata": {"resourceVersion": "1"}, "spec": spec});
         let client = Client::new(api as Arc<dyn Transport>, "test");
         let cancel = CancellationToken::new();
-        let began = Instant::now();
-        let (sender, mut leads) = mpsc::channel(1);
+        let started_at = Instant::now();
+        let (sender, mut terms) = mpsc::channel(1);
         let lead = move |_: Client, _: CancellationToken| {
             let _ = sender.try_send(());
             std::future::pending::<()>()
         };
         let running =
             tokio::spawn(run(client, LeaderOptions::new("test", "a"), cancel.clone(), lead));
-        leads.recv().await.unwrap();
-        assert!(began.elapsed() >= Duration::from_secs(15));
+        terms.recv().await.unwrap();
+        assert!(started_at.elapsed() >= Duration::from_secs(15));
         cancel.cancel();
         running.await.unwrap();
     }
@@ -473,7 +490,7 @@ mod tests {
         let client = Client::new(Arc::clone(&api) as Arc<dyn Transport>, "test");
         let cancel = CancellationToken::new();
         let options = LeaderOptions::new("test", "a");
-        let began = Instant::now();
+        let started_at = Instant::now();
         let deadline = options.renew_deadline;
         let (sender, mut clients) = mpsc::channel(8);
         let lead = move |client: Client, _: CancellationToken| {
@@ -487,7 +504,7 @@ mod tests {
         api.is_unresponsive.store(true, Ordering::Relaxed);
         while leader.get::<Value>(PODS, "n", "p").await.is_ok() {
             assert!(
-                began.elapsed() <= deadline,
+                started_at.elapsed() <= deadline,
                 "the leader still sends requests after the renew deadline"
             );
             tokio::time::sleep(Duration::from_millis(10)).await;

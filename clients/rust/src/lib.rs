@@ -13,7 +13,8 @@
 //! ```no_run
 //! use kontiki_client::{Client, https::HttpsConfig};
 //!
-//! let (servers, authority_pem) = (vec!["https://api.example:6443".to_owned()], std::fs::read_to_string("ca.crt")?);
+//! let servers = vec!["https://api.example:6443".to_owned()];
+//! let authority_pem = std::fs::read_to_string("ca.crt")?;
 //! let config = HttpsConfig { servers, authority_pem, token_file: Some("token".into()), identity: None };
 //! let client = Client::https(config, "my-controller")?;
 //! # anyhow::Ok(())
@@ -42,6 +43,7 @@ mod watcher;
 
 pub use client::Client;
 pub use error::Error;
-/// Alias of [`list_watch`].
+/// A released name of [`list_watch`].
+#[doc(hidden)]
 pub use list_watch as follow;
 pub use params::{DeleteOptions, List, ListMeta, ListParams, Patch, PropagationPolicy};

@@ -25,27 +25,37 @@ use crate::{
 };
 
 /// Page size of list requests.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 /// Timeout after which a watch is restarted; jittered up to twice this.
-const WATCH_SECONDS: u32 = 300;
+const WATCH_TIMEOUT_SECONDS: u32 = 300;
 
 /// An object's key and resource version.
 #[derive(Debug)]
-pub struct Head {
+pub struct VersionedKey {
     /// The object's namespace and name.
     pub key: ObjectKey,
     /// For a deleted object, the resource version of the deletion.
     pub resource_version: String,
 }
 
-impl Head {
+/// A released name of [`VersionedKey`].
+#[doc(hidden)]
+pub type Head = VersionedKey;
+
+impl VersionedKey {
     /// Decodes the key and resource version from an object's JSON.
     ///
     /// # Errors
     /// The input is not a JSON object with valid metadata.
-    pub fn of(object: &[u8]) -> Result<Self, serde_json::Error> {
-        let Meta { namespace, name, resource_version } = metadata::of(object)?;
+    pub fn decode(object: &[u8]) -> Result<Self, serde_json::Error> {
+        let KeyFields { namespace, name, resource_version } = metadata::decode(object)?;
         Ok(Self { key: ObjectKey { namespace, name }, resource_version })
+    }
+
+    /// A released name of [`Self::decode`].
+    #[doc(hidden)]
+    pub fn of(object: &[u8]) -> Result<Self, serde_json::Error> {
+        Self::decode(object)
     }
 }
 
@@ -85,20 +95,20 @@ pub trait Sink: Send + 'static {
 /// Spawns the list-and-watch loop, which runs until `cancel` is cancelled.
 pub fn start(
     client: Client,
-    key: ResourceKey,
+    resource: ResourceKey,
     options: ReflectorOptions,
     sink: impl Sink,
     cancel: CancellationToken,
 ) {
     let mut watcher =
-        Watcher::new(ListWatcher { client, key, options, sink, version: String::new() }, None);
+        Watcher::new(ListWatcher { client, resource, options, sink, version: String::new() }, None);
     // The source passes everything to the sink and never fails, so `next` does not return.
     tokio::spawn(cancel.run_until_cancelled_owned(async move { watcher.next().await }));
 }
 
 struct ListWatcher<S> {
     client: Client,
-    key: ResourceKey,
+    resource: ResourceKey,
     options: ReflectorOptions,
     sink: S,
     version: String,
@@ -106,7 +116,7 @@ struct ListWatcher<S> {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Meta {
+struct KeyFields {
     #[serde(default)]
     namespace: String,
     #[serde(default)]
@@ -125,19 +135,19 @@ impl<S: Sink> Source for ListWatcher<S> {
         let mut params = ListParams {
             label_selector: self.options.label_selector.clone(),
             field_selector: self.options.field_selector.clone(),
-            limit: PAGE,
+            limit: PAGE_SIZE,
             ..ListParams::default()
         };
         let (client, handoff) = self.client.with_handoff();
         self.sink.begin_list();
         loop {
             let page: List<Box<RawValue>> =
-                client.list(self.key, &self.options.namespace, &params).await?;
+                client.list(self.resource, &self.options.namespace, &params).await?;
             for object in page.items {
-                self.take(object.get().as_bytes(), S::put)?;
+                self.deliver(object.get().as_bytes(), S::put)?;
             }
             while let Some(object) = handoff.pop() {
-                self.take_shared(&object)?;
+                self.deliver_shared(&object)?;
             }
             if page.metadata.continue_token.is_empty() {
                 self.sink.end_list();
@@ -153,21 +163,21 @@ impl<S: Sink> Source for ListWatcher<S> {
             label_selector: self.options.label_selector.clone(),
             field_selector: self.options.field_selector.clone(),
             resource_version: self.version.clone(),
-            timeout_seconds: rand::random_range(WATCH_SECONDS..2 * WATCH_SECONDS),
+            timeout_seconds: rand::random_range(WATCH_TIMEOUT_SECONDS..2 * WATCH_TIMEOUT_SECONDS),
         };
         let (client, handoff) = self.client.with_handoff();
-        Ok((client.watch(self.key, &self.options.namespace, &params).await?, handoff))
+        Ok((client.watch(self.resource, &self.options.namespace, &params).await?, handoff))
     }
 
     async fn next(&mut self, (events, handoff): &mut Self::Stream) -> Result<Option<()>, Error> {
         self.sink.set_watching(true);
-        let ended = self.forward(events, handoff).await;
+        let result = self.forward(events, handoff).await;
         self.sink.set_watching(false);
-        ended.map(|()| None)
+        result.map(|()| None)
     }
 
     fn recovery(&self, error: &Error) -> Recovery {
-        tracing::debug!(resource = self.key.plural, %error, "list or watch failed, retrying");
+        tracing::debug!(resource = self.resource.plural, %error, "list or watch failed, retrying");
         match error {
             Error::Transport { .. } | Error::Timeout { .. } => Recovery::Resume,
             Error::Status(status) if matches!(status.code, 429 | 500 | 503 | 504) => {
@@ -191,42 +201,42 @@ impl<S: Sink> ListWatcher<S> {
                 WatchEvent::Added(object) | WatchEvent::Modified(object) => {
                     let shared = if object == Handoff::PLACEHOLDER { handoff.pop() } else { None };
                     match shared {
-                        Some(shared) => self.take_shared(&shared)?,
-                        None => self.take(&object, S::put)?,
+                        Some(shared) => self.deliver_shared(&shared)?,
+                        None => self.deliver(&object, S::put)?,
                     }
                 }
-                WatchEvent::Deleted(object) => self.take(&object, S::delete)?,
-                WatchEvent::Bookmark(object) => {
-                    self.take(&object, |_, object| Ok(Head::of(object)?.resource_version))?
-                }
+                WatchEvent::Deleted(object) => self.deliver(&object, S::delete)?,
+                WatchEvent::Bookmark(object) => self.deliver(&object, |_, object| {
+                    Ok(VersionedKey::decode(object)?.resource_version)
+                })?,
             };
         }
         Ok(())
     }
 
-    fn take_shared(&mut self, object: &SharedObject) -> Result<String, Error> {
+    fn deliver_shared(&mut self, object: &SharedObject) -> Result<String, Error> {
         self.sink
             .put_shared(object)
-            .or_else(|error| self.take(&object.encoded.bytes(), |_, _| Err(error)))
+            .or_else(|error| self.deliver(&object.encoded.bytes(), |_, _| Err(error)))
     }
 
     /// Passes an object to the sink and returns its resource version. An undecodable object is
     /// skipped, because a retry would fail again and block the objects after it.
-    fn take(
+    fn deliver(
         &mut self,
         bytes: &[u8],
         deliver: impl FnOnce(&mut S, &[u8]) -> Result<String, serde_json::Error>,
     ) -> Result<String, Error> {
-        let resource = self.key.plural;
-        deliver(&mut self.sink, bytes).or_else(|error| match Head::of(bytes) {
-            Ok(head) => {
+        let resource = self.resource.plural;
+        deliver(&mut self.sink, bytes).or_else(|error| match VersionedKey::decode(bytes) {
+            Ok(versioned) => {
                 tracing::warn!(
                     resource,
-                    object = %head.key,
+                    object = %versioned.key,
                     %error,
                     "skipping an undecodable object; write it again",
                 );
-                Ok(head.resource_version)
+                Ok(versioned.resource_version)
             }
             Err(_) => Err(Error::Decode { path: resource.to_owned(), message: error.to_string() }),
         })
@@ -255,18 +265,18 @@ mod tests {
 
     #[derive(Deserialize)]
     struct Number {
-        is: u8,
+        value: u8,
     }
 
-    fn object(name: &str, version: u32, is: Value) -> Value {
-        json!({"metadata": {"name": name, "resourceVersion": version.to_string()}, "is": is})
+    fn object(name: &str, version: u32, value: Value) -> Value {
+        json!({"metadata": {"name": name, "resourceVersion": version.to_string()}, "value": value})
     }
 
     /// Lists `a`, `b` and an undecodable object. The watch then makes `b` undecodable and adds `c`.
-    struct Broken;
+    struct UndecodableObjects;
 
     #[async_trait]
-    impl Transport for Broken {
+    impl Transport for UndecodableObjects {
         async fn send(
             &self,
             request: http::Request<Bytes>,
@@ -292,7 +302,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn undecodable_object_does_not_block_other_objects() {
-        skips_undecodable(Arc::new(Broken)).await;
+        skips_undecodable(Arc::new(UndecodableObjects)).await;
         skips_undecodable(Arc::new(InProcess)).await;
     }
 
@@ -307,17 +317,17 @@ mod tests {
             Reflector::start(client, PODS, ReflectorOptions::default(), on_change, cancel.clone());
         let wait = async { while changes.recv().await.is_some_and(|name| name != "c") {} };
         tokio::time::timeout(Duration::from_secs(60), wait).await.unwrap();
-        let known: Vec<_> =
-            numbers.entries().into_iter().map(|(key, number)| (key.name, number.is)).collect();
+        let cached: Vec<_> =
+            numbers.entries().into_iter().map(|(key, number)| (key.name, number.value)).collect();
         assert_eq!(
-            known,
+            cached,
             [("a".to_owned(), 1), ("b".to_owned(), 2), ("c".to_owned(), 3)],
             "b keeps its last decodable state"
         );
         cancel.cancel();
     }
 
-    /// Like [`Broken`], but hands the objects over as a server in this process does.
+    /// Like [`UndecodableObjects`], but hands the objects over as a server in this process does.
     struct InProcess;
 
     #[async_trait]
@@ -338,9 +348,9 @@ mod tests {
             } else {
                 return std::future::pending().await;
             };
-            for (name, version, is) in objects {
+            for (name, version, value) in objects {
                 let encoded =
-                    kontiki_api::object::Encoded::from_value(&object(name, 0, is), version)
+                    kontiki_api::object::Encoded::from_value(&object(name, 0, value), version)
                         .unwrap();
                 request.extensions().get::<Handoff>().unwrap().push("", name, &encoded);
             }
@@ -350,13 +360,13 @@ mod tests {
 
     /// Each list returns one object, `a`, whose value is the number of lists so far. Every watch
     /// gets the same fixed response.
-    struct Stuck {
+    struct FailingWatch {
         lists: AtomicU32,
         watch: (http::StatusCode, &'static str),
     }
 
     #[async_trait]
-    impl Transport for Stuck {
+    impl Transport for FailingWatch {
         async fn send(
             &self,
             request: http::Request<Bytes>,
@@ -381,8 +391,10 @@ mod tests {
 
     /// Runs a reflector for a minute and returns the number of lists that it made.
     async fn lists_in_a_minute(code: http::StatusCode, body: &'static str) -> u64 {
-        let client =
-            Client::new(Arc::new(Stuck { lists: AtomicU32::new(0), watch: (code, body) }), "test");
+        let client = Client::new(
+            Arc::new(FailingWatch { lists: AtomicU32::new(0), watch: (code, body) }),
+            "test",
+        );
         let cancel = CancellationToken::new();
         let cache = Reflector::<Value>::start(
             client,
@@ -393,7 +405,7 @@ mod tests {
         );
         tokio::time::sleep(Duration::from_secs(60)).await;
         cancel.cancel();
-        cache.get("", "a").unwrap()["is"].as_u64().unwrap()
+        cache.get("", "a").unwrap()["value"].as_u64().unwrap()
     }
 
     #[tokio::test(start_paused = true)]

@@ -9,16 +9,22 @@ use serde::de::{DeserializeOwned, Deserializer as _, Error, IgnoredAny, MapAcces
 ///
 /// # Errors
 /// The input is not an object, or its metadata is missing or does not match `T`.
-pub fn of<T: DeserializeOwned>(object: &[u8]) -> Result<T, serde_json::Error> {
-    let mut found = None;
+pub fn decode<T: DeserializeOwned>(object: &[u8]) -> Result<T, serde_json::Error> {
+    let mut metadata = None;
     // Stopping early makes the parser report an unterminated object, which is ignored.
-    let ended =
-        serde_json::Deserializer::from_str(text(object)?).deserialize_map(UpToMetadata(&mut found));
-    found.ok_or_else(|| ended.err().unwrap_or_else(|| Error::missing_field("metadata")))
+    let result = serde_json::Deserializer::from_str(as_utf8(object)?)
+        .deserialize_map(UpToMetadata(&mut metadata));
+    metadata.ok_or_else(|| result.err().unwrap_or_else(|| Error::missing_field("metadata")))
+}
+
+/// A released name of [`decode`].
+#[doc(hidden)]
+pub fn of<T: DeserializeOwned>(object: &[u8]) -> Result<T, serde_json::Error> {
+    decode(object)
 }
 
 /// Validates UTF-8 in one pass, which is faster than validating each string during parsing.
-pub(crate) fn text(json: &[u8]) -> Result<&str, serde_json::Error> {
+pub(crate) fn as_utf8(json: &[u8]) -> Result<&str, serde_json::Error> {
     str::from_utf8(json).map_err(Error::custom)
 }
 
@@ -59,8 +65,8 @@ mod tests {
     use super::*;
 
     fn name(object: &str) -> Result<String, String> {
-        of::<BTreeMap<String, String>>(object.as_bytes())
-            .map(|found| found["name"].clone())
+        decode::<BTreeMap<String, String>>(object.as_bytes())
+            .map(|metadata| metadata["name"].clone())
             .map_err(|error| error.to_string())
     }
 

@@ -34,14 +34,14 @@ impl ListParams {
             ("continue", &self.continue_token),
             ("resourceVersion", &self.resource_version),
         ] {
-            push(&mut query, name, value);
+            push_parameter(&mut query, name, value);
         }
         query
     }
 }
 
 /// Appends `name=value` with the value escaped; nothing for an empty value.
-pub(crate) fn push(query: &mut String, name: &str, value: &str) {
+pub(crate) fn push_parameter(query: &mut String, name: &str, value: &str) {
     if value.is_empty() {
         return;
     }

@@ -16,7 +16,11 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use crate::metadata;
 
 /// A faster equivalent of deserializing `T`. If it returns `None`, the object is deserialized.
-pub type Project<T> = fn(&Update<'_, T>) -> Option<T>;
+pub type ProjectFn<T> = fn(&Update<'_, T>) -> Option<T>;
+
+/// A released name of [`ProjectFn`].
+#[doc(hidden)]
+pub type Project<T> = ProjectFn<T>;
 
 /// A new version of an object.
 pub struct Update<'a, T> {
@@ -27,16 +31,22 @@ pub struct Update<'a, T> {
 
 impl<T> Update<'_, T> {
     /// The previous projection, if this section has not changed.
-    pub fn unchanged(&self, name: SectionName) -> Option<&T> {
+    pub fn previous_if_unchanged(&self, name: SectionName) -> Option<&T> {
         self.previous
             .filter(|(previous, _)| self.object.shares(previous, name))
             .map(|(_, projection)| projection)
     }
 
+    /// A released name of [`Self::previous_if_unchanged`].
+    #[doc(hidden)]
+    pub fn unchanged(&self, name: SectionName) -> Option<&T> {
+        self.previous_if_unchanged(name)
+    }
+
     /// Deserializes one section.
     pub fn decode<V: DeserializeOwned>(&self, name: SectionName) -> Option<V> {
         let json = self.object.section(name)?.json();
-        metadata::text(&json).and_then(serde_json::from_str).ok()
+        metadata::as_utf8(&json).and_then(serde_json::from_str).ok()
     }
 
     /// A pod's `spec.nodeName`, which the spec's template lacks.

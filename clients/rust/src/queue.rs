@@ -12,15 +12,15 @@ use std::{
     time::Duration,
 };
 
+use kontiki_backoff::Exponential;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 use crate::metrics::QueueMetrics;
 
-/// Initial backoff.
-const RETRY_MIN: Duration = Duration::from_millis(5);
-/// Maximum backoff. An extra retry is harmless for a level-triggered reconciler.
-const RETRY_MAX: Duration = Duration::from_secs(60);
+/// The maximum is low, because an extra retry is harmless for a level-triggered reconciler.
+const RETRY_BACKOFF: Exponential =
+    Exponential::new(Duration::from_millis(5), Duration::from_secs(60));
 /// Cap on any delay: times taken from objects can overflow `Instant`. A reconciler that runs early
 /// requeues for the remainder.
 const DELAY_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -54,7 +54,7 @@ struct State<K> {
     due: HashMap<K, Instant>,
     sequence: u64,
     failures: HashMap<K, u32>,
-    tally: Arc<QueueMetrics>,
+    metrics: Arc<QueueMetrics>,
 }
 
 impl<K: Clone + Eq + Hash + Send> WorkQueue<K> {
@@ -70,7 +70,7 @@ impl<K: Clone + Eq + Hash + Send> WorkQueue<K> {
             due: HashMap::new(),
             sequence: 0,
             failures: HashMap::new(),
-            tally: QueueMetrics::of(name),
+            metrics: QueueMetrics::for_queue(name),
         };
         Self { state: Mutex::new(state), changed: Notify::new() }
     }
@@ -94,11 +94,11 @@ impl<K: Clone + Eq + Hash + Send> WorkQueue<K> {
     pub fn add_rate_limited(&self, key: K) {
         let mut state = self.state.lock();
         let failures = state.failures.entry(key.clone()).or_default();
-        let wait = RETRY_MIN.saturating_mul(1 << (*failures).min(20)).min(RETRY_MAX);
+        let delay = RETRY_BACKOFF.delay(*failures);
         *failures += 1;
-        let wait = wait.mul_f64(rand::random_range(1.0..1.25));
-        state.delay(key, Instant::now() + wait);
-        state.tally.retried();
+        let delay = delay.mul_f64(rand::random_range(1.0..1.25));
+        state.delay(key, Instant::now() + delay);
+        state.metrics.record_retry();
         drop(state);
         self.changed.notify_one();
     }
@@ -122,22 +122,22 @@ impl<K: Clone + Eq + Hash + Send> WorkQueue<K> {
                 state.promote(Instant::now());
                 if let Some(key) = state.ready.pop_front() {
                     let now = Instant::now();
-                    let since = state.dirty.remove(&key).unwrap_or(now);
+                    let queued_at = state.dirty.remove(&key).unwrap_or(now);
                     state.processing.insert(key.clone(), now);
-                    state.tally.begun(since, now);
+                    state.metrics.record_start(queued_at, now);
                     if !state.ready.is_empty() {
                         // Several adds can coalesce into one permit, so wake the next worker too.
                         self.changed.notify_one();
                     }
                     return key;
                 }
-                state.delayed.peek().map(|Reverse((at, _))| *at)
+                state.delayed.peek().map(|Reverse((due_at, _))| *due_at)
             };
             match due {
-                Some(at) => {
+                Some(due_at) => {
                     tokio::select! {
                         () = self.changed.notified() => {}
-                        () = tokio::time::sleep_until(at) => {}
+                        () = tokio::time::sleep_until(due_at) => {}
                     }
                 }
                 None => self.changed.notified().await,
@@ -148,8 +148,8 @@ impl<K: Clone + Eq + Hash + Send> WorkQueue<K> {
     /// Marks a key as processed, and requeues it if it was added in the meantime.
     pub fn done(&self, key: &K) {
         let mut state = self.state.lock();
-        if let Some(began) = state.processing.remove(key) {
-            state.tally.ended(began);
+        if let Some(started_at) = state.processing.remove(key) {
+            state.metrics.record_done(started_at);
         }
         if state.dirty.contains_key(key) {
             state.ready.push_back(key.clone());
@@ -174,7 +174,7 @@ impl<K: Clone + Eq + Hash + Send> WorkQueue<K> {
 impl<K> Drop for WorkQueue<K> {
     fn drop(&mut self) {
         let state = self.state.get_mut();
-        state.tally.dropped(state.dirty.len(), state.processing.values().copied());
+        state.metrics.record_drop(state.dirty.len(), state.processing.values().copied());
     }
 }
 
@@ -182,31 +182,31 @@ impl<K: Clone + Eq + Hash> State<K> {
     fn add(&mut self, key: K) {
         let Entry::Vacant(dirty) = self.dirty.entry(key.clone()) else { return };
         dirty.insert(Instant::now());
-        self.tally.added();
+        self.metrics.record_add();
         if !self.processing.contains_key(&key) {
             self.ready.push_back(key);
         }
     }
 
-    fn delay(&mut self, key: K, at: Instant) {
-        if self.due.get(&key).is_some_and(|earlier| *earlier <= at) {
+    fn delay(&mut self, key: K, due_at: Instant) {
+        if self.due.get(&key).is_some_and(|earlier| *earlier <= due_at) {
             return;
         }
         self.sequence += 1;
-        self.due.insert(key.clone(), at);
-        self.delayed.push(Reverse((at, self.sequence)));
+        self.due.insert(key.clone(), due_at);
+        self.delayed.push(Reverse((due_at, self.sequence)));
         self.delayed_keys.insert(self.sequence, key);
     }
 
     fn promote(&mut self, now: Instant) {
-        while let Some(Reverse((at, sequence))) = self.delayed.peek().copied() {
-            if at > now {
+        while let Some(Reverse((due_at, sequence))) = self.delayed.peek().copied() {
+            if due_at > now {
                 return;
             }
             self.delayed.pop();
             if let Some(key) = self.delayed_keys.remove(&sequence) {
                 // Skip entries that were superseded by an earlier due time.
-                if self.due.get(&key) == Some(&at) {
+                if self.due.get(&key) == Some(&due_at) {
                     self.due.remove(&key);
                     self.add(key);
                 }
@@ -249,7 +249,7 @@ mod tests {
         tokio::time::advance(Duration::from_secs(3)).await;
         let mut registry = prometheus_client::registry::Registry::default();
         crate::metrics::register(&mut registry);
-        let page = || {
+        let scrape = || {
             let mut text = String::new();
             prometheus_client::encoding::text::encode(&mut text, &registry)
                 .map(|()| text)
@@ -257,7 +257,7 @@ mod tests {
         };
         let has = |name: &str, value: &str| {
             let line = format!("workqueue_{name}{{name=\"measured\"}} {value}");
-            assert!(page().lines().any(|known| known == line), "{line}: {}", page());
+            assert!(scrape().lines().any(|candidate| candidate == line), "{line}: {}", scrape());
         };
         has("adds_total", "2");
         has("depth", "1.0");
@@ -280,22 +280,22 @@ mod tests {
         assert_eq!(queue.next().await, "late");
         assert_eq!(start.elapsed().as_secs(), 3);
         queue.done(&"late");
-        let again = tokio::time::timeout(Duration::from_secs(20), queue.next()).await;
-        assert!(again.is_err(), "the later due time was superseded by the earlier one");
+        let redelivery = tokio::time::timeout(Duration::from_secs(20), queue.next()).await;
+        assert!(redelivery.is_err(), "the later due time was superseded by the earlier one");
     }
 
     #[tokio::test(start_paused = true)]
     async fn backoff_grows_until_key_is_forgotten() {
         let queue = WorkQueue::new("test");
-        let mut waits = Vec::new();
+        let mut delays = Vec::new();
         for _ in 0..3 {
             let start = Instant::now();
             queue.add_rate_limited("a");
             queue.next().await;
             queue.done(&"a");
-            waits.push(start.elapsed());
+            delays.push(start.elapsed());
         }
-        assert!(waits[1] > waits[0] && waits[2] > waits[1], "{waits:?}");
+        assert!(delays[1] > delays[0] && delays[2] > delays[1], "{delays:?}");
         queue.forget(&"a");
         assert_eq!(queue.failures(&"a"), 0);
     }

@@ -21,9 +21,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     client::Client,
-    list_watch::{self, Head, Sink},
+    list_watch::{self, Sink, VersionedKey},
     metadata,
-    projection::{Project, Update},
+    projection::{ProjectFn, Update},
 };
 
 /// Identifies an object within its resource.
@@ -110,19 +110,23 @@ struct Entry<T> {
     source: Option<Box<Encoded>>,
 }
 
-/// Returns an object's secondary index keys; see [`Reflector::indexed`].
-pub type Index<T> = fn(&T) -> Vec<String>;
+/// Returns an object's secondary index keys; see [`Reflector::by_index`].
+pub type IndexFn<T> = fn(&T) -> Vec<String>;
+
+/// A released name of [`IndexFn`].
+#[doc(hidden)]
+pub type Index<T> = IndexFn<T>;
 
 struct Cache<T> {
     objects: BTreeMap<Arc<ObjectKey>, Entry<T>>,
-    index: Index<T>,
-    project: Project<T>,
+    index: IndexFn<T>,
+    project: ProjectFn<T>,
     by_index_key: HashMap<String, BTreeSet<Arc<ObjectKey>>>,
     is_watching: bool,
 }
 
 impl<T> Cache<T> {
-    fn new(index: Index<T>) -> Self {
+    fn new(index: IndexFn<T>) -> Self {
         Self {
             objects: BTreeMap::new(),
             index,
@@ -135,51 +139,63 @@ impl<T> Cache<T> {
     /// Inserts an entry, or removes it if `entry` is `None`, and updates the index. Returns the
     /// previous object.
     fn replace(&mut self, key: &ObjectKey, entry: Option<Entry<T>>) -> Option<Arc<T>> {
-        let fresh = entry.as_ref().map(|entry| (self.index)(&entry.object)).unwrap_or_default();
-        let shared = self
+        let new_index_keys =
+            entry.as_ref().map(|entry| (self.index)(&entry.object)).unwrap_or_default();
+        let shared_key = self
             .objects
             .get_key_value(key)
-            .map_or_else(|| Arc::new(key.clone()), |(known, _)| Arc::clone(known));
+            .map_or_else(|| Arc::new(key.clone()), |(existing_key, _)| Arc::clone(existing_key));
         let old = match entry {
-            Some(entry) => self.objects.insert(Arc::clone(&shared), entry),
+            Some(entry) => self.objects.insert(Arc::clone(&shared_key), entry),
             None => self.objects.remove(key),
         };
         let old = old.map(|entry| entry.object);
-        let stale = old.as_deref().map(self.index).unwrap_or_default();
-        if stale == fresh {
+        let old_index_keys = old.as_deref().map(self.index).unwrap_or_default();
+        if old_index_keys == new_index_keys {
             return old;
         }
-        for word in stale {
-            if let Some(keys) = self.by_index_key.get_mut(&word) {
+        for index_key in old_index_keys {
+            if let Some(keys) = self.by_index_key.get_mut(&index_key) {
                 keys.remove(key);
                 if keys.is_empty() {
-                    self.by_index_key.remove(&word);
+                    self.by_index_key.remove(&index_key);
                 }
             }
         }
-        for word in fresh {
-            self.by_index_key.entry(word).or_default().insert(Arc::clone(&shared));
+        for index_key in new_index_keys {
+            self.by_index_key.entry(index_key).or_default().insert(Arc::clone(&shared_key));
         }
         old
     }
 }
 
 /// A reflector that has not started yet, so that its change callback can capture the cache.
-pub struct Prepared<T> {
+pub struct PreparedReflector<T> {
     client: Client,
-    key: ResourceKey,
+    resource: ResourceKey,
     options: ReflectorOptions,
     cache: Arc<RwLock<Cache<T>>>,
     synced: watch::Sender<bool>,
 }
 
-impl<T: DeserializeOwned + Send + Sync + 'static> Prepared<T> {
+/// A released name of [`PreparedReflector`].
+#[doc(hidden)]
+pub type Prepared<T> = PreparedReflector<T>;
+
+impl<T: DeserializeOwned + Send + Sync + 'static> PreparedReflector<T> {
     /// Sets the function that projects objects from a server in this process.
     #[doc(hidden)]
     #[must_use]
-    pub fn projecting(self, project: Project<T>) -> Self {
+    pub fn with_projection(self, project: ProjectFn<T>) -> Self {
         self.cache.write().project = project;
         self
+    }
+
+    /// A released name of [`Self::with_projection`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn projecting(self, project: ProjectFn<T>) -> Self {
+        self.with_projection(project)
     }
 
     /// Starts the list-and-watch task, which runs until `cancel` is cancelled.
@@ -188,9 +204,9 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Prepared<T> {
         on_change: impl Fn(&Change<T>) + Send + Sync + 'static,
         cancel: CancellationToken,
     ) {
-        let Self { client, key, options, cache, synced } = self;
+        let Self { client, resource, options, cache, synced } = self;
         let writer = CacheWriter { cache, on_change: Box::new(on_change), synced, listed: None };
-        list_watch::start(client, key, options, writer, cancel);
+        list_watch::start(client, resource, options, writer, cancel);
     }
 }
 
@@ -198,12 +214,12 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
     /// Creates a cache and keeps it up to date until `cancel` is cancelled.
     pub fn start(
         client: Client,
-        key: ResourceKey,
+        resource: ResourceKey,
         options: ReflectorOptions,
         on_change: impl Fn(&Change<T>) + Send + Sync + 'static,
         cancel: CancellationToken,
     ) -> Self {
-        let (reflector, prepared) = Self::prepare(client, key, options, |_| Vec::new());
+        let (reflector, prepared) = Self::prepare(client, resource, options, |_| Vec::new());
         prepared.start(on_change, cancel);
         reflector
     }
@@ -213,13 +229,19 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
     #[must_use]
     pub fn prepare(
         client: Client,
-        key: ResourceKey,
+        resource: ResourceKey,
         options: ReflectorOptions,
-        index: Index<T>,
-    ) -> (Self, Prepared<T>) {
+        index: IndexFn<T>,
+    ) -> (Self, PreparedReflector<T>) {
         let state = Arc::new(RwLock::new(Cache::new(index)));
         let (sender, synced) = watch::channel(false);
-        let prepared = Prepared { client, key, options, cache: Arc::clone(&state), synced: sender };
+        let prepared = PreparedReflector {
+            client,
+            resource,
+            options,
+            cache: Arc::clone(&state),
+            synced: sender,
+        };
         (Self { cache: state, listed: synced.clone(), synced }, prepared)
     }
 
@@ -255,25 +277,39 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
     #[must_use]
     pub fn in_namespace(&self, namespace: &str) -> Vec<Arc<T>> {
         let state = self.cache.read();
-        let from = state.objects.range::<ObjectKey, _>(ObjectKey::new(namespace, "")..);
-        let near = from.take_while(|(key, _)| *key.namespace == *namespace);
-        near.map(|(_, entry)| Arc::clone(&entry.object)).collect()
+        let tail = state.objects.range::<ObjectKey, _>(ObjectKey::new(namespace, "")..);
+        let in_namespace = tail.take_while(|(key, _)| *key.namespace == *namespace);
+        in_namespace.map(|(_, entry)| Arc::clone(&entry.object)).collect()
     }
 
-    /// All objects with the index key `word`.
+    /// All objects with this key in the secondary index.
     #[must_use]
-    pub fn indexed(&self, word: &str) -> Vec<Arc<T>> {
+    pub fn by_index(&self, index_key: &str) -> Vec<Arc<T>> {
         let state = self.cache.read();
-        let keys = state.by_index_key.get(word).into_iter().flatten();
+        let keys = state.by_index_key.get(index_key).into_iter().flatten();
         keys.filter_map(|key| state.objects.get(key))
             .map(|entry| Arc::clone(&entry.object))
             .collect()
     }
 
-    /// The number of objects with the index key `word`.
+    /// A released name of [`Self::by_index`].
+    #[doc(hidden)]
     #[must_use]
-    pub fn count_indexed(&self, word: &str) -> usize {
-        self.cache.read().by_index_key.get(word).map_or(0, BTreeSet::len)
+    pub fn indexed(&self, index_key: &str) -> Vec<Arc<T>> {
+        self.by_index(index_key)
+    }
+
+    /// The number of objects with this key in the secondary index.
+    #[must_use]
+    pub fn count_by_index(&self, index_key: &str) -> usize {
+        self.cache.read().by_index_key.get(index_key).map_or(0, BTreeSet::len)
+    }
+
+    /// A released name of [`Self::count_by_index`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn count_indexed(&self, index_key: &str) -> usize {
+        self.count_by_index(index_key)
     }
 
     /// The number of objects.
@@ -380,8 +416,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
     }
 
     fn put(&mut self, object: &[u8]) -> Result<String, serde_json::Error> {
-        let Head { key, resource_version } = Head::of(object)?;
-        let decoded = metadata::text(object).and_then(serde_json::from_str);
+        let VersionedKey { key, resource_version } = VersionedKey::decode(object)?;
+        let decoded = metadata::as_utf8(object).and_then(serde_json::from_str);
         self.store(key, resource_version, decoded, None)
     }
 
@@ -398,12 +434,12 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
         };
         let source = projected.is_some().then(|| Box::new(object.clone()));
         let decoded = projected
-            .map_or_else(|| metadata::text(&object.bytes()).and_then(serde_json::from_str), Ok);
+            .map_or_else(|| metadata::as_utf8(&object.bytes()).and_then(serde_json::from_str), Ok);
         self.store(key, object.resource_version().to_string(), decoded, source)
     }
 
     fn delete(&mut self, object: &[u8]) -> Result<String, serde_json::Error> {
-        let Head { key, resource_version } = Head::of(object)?;
+        let VersionedKey { key, resource_version } = VersionedKey::decode(object)?;
         self.apply(key, None);
         Ok(resource_version)
     }
@@ -415,8 +451,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
     /// timestamp of what it replaces.
     fn end_list(&mut self) {
         let listed = self.listed.take().unwrap_or_default();
-        let known: Vec<_> = self.cache.read().objects.keys().cloned().collect();
-        for key in known {
+        let cached_keys: Vec<_> = self.cache.read().objects.keys().cloned().collect();
+        for key in cached_keys {
             if !listed.contains_key(&*key) {
                 self.apply(ObjectKey::clone(&key), None);
             }
@@ -466,22 +502,22 @@ mod tests {
             listed: watch::channel(true).1,
         };
         let values =
-            |found: Vec<Arc<u32>>| found.into_iter().map(|value| *value).collect::<Vec<_>>();
+            |objects: Vec<Arc<u32>>| objects.into_iter().map(|value| *value).collect::<Vec<_>>();
         assert_eq!(values(reflector.in_namespace("b")), [2, 3]);
-        assert_eq!(values(reflector.indexed("odd")), [3, 5]);
-        assert_eq!(values(reflector.indexed("even")), [2]);
+        assert_eq!(values(reflector.by_index("odd")), [3, 5]);
+        assert_eq!(values(reflector.by_index("even")), [2]);
     }
     #[test]
     fn relist_reports_deletions_but_not_unchanged_objects() {
         let cache = Arc::new(RwLock::new(Cache::new(|_: &serde_json::Value| Vec::new())));
         let received = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let (synced, ready) = watch::channel(false);
-        let hear = Arc::clone(&received);
+        let recorded = Arc::clone(&received);
         let on_change: OnChange<serde_json::Value> = Box::new(move |change| {
             let state = |object: &Option<Arc<serde_json::Value>>| {
-                object.as_ref().map_or(String::new(), |it| it["is"].to_string())
+                object.as_ref().map_or(String::new(), |object| object["value"].to_string())
             };
-            hear.lock().push(format!(
+            recorded.lock().push(format!(
                 "{}:{}>{}",
                 change.key,
                 state(&change.old),
@@ -489,10 +525,13 @@ mod tests {
             ));
         });
         let mut writer = CacheWriter { cache, on_change, synced, listed: None };
-        let object = |name: &str, version: &str, is: u8| {
-            serde_json::json!({"metadata": {"name": name, "resourceVersion": version}, "is": is})
-                .to_string()
-                .into_bytes()
+        let object = |name: &str, version: &str, value: u8| {
+            serde_json::json!({
+                "metadata": {"name": name, "resourceVersion": version},
+                "value": value,
+            })
+            .to_string()
+            .into_bytes()
         };
         writer.begin_list();
         writer.put(&object("lost", "1", 0)).unwrap();

@@ -4,14 +4,15 @@
 use std::time::Duration;
 
 use kontiki_api::status::Status;
+use kontiki_backoff::Exponential;
 use tokio::time::Instant;
 
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(5);
+pub(crate) const BACKOFF: Exponential =
+    Exponential::new(Duration::from_millis(50), Duration::from_secs(5));
 
 /// Repeats `attempt` until it succeeds or the next attempt would start too late. `delay` gets the
 /// error and the number of retries so far, and returns `None` if the error is final.
-pub(crate) async fn until<T, E, F: Future<Output = Result<T, E>>>(
+pub(crate) async fn until_deadline<T, E, F: Future<Output = Result<T, E>>>(
     deadline: Instant,
     attempt: impl Fn() -> F,
     delay: impl Fn(&E, u32) -> Option<Duration>,
@@ -32,9 +33,4 @@ pub(crate) async fn until<T, E, F: Future<Output = Result<T, E>>>(
 pub(crate) fn retry_after(status: &Status) -> Option<Duration> {
     let seconds = status.details.as_ref()?.retry_after_seconds;
     (status.code == 429 && seconds > 0).then(|| Duration::from_secs(seconds.into()))
-}
-
-/// Exponential backoff before retry number `retries`, counted from 0.
-pub(crate) fn backoff(retries: u32) -> Duration {
-    BACKOFF_MIN.saturating_mul(1 << retries.min(16)).min(BACKOFF_MAX)
 }

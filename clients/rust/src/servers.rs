@@ -19,7 +19,7 @@ use parking_lot::RwLock;
 use crate::error::Error;
 
 /// Timeout for the response headers.
-const HEAD_DEADLINE: Duration = Duration::from_secs(35);
+const RESPONSE_HEADER_TIMEOUT: Duration = Duration::from_secs(35);
 /// After this long without a response, new requests go to the next server. The slow request itself
 /// keeps waiting.
 const FAILOVER_AFTER: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ pub struct Servers {
 }
 
 /// A request that got no response.
-pub struct Unanswered {
+pub struct SendError {
     /// Whether the server may have received the request.
     pub was_sent: bool,
     /// The transport error's message.
@@ -71,7 +71,7 @@ impl Servers {
 
     /// Advances to the first server whose host is not dead. Returns true if there is at least one
     /// dead and one live server.
-    pub fn skip(&self, is_dead: impl Fn(&str) -> bool) -> bool {
+    pub fn skip_dead(&self, is_dead: impl Fn(&str) -> bool) -> bool {
         let addresses = self.addresses.read();
         let current = self.current.load(Ordering::Relaxed);
         let is_dead = |server: &Uri| server.host().is_some_and(&is_dead);
@@ -83,14 +83,14 @@ impl Servers {
 
     /// Tries the servers in turn until one responds. A write that a server may have received is
     /// never resent. A read also fails over on 503, which a server returns while it has no quorum.
-    pub async fn ask<B, F>(
+    pub async fn send_with_failover<B, F>(
         &self,
         head: &Parts,
         body: &Bytes,
         send: impl Fn(Request<Bytes>) -> F,
     ) -> Result<Response<B>, Error>
     where
-        F: Future<Output = Result<Response<B>, Unanswered>>,
+        F: Future<Output = Result<Response<B>, SendError>>,
     {
         let method = head.method.to_string();
         let path = head.uri.path().to_owned();
@@ -99,15 +99,15 @@ impl Servers {
         let last = server + addresses.len() - 1;
         loop {
             let attempt = match with_path(&addresses[server % addresses.len()], &head.uri) {
-                Ok(uri) => attempt(head, uri, body),
+                Ok(uri) => build_request(head, uri, body),
                 Err(error) => {
                     return Err(Error::Transport { method, path, message: error.to_string() });
                 }
             };
-            let Some(answer) = self.wait(server, send(attempt)).await else {
-                return Err(Error::Timeout { method, path, deadline: HEAD_DEADLINE });
+            let Some(result) = self.wait_for_response(server, send(attempt)).await else {
+                return Err(Error::Timeout { method, path, deadline: RESPONSE_HEADER_TIMEOUT });
             };
-            match answer {
+            match result {
                 Ok(response) if !is_unavailable(response.status()) => return Ok(response),
                 Ok(response) => {
                     self.advance_past(server);
@@ -118,7 +118,7 @@ impl Servers {
                         return Ok(response);
                     }
                 }
-                Err(Unanswered { was_sent, message }) => {
+                Err(SendError { was_sent, message }) => {
                     self.advance_past(server);
                     if server == last || was_sent && !head.method.is_safe() {
                         return Err(Error::Transport { method, path, message });
@@ -129,13 +129,17 @@ impl Servers {
         }
     }
 
-    async fn wait<T>(&self, server: usize, answer: impl Future<Output = T>) -> Option<T> {
-        tokio::pin!(answer);
-        if let Ok(answer) = tokio::time::timeout(FAILOVER_AFTER, &mut answer).await {
-            return Some(answer);
+    async fn wait_for_response<T>(
+        &self,
+        server: usize,
+        response: impl Future<Output = T>,
+    ) -> Option<T> {
+        tokio::pin!(response);
+        if let Ok(response) = tokio::time::timeout(FAILOVER_AFTER, &mut response).await {
+            return Some(response);
         }
         self.advance_past(server);
-        tokio::time::timeout(HEAD_DEADLINE - FAILOVER_AFTER, answer).await.ok()
+        tokio::time::timeout(RESPONSE_HEADER_TIMEOUT - FAILOVER_AFTER, response).await.ok()
     }
 
     /// Makes the next server current, unless a concurrent request has already done so.
@@ -152,7 +156,7 @@ fn with_path(server: &Uri, path: &Uri) -> Result<Uri, http::Error> {
     Uri::from_parts(parts).map_err(http::Error::from)
 }
 
-fn attempt(head: &Parts, uri: Uri, body: &Bytes) -> Request<Bytes> {
+fn build_request(head: &Parts, uri: Uri, body: &Bytes) -> Request<Bytes> {
     let mut attempt = Request::new(body.clone());
     *attempt.method_mut() = head.method.clone();
     *attempt.uri_mut() = uri;
@@ -174,7 +178,7 @@ mod tests {
 
     /// Sends a request to fake servers whose host names select their behaviour. Returns the status
     /// code.
-    async fn ask(servers: &Servers, method: Method) -> Result<u16, Error> {
+    async fn request_status(servers: &Servers, method: Method) -> Result<u16, Error> {
         let (head, body) = Request::builder()
             .method(method)
             .uri("/api/v1/nodes?limit=1")
@@ -185,9 +189,9 @@ mod tests {
             assert_eq!(request.uri().path_and_query().unwrap(), "/api/v1/nodes?limit=1");
             let status = match request.uri().host().unwrap() {
                 "silent" => return std::future::pending().await,
-                "broken" => return Err(Unanswered { was_sent: true, message: "reset".to_owned() }),
+                "broken" => return Err(SendError { was_sent: true, message: "reset".to_owned() }),
                 "gone" => {
-                    return Err(Unanswered { was_sent: false, message: "refused".to_owned() });
+                    return Err(SendError { was_sent: false, message: "refused".to_owned() });
                 }
                 "lost" => StatusCode::SERVICE_UNAVAILABLE,
                 _ => StatusCode::OK,
@@ -196,7 +200,10 @@ mod tests {
             *response.status_mut() = status;
             Ok(response)
         };
-        servers.ask(&head, &body, send).await.map(|response| response.status().as_u16())
+        servers
+            .send_with_failover(&head, &body, send)
+            .await
+            .map(|response| response.status().as_u16())
     }
 
     fn servers(names: &[&str]) -> Servers {
@@ -207,53 +214,56 @@ mod tests {
     #[test]
     fn invalid_server_urls_are_rejected() {
         for address in ["10.0.0.1:6443", "http://10.0.0.1:6443", "https://", "/", ""] {
-            let refused = Servers::parse(&[address.to_owned()])
+            let message = Servers::parse(&[address.to_owned()])
                 .err()
                 .map(|error| error.to_string())
                 .unwrap_or_default();
-            assert!(refused.contains("https://HOST:PORT"), "{address:?}: {refused}");
+            assert!(message.contains("https://HOST:PORT"), "{address:?}: {message}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn unresponsive_server_is_skipped_after_caller_times_out() {
         let servers = servers(&["silent", "well"]);
-        let given_up =
-            tokio::time::timeout(Duration::from_secs(30), ask(&servers, Method::GET)).await;
-        assert!(given_up.is_err());
-        assert_eq!(ask(&servers, Method::POST).await.unwrap(), 200);
+        let timed_out =
+            tokio::time::timeout(Duration::from_secs(30), request_status(&servers, Method::GET))
+                .await;
+        assert!(timed_out.is_err());
+        assert_eq!(request_status(&servers, Method::POST).await.unwrap(), 200);
     }
 
     #[tokio::test]
     async fn status_503_triggers_failover() {
         assert_eq!(
-            ask(&servers(&["lost", "well"]), Method::GET).await.unwrap(),
+            request_status(&servers(&["lost", "well"]), Method::GET).await.unwrap(),
             200,
             "a read is retried on the next server"
         );
         let servers = servers(&["lost", "well"]);
         assert_eq!(
-            ask(&servers, Method::PATCH).await.unwrap(),
+            request_status(&servers, Method::PATCH).await.unwrap(),
             503,
             "a write returns the 503 without a retry"
         );
-        assert_eq!(ask(&servers, Method::PATCH).await.unwrap(), 200);
+        assert_eq!(request_status(&servers, Method::PATCH).await.unwrap(), 200);
     }
 
     #[tokio::test]
     async fn write_that_may_have_been_received_is_not_resent() {
-        assert_eq!(ask(&servers(&["gone", "well"]), Method::POST).await.unwrap(), 200);
+        assert_eq!(request_status(&servers(&["gone", "well"]), Method::POST).await.unwrap(), 200);
         assert!(
-            ask(&servers(&["broken", "well"]), Method::POST)
+            request_status(&servers(&["broken", "well"]), Method::POST)
                 .await
                 .unwrap_err()
                 .to_string()
                 .contains("reset")
         );
         assert_eq!(
-            ask(&servers(&["broken", "lost", "gone", "well"]), Method::GET).await.unwrap(),
+            request_status(&servers(&["broken", "lost", "gone", "well"]), Method::GET)
+                .await
+                .unwrap(),
             200
         );
-        assert_eq!(ask(&servers(&["lost", "lost"]), Method::GET).await.unwrap(), 503);
+        assert_eq!(request_status(&servers(&["lost", "lost"]), Method::GET).await.unwrap(), 503);
     }
 }

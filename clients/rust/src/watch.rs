@@ -6,7 +6,7 @@ use kontiki_api::status::Status;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::{error::Error, params::push, transport::ResponseBody};
+use crate::{error::Error, params::push_parameter, transport::ResponseBody};
 
 /// Maximum event size: a 3 MiB object plus its envelope.
 const EVENT_BYTES_MAX: usize = 4 << 20;
@@ -40,7 +40,7 @@ impl WatchParams {
             ("resourceVersion", &self.resource_version),
             ("timeoutSeconds", &timeout),
         ] {
-            push(&mut query, name, value);
+            push_parameter(&mut query, name, value);
         }
         query
     }
@@ -82,29 +82,29 @@ pub struct WatchStream {
     path: String,
     body: ResponseBody,
     buffer: BytesMut,
-    scanned: usize,
+    scanned_bytes: usize,
 }
 
 impl WatchStream {
     pub(crate) fn new(path: String, body: ResponseBody) -> Self {
-        Self { path, body, buffer: BytesMut::new(), scanned: 0 }
+        Self { path, body, buffer: BytesMut::new(), scanned_bytes: 0 }
     }
 
     /// The next event; `None` once the server has ended the watch. An `ERROR` event is an error.
     /// Cancellation-safe: received bytes stay buffered.
     pub async fn next(&mut self) -> Result<Option<WatchEvent>, Error> {
         loop {
-            if let Some(end) = memchr::memchr(b'\n', &self.buffer[self.scanned..]) {
-                let line = self.buffer.split_to(self.scanned + end + 1).freeze();
-                self.scanned = 0;
+            if let Some(end) = memchr::memchr(b'\n', &self.buffer[self.scanned_bytes..]) {
+                let line = self.buffer.split_to(self.scanned_bytes + end + 1).freeze();
+                self.scanned_bytes = 0;
                 if line.iter().all(u8::is_ascii_whitespace) {
                     continue;
                 }
                 return self.parse(&line).map(Some);
             }
-            self.scanned = self.buffer.len();
-            if self.scanned > EVENT_BYTES_MAX {
-                return Err(self.broken("an event is larger than 4 MiB"));
+            self.scanned_bytes = self.buffer.len();
+            if self.scanned_bytes > EVENT_BYTES_MAX {
+                return Err(self.decode_error("an event is larger than 4 MiB"));
             }
             match self.body.frame().await {
                 None => return Ok(None),
@@ -127,7 +127,7 @@ impl WatchStream {
             Some(parts) => parts,
             None => {
                 let frame: Frame<'_> = serde_json::from_slice(line)
-                    .map_err(|error| self.broken(&error.to_string()))?;
+                    .map_err(|error| self.decode_error(&error.to_string()))?;
                 (frame.type_, frame.object.get().as_bytes())
             }
         };
@@ -139,14 +139,14 @@ impl WatchStream {
             "BOOKMARK" => Ok(WatchEvent::Bookmark(object)),
             "ERROR" => {
                 let status: Status = serde_json::from_slice(&object)
-                    .map_err(|error| self.broken(&error.to_string()))?;
+                    .map_err(|error| self.decode_error(&error.to_string()))?;
                 Err(Error::Status(Box::new(status)))
             }
-            other => Err(self.broken(&format!("unknown event type {other:?}"))),
+            other => Err(self.decode_error(&format!("unknown event type {other:?}"))),
         }
     }
 
-    fn broken(&self, message: &str) -> Error {
+    fn decode_error(&self, message: &str) -> Error {
         Error::Decode { path: self.path.clone(), message: message.to_owned() }
     }
 }

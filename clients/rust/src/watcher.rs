@@ -3,9 +3,10 @@
 
 use std::{ops::Range, time::Duration};
 
+use kontiki_backoff::Backoff;
 use tokio::time::Instant;
 
-use crate::retry::backoff;
+use crate::retry::BACKOFF;
 
 /// How a watch continues after an error.
 pub(crate) enum Recovery {
@@ -48,33 +49,39 @@ pub(crate) struct Watcher<S: Source> {
     is_listed: bool,
     stream: Option<S::Stream>,
     /// When the latest stream was requested.
-    opened: Instant,
-    retries: u32,
+    opened_at: Instant,
+    backoff: Backoff,
 }
 
 impl<S: Source> Watcher<S> {
     /// Starts with a list, unless a stream is already open.
     pub(crate) fn new(source: S, stream: Option<S::Stream>) -> Self {
-        Self { source, is_listed: stream.is_some(), stream, opened: Instant::now(), retries: 0 }
+        Self {
+            source,
+            is_listed: stream.is_some(),
+            stream,
+            opened_at: Instant::now(),
+            backoff: BACKOFF.start(),
+        }
     }
 
     pub(crate) async fn next(&mut self) -> Result<S::Item, S::Error> {
         loop {
             let error = match self.step().await {
                 Ok(Some(item)) => return Ok(item),
-                ended => ended.err(),
+                result => result.err(),
             };
             self.stream = None;
-            if self.is_listed && S::was_healthy(self.opened.elapsed(), error.is_some()) {
-                self.retries = 0;
+            if self.is_listed && S::was_healthy(self.opened_at.elapsed(), error.is_some()) {
+                self.backoff.reset();
             }
             match error.map(|error| (self.source.recovery(&error), error)) {
                 Some((Recovery::Fail, error)) => return Err(error),
                 Some((Recovery::Relist, _)) => self.is_listed = false,
                 Some((Recovery::Resume, _)) | None => {}
             }
-            tokio::time::sleep(backoff(self.retries).mul_f64(rand::random_range(S::JITTER))).await;
-            self.retries = self.retries.saturating_add(1);
+            let delay = self.backoff.next_delay().mul_f64(rand::random_range(S::JITTER));
+            tokio::time::sleep(delay).await;
         }
     }
 
@@ -89,7 +96,7 @@ impl<S: Source> Watcher<S> {
         let stream = match &mut self.stream {
             Some(stream) => stream,
             closed => {
-                self.opened = Instant::now();
+                self.opened_at = Instant::now();
                 closed.insert(Box::pin(self.source.open()).await?)
             }
         };

@@ -12,16 +12,16 @@ use std::{
 use ahash::RandomState;
 use jiff::Timestamp;
 
-use super::{Occurrence, name};
+use super::{Occurrence, event_name};
 
 /// Events that differ only in their message are aggregated once there are this many.
-const SIMILAR_MAX: usize = 10;
+const AGGREGATION_THRESHOLD: usize = 10;
 /// Aggregation resets after this long without a similar event.
-const SIMILAR_FOR: Duration = Duration::from_secs(600);
+const AGGREGATION_WINDOW: Duration = Duration::from_secs(600);
 /// Rate limiter burst, per component, object and event type.
 const BURST: u32 = 25;
 /// Interval at which the rate limiter regains one token.
-const REFILL: Duration = Duration::from_secs(300);
+const REFILL_INTERVAL: Duration = Duration::from_secs(300);
 /// Capacity of each of the correlator's caches.
 const CACHE_CAPACITY: usize = 4096;
 
@@ -33,20 +33,20 @@ pub struct CorrelatedEvent {
     /// Number of occurrences. Above 1, an Event with this name is expected to exist.
     pub count: u32,
     /// Time of the first occurrence.
-    pub first: Timestamp,
+    pub first_timestamp: Timestamp,
     /// The message, with a prefix if the event is aggregated.
     pub message: String,
 }
 
-struct Known {
+struct EventRecord {
     name: String,
     count: u32,
-    first: Timestamp,
+    first_timestamp: Timestamp,
 }
 
-struct Similar {
+struct SimilarEvents {
     messages: HashSet<u64, RandomState>,
-    last: Instant,
+    last_seen: Instant,
 }
 
 /// An approximate LRU cache with two generations, keyed by hash.
@@ -63,11 +63,11 @@ impl<V> Default for LruCache<V> {
 
 impl<V> LruCache<V> {
     fn entry(&mut self, key: u64, new: impl FnOnce() -> V) -> &mut V {
-        let known = self.old.remove(&key);
+        let existing = self.old.remove(&key);
         if self.young.len() >= CACHE_CAPACITY / 2 && !self.young.contains_key(&key) {
             self.old = std::mem::take(&mut self.young);
         }
-        self.young.entry(key).or_insert_with(|| known.unwrap_or_else(new))
+        self.young.entry(key).or_insert_with(|| existing.unwrap_or_else(new))
     }
 }
 
@@ -75,23 +75,23 @@ impl<V> LruCache<V> {
 #[derive(Default)]
 pub struct Correlator {
     hasher: RandomState,
-    known: LruCache<Known>,
-    similar: LruCache<Similar>,
+    records: LruCache<EventRecord>,
+    similar: LruCache<SimilarEvents>,
     /// Per object, the time at which its token bucket is full again.
     bucket_full_at: LruCache<Instant>,
 }
 
 impl Correlator {
-    /// Returns the event to send, or `None` if it is rate-limited. `at` is the event's timestamp;
-    /// intervals use the monotonic `now`, because the wall clock can jump.
+    /// Returns the event to send, or `None` if it is rate-limited. `timestamp` is the event's
+    /// timestamp; intervals use the monotonic `now`, because the wall clock can jump.
     pub fn correlate(
         &mut self,
         occurrence: &Occurrence,
-        at: Timestamp,
+        timestamp: Timestamp,
         now: Instant,
     ) -> Option<CorrelatedEvent> {
         let Occurrence { component, object, type_, reason, message, .. } = occurrence;
-        let about = self.hash((
+        let rate_limit_key = self.hash((
             component,
             &object.api_version,
             &object.kind,
@@ -100,24 +100,29 @@ impl Correlator {
             &object.uid,
             type_,
         ));
-        let group = self.hash((about, reason));
-        let exact = self.hash((group, message, &object.field_path));
-        let are_many = self.should_aggregate(group, self.hash(message), now);
-        let message = if are_many {
+        let aggregate_key = self.hash((rate_limit_key, reason));
+        let event_key = self.hash((aggregate_key, message, &object.field_path));
+        let is_aggregated = self.should_aggregate(aggregate_key, self.hash(message), now);
+        let message = if is_aggregated {
             format!("(combined from similar events): {message}")
         } else {
             message.clone()
         };
-        let new = || Known { name: name(&object.name, at), count: 0, first: at };
-        let known = self.known.entry(if are_many { group } else { exact }, new);
-        known.count = known.count.saturating_add(1);
+        let new_record = || EventRecord {
+            name: event_name(&object.name, timestamp),
+            count: 0,
+            first_timestamp: timestamp,
+        };
+        let record =
+            self.records.entry(if is_aggregated { aggregate_key } else { event_key }, new_record);
+        record.count = record.count.saturating_add(1);
         let correlated = CorrelatedEvent {
-            name: known.name.clone(),
-            count: known.count,
-            first: known.first,
+            name: record.name.clone(),
+            count: record.count,
+            first_timestamp: record.first_timestamp,
             message,
         };
-        self.is_allowed(about, now).then_some(correlated)
+        self.try_take_token(rate_limit_key, now).then_some(correlated)
     }
 
     fn hash(&self, value: impl Hash) -> u64 {
@@ -125,29 +130,31 @@ impl Correlator {
     }
 
     /// Records the message and returns whether its group has reached the aggregation threshold.
-    fn should_aggregate(&mut self, group: u64, message: u64, now: Instant) -> bool {
-        let similar =
-            self.similar.entry(group, || Similar { messages: HashSet::default(), last: now });
-        if now.duration_since(similar.last) > SIMILAR_FOR {
+    fn should_aggregate(&mut self, aggregate_key: u64, message: u64, now: Instant) -> bool {
+        let similar = self.similar.entry(aggregate_key, || SimilarEvents {
+            messages: HashSet::default(),
+            last_seen: now,
+        });
+        if now.duration_since(similar.last_seen) > AGGREGATION_WINDOW {
             similar.messages.clear();
         }
-        similar.last = now;
+        similar.last_seen = now;
         similar.messages.insert(message);
-        let are_many = similar.messages.len() >= SIMILAR_MAX;
-        if are_many && let Some(any) = similar.messages.iter().next().copied() {
-            similar.messages.remove(&any);
+        let is_aggregated = similar.messages.len() >= AGGREGATION_THRESHOLD;
+        if is_aggregated && let Some(evicted) = similar.messages.iter().next().copied() {
+            similar.messages.remove(&evicted);
         }
-        are_many
+        is_aggregated
     }
 
     /// Takes a token from the object's rate limiter. Returns false if none is left.
-    fn is_allowed(&mut self, about: u64, now: Instant) -> bool {
-        let whole_at = self.bucket_full_at.entry(about, || now);
-        let since = (*whole_at).max(now);
-        if since - now > REFILL * (BURST - 1) {
+    fn try_take_token(&mut self, rate_limit_key: u64, now: Instant) -> bool {
+        let full_at = self.bucket_full_at.entry(rate_limit_key, || now);
+        let since = (*full_at).max(now);
+        if since - now > REFILL_INTERVAL * (BURST - 1) {
             return false;
         }
-        *whole_at = since + REFILL;
+        *full_at = since + REFILL_INTERVAL;
         true
     }
 }
@@ -173,28 +180,28 @@ mod tests {
     #[test]
     fn similar_events_are_aggregated() {
         let mut correlator = Correlator::default();
-        let began = Instant::now();
-        let mut tell = |number: u32, after| {
+        let started_at = Instant::now();
+        let mut record = |number: u32, after| {
             let correlated = correlator.correlate(
                 &occurrence("o", format!("made {number}")),
                 Timestamp::UNIX_EPOCH,
-                began + after,
+                started_at + after,
             );
             correlated.map(|correlated| (correlated.message, correlated.count))
         };
         for number in 1..10 {
-            assert_eq!(tell(number, Duration::ZERO), Some((format!("made {number}"), 1)));
+            assert_eq!(record(number, Duration::ZERO), Some((format!("made {number}"), 1)));
         }
         assert_eq!(
-            tell(10, Duration::ZERO),
+            record(10, Duration::ZERO),
             Some(("(combined from similar events): made 10".into(), 1))
         );
         assert_eq!(
-            tell(11, Duration::ZERO),
+            record(11, Duration::ZERO),
             Some(("(combined from similar events): made 11".into(), 2))
         );
         assert_eq!(
-            tell(12, Duration::from_secs(601)),
+            record(12, Duration::from_secs(601)),
             Some(("made 12".into(), 1)),
             "aggregation resets after ten minutes without a similar event"
         );
@@ -203,11 +210,11 @@ mod tests {
     #[test]
     fn repeated_events_are_rate_limited_per_object() {
         let mut correlator = Correlator::default();
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut count = |object, after| {
-            let again = occurrence(object, "again".into());
+            let repeated = occurrence(object, "again".into());
             correlator
-                .correlate(&again, Timestamp::UNIX_EPOCH, began + after)
+                .correlate(&repeated, Timestamp::UNIX_EPOCH, started_at + after)
                 .map(|correlated| correlated.count)
         };
         for number in 1..=25 {

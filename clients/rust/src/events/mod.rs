@@ -20,7 +20,7 @@ use self::correlate::{CorrelatedEvent, Correlator};
 use crate::{client::Client, error::Error, params::Patch};
 
 /// Capacity of the send queue.
-const PENDING_MAX: usize = 1000;
+const QUEUE_CAPACITY: usize = 1000;
 
 /// The object that an event is about.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -84,13 +84,13 @@ impl Recorder {
     /// source.
     #[must_use]
     pub fn start(client: Client, component: &str, host: &str, cancel: CancellationToken) -> Self {
-        let (sender, mut receiver) = mpsc::channel(PENDING_MAX);
+        let (sender, mut receiver) = mpsc::channel(QUEUE_CAPACITY);
         let mut sink = Sink { client, host: host.into(), correlator: Correlator::default() };
         tokio::spawn(async move {
-            while let Some((occurrence, at)) =
+            while let Some((occurrence, timestamp)) =
                 tokio::select! { next = receiver.recv() => next, () = cancel.cancelled() => None }
             {
-                if let Err(error) = sink.send(&occurrence, at).await {
+                if let Err(error) = sink.send(&occurrence, timestamp).await {
                     tracing::debug!(%error, reason = occurrence.reason, "event not recorded");
                 }
             }
@@ -100,8 +100,15 @@ impl Recorder {
 
     /// Returns a recorder with `component` as its event source. Both recorders share one queue.
     #[must_use]
-    pub fn by(&self, component: &str) -> Self {
+    pub fn for_component(&self, component: &str) -> Self {
         Self { component: component.into(), sender: self.sender.clone() }
+    }
+
+    /// A released name of [`Self::for_component`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn by(&self, component: &str) -> Self {
+        self.for_component(component)
     }
 
     /// Records an event.
@@ -112,11 +119,11 @@ impl Recorder {
         reason: &str,
         message: impl Into<String>,
     ) {
-        self.annotated(object, type_, reason, message, BTreeMap::new());
+        self.annotated_event(object, type_, reason, message, BTreeMap::new());
     }
 
     /// Records an event with annotations, which carry machine-readable details.
-    pub fn annotated(
+    pub fn annotated_event(
         &self,
         object: &ObjectReference,
         type_: EventType,
@@ -133,6 +140,19 @@ impl Recorder {
             tracing::debug!(object = object.name, "event dropped: the queue is full");
         }
     }
+
+    /// A released name of [`Self::annotated_event`].
+    #[doc(hidden)]
+    pub fn annotated(
+        &self,
+        object: &ObjectReference,
+        type_: EventType,
+        reason: &str,
+        message: impl Into<String>,
+        annotations: BTreeMap<String, String>,
+    ) {
+        self.annotated_event(object, type_, reason, message, annotations);
+    }
 }
 
 struct Sink {
@@ -142,8 +162,9 @@ struct Sink {
 }
 
 impl Sink {
-    async fn send(&mut self, occurrence: &Occurrence, at: Timestamp) -> Result<(), Error> {
-        let Some(correlated) = self.correlator.correlate(occurrence, at, Instant::now()) else {
+    async fn send(&mut self, occurrence: &Occurrence, timestamp: Timestamp) -> Result<(), Error> {
+        let Some(correlated) = self.correlator.correlate(occurrence, timestamp, Instant::now())
+        else {
             return Ok(());
         };
         let namespace = if occurrence.object.namespace.is_empty() {
@@ -154,7 +175,7 @@ impl Sink {
         if correlated.count > 1 {
             let patch = json!({
                 "count": correlated.count,
-                "lastTimestamp": time(at),
+                "lastTimestamp": format_time(timestamp),
                 "message": correlated.message,
             });
             match self
@@ -167,10 +188,17 @@ impl Sink {
                 result => return result.map(drop),
             }
         }
-        self.client.create::<()>(EVENTS, namespace, &self.event(occurrence, &correlated, at)).await
+        self.client
+            .create::<()>(EVENTS, namespace, &self.event(occurrence, &correlated, timestamp))
+            .await
     }
 
-    fn event(&self, occurrence: &Occurrence, correlated: &CorrelatedEvent, at: Timestamp) -> Value {
+    fn event(
+        &self,
+        occurrence: &Occurrence,
+        correlated: &CorrelatedEvent,
+        timestamp: Timestamp,
+    ) -> Value {
         let component = &*occurrence.component;
         let mut event = json!({
             "apiVersion": "v1",
@@ -183,8 +211,8 @@ impl Sink {
             "source": if self.host.is_empty() { json!({ "component": component }) } else {
                 json!({ "component": component, "host": self.host })
             },
-            "firstTimestamp": time(correlated.first),
-            "lastTimestamp": time(at),
+            "firstTimestamp": format_time(correlated.first_timestamp),
+            "lastTimestamp": format_time(timestamp),
             "count": correlated.count,
             "reportingComponent": component,
             "reportingInstance": self.host,
@@ -196,14 +224,14 @@ impl Sink {
     }
 }
 
-fn time(at: Timestamp) -> String {
-    at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+fn format_time(timestamp: Timestamp) -> String {
+    timestamp.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
 /// Generates an Event name from the object's name. Falls back to a UUID if the result is too long
 /// or has invalid characters.
-fn name(object: &str, at: Timestamp) -> String {
-    let name = format!("{object}.{:x}", at.as_nanosecond());
+fn event_name(object: &str, timestamp: Timestamp) -> String {
+    let name = format!("{object}.{:x}", timestamp.as_nanosecond());
     if names::dns_subdomain(&name).is_empty() { name } else { uuid::Uuid::new_v4().to_string() }
 }
 
@@ -213,10 +241,13 @@ mod tests {
 
     #[test]
     fn event_name_is_valid_for_any_object_name() {
-        let at = Timestamp::from_second(1).unwrap_or_default();
-        assert_eq!(name("web-0", at), "web-0.3b9aca00");
-        for odd in ["fd00::5", "system:node", &"a".repeat(250)] {
-            assert!(names::dns_subdomain(&name(odd, at)).is_empty(), "{odd}");
+        let timestamp = Timestamp::from_second(1).unwrap_or_default();
+        assert_eq!(event_name("web-0", timestamp), "web-0.3b9aca00");
+        for object_name in ["fd00::5", "system:node", &"a".repeat(250)] {
+            assert!(
+                names::dns_subdomain(&event_name(object_name, timestamp)).is_empty(),
+                "{object_name}"
+            );
         }
     }
 }

@@ -13,18 +13,19 @@ use serde_json::{Value, json};
 use tokio::{sync::mpsc, time::MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use super::{EventType, ObjectReference, PENDING_MAX, name};
+use super::{EventType, ObjectReference, QUEUE_CAPACITY, event_name};
 use crate::{client::Client, error::Error, params::Patch};
 
 /// A series ends after this long without a repeat. Also the interval between sweeps for ended
 /// series.
-const ENDS_AFTER: Duration = Duration::from_secs(360);
+const SERIES_IDLE_TIMEOUT: Duration = Duration::from_secs(360);
 /// Number of sweeps between refreshes of an ongoing series. Events expire after an hour.
-const RENEWED_AFTER: u32 = 5;
+const SWEEPS_PER_REFRESH: u32 = 5;
 /// Maximum number of tracked events. Beyond it, each occurrence is sent as a new event.
 const CACHE_CAPACITY: usize = 16_384;
 
-/// Alias of [`SeriesEvent`].
+/// A released name of [`SeriesEvent`].
+#[doc(hidden)]
 pub type Happening = SeriesEvent;
 
 /// One occurrence of an event.
@@ -56,26 +57,26 @@ impl SeriesRecorder {
     /// A recorder for components that run on `host`.
     #[must_use]
     pub fn start(client: Client, host: &str, cancel: CancellationToken) -> Self {
-        let (sender, mut receiver) = mpsc::channel(PENDING_MAX);
+        let (sender, mut receiver) = mpsc::channel(QUEUE_CAPACITY);
         let sink = Sink { client, host: host.to_owned() };
         tokio::spawn(async move {
-            let mut known = SeriesCache::default();
-            let mut look = tokio::time::interval(ENDS_AFTER);
-            look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            let mut cache = SeriesCache::default();
+            let mut sweep_timer = tokio::time::interval(SERIES_IDLE_TIMEOUT);
+            sweep_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
                 let pending = tokio::select! {
                     next = receiver.recv() => match next {
-                        Some((happening, at)) => known.observe(happening, at).into_iter().collect(),
+                        Some((event, timestamp)) => cache.observe(event, timestamp).into_iter().collect(),
                         None => return,
                     },
-                    _ = look.tick() => known.sweep(Timestamp::now()),
+                    _ = sweep_timer.tick() => cache.sweep(Timestamp::now()),
                     () = cancel.cancelled() => return,
                 };
-                for event in pending {
-                    if let Err(error) = sink.send(&event).await {
+                for pending_event in pending {
+                    if let Err(error) = sink.send(&pending_event).await {
                         tracing::debug!(
                             %error,
-                            reason = event.happening.reason,
+                            reason = pending_event.event.reason,
                             "event not recorded",
                         );
                     }
@@ -85,7 +86,8 @@ impl SeriesRecorder {
         Self { sender }
     }
 
-    /// Alias of [`Self::record`].
+    /// A released name of [`Self::record`].
+    #[doc(hidden)]
     pub fn tell(&self, event: SeriesEvent) {
         self.record(event);
     }
@@ -101,9 +103,9 @@ impl SeriesRecorder {
 /// An event to send to the API server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PendingEvent {
-    happening: Arc<SeriesEvent>,
+    event: Arc<SeriesEvent>,
     /// Time of the first occurrence.
-    first: Timestamp,
+    first_timestamp: Timestamp,
     /// The count and last observed time, if the event has repeated.
     series: Option<(u32, Timestamp)>,
 }
@@ -118,40 +120,45 @@ struct SeriesCache {
 
 impl SeriesCache {
     /// Records an occurrence. Returns an event to send for the first and second occurrence only.
-    fn observe(&mut self, happening: Arc<SeriesEvent>, at: Timestamp) -> Option<PendingEvent> {
-        let key = self.key(&happening);
-        let Some(known) = self.events.get_mut(&key) else {
-            let pending = PendingEvent { happening, first: at, series: None };
+    fn observe(&mut self, event: Arc<SeriesEvent>, timestamp: Timestamp) -> Option<PendingEvent> {
+        let key = self.key(&event);
+        let Some(cached) = self.events.get_mut(&key) else {
+            let pending = PendingEvent { event, first_timestamp: timestamp, series: None };
             // Normal events are not expected to repeat, so only warnings are tracked.
-            if pending.happening.type_ == EventType::Warning && self.events.len() < CACHE_CAPACITY {
+            if pending.event.type_ == EventType::Warning && self.events.len() < CACHE_CAPACITY {
                 self.events.insert(key, pending.clone());
             }
             return Some(pending);
         };
-        let is_first_repeat = known.series.is_none();
-        let count = known.series.map_or(1, |(count, _)| count);
-        known.series = Some((count.saturating_add(1), at));
-        is_first_repeat.then(|| known.clone())
+        let is_first_repeat = cached.series.is_none();
+        let count = cached.series.map_or(1, |(count, _)| count);
+        cached.series = Some((count.saturating_add(1), timestamp));
+        is_first_repeat.then(|| cached.clone())
     }
 
     /// The deduplication key. Digits in the note are ignored, because counts change with every node
     /// and pod.
-    fn key(&self, happening: &SeriesEvent) -> u64 {
-        let SeriesEvent { by, regarding, related, type_, reason, action, note } = happening;
-        let words: String = note.chars().filter(|letter| !letter.is_ascii_digit()).collect();
-        self.hasher.hash_one((by, regarding, related, type_, reason, action, words))
+    fn key(&self, event: &SeriesEvent) -> u64 {
+        let SeriesEvent { by, regarding, related, type_, reason, action, note } = event;
+        let note_without_digits: String =
+            note.chars().filter(|character| !character.is_ascii_digit()).collect();
+        self.hasher.hash_one((by, regarding, related, type_, reason, action, note_without_digits))
     }
 
-    /// Evicts events that have not repeated for `ENDS_AFTER`, and returns the series that ended.
-    /// Every `RENEWED_AFTER` sweeps, it also returns the ongoing series to refresh them.
+    /// Evicts events that have not repeated for `SERIES_IDLE_TIMEOUT`, and returns the series that
+    /// ended. Every `SWEEPS_PER_REFRESH` sweeps, it also returns the ongoing series to refresh
+    /// them.
     fn sweep(&mut self, now: Timestamp) -> Vec<PendingEvent> {
-        let last = |pending: &PendingEvent| pending.series.map_or(pending.first, |(_, last)| last);
-        let is_over =
-            |pending: &PendingEvent| now.duration_since(last(pending)).unsigned_abs() >= ENDS_AFTER;
-        let ended = self.events.extract_if(|_, pending| is_over(pending));
+        let last_observed = |pending: &PendingEvent| {
+            pending.series.map_or(pending.first_timestamp, |(_, last_observed)| last_observed)
+        };
+        let has_ended = |pending: &PendingEvent| {
+            now.duration_since(last_observed(pending)).unsigned_abs() >= SERIES_IDLE_TIMEOUT
+        };
+        let ended = self.events.extract_if(|_, pending| has_ended(pending));
         let mut pending: Vec<PendingEvent> = ended.map(|(_, pending)| pending).collect();
         self.sweeps = self.sweeps.wrapping_add(1);
-        if self.sweeps.is_multiple_of(RENEWED_AFTER) {
+        if self.sweeps.is_multiple_of(SWEEPS_PER_REFRESH) {
             pending.extend(self.events.values().cloned());
         }
         pending.retain(|pending| pending.series.is_some());
@@ -166,11 +173,11 @@ struct Sink {
 
 impl Sink {
     async fn send(&self, pending: &PendingEvent) -> Result<(), Error> {
-        let regarding = &pending.happening.regarding;
+        let regarding = &pending.event.regarding;
         let namespace =
             if regarding.namespace.is_empty() { "default" } else { &regarding.namespace };
         if let Some(series) = series(pending) {
-            let name = name(&regarding.name, pending.first);
+            let name = event_name(&regarding.name, pending.first_timestamp);
             let patch = json!({ "series": series });
             match self
                 .client
@@ -186,13 +193,12 @@ impl Sink {
     }
 
     fn event(&self, pending: &PendingEvent) -> Value {
-        let SeriesEvent { by, regarding, related, type_, reason, action, note } =
-            &*pending.happening;
+        let SeriesEvent { by, regarding, related, type_, reason, action, note } = &*pending.event;
         let mut event = json!({
             "apiVersion": "events.k8s.io/v1",
             "kind": "Event",
-            "metadata": { "name": name(&regarding.name, pending.first) },
-            "eventTime": time(pending.first),
+            "metadata": { "name": event_name(&regarding.name, pending.first_timestamp) },
+            "eventTime": format_time(pending.first_timestamp),
             "reportingController": by,
             "reportingInstance": format!("{by}-{}", self.host),
             "action": action,
@@ -212,11 +218,16 @@ impl Sink {
 }
 
 fn series(pending: &PendingEvent) -> Option<Value> {
-    pending.series.map(|(count, last)| json!({ "count": count, "lastObservedTime": time(last) }))
+    pending.series.map(|(count, last_observed)| {
+        json!({
+            "count": count,
+            "lastObservedTime": format_time(last_observed),
+        })
+    })
 }
 
-fn time(at: Timestamp) -> String {
-    at.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string()
+fn format_time(timestamp: Timestamp) -> String {
+    timestamp.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string()
 }
 
 #[cfg(test)]
@@ -246,11 +257,11 @@ mod tests {
 
     #[test]
     fn repeat_starts_a_series_whose_final_count_is_sent() {
-        let mut known = SeriesCache::default();
+        let mut cache = SeriesCache::default();
         let mut observe = |second| {
-            let pending = known
+            let pending = cache
                 .observe(occurrence("a", &format!("{second} of 5 nodes are full")), at(second));
-            pending.map(|pending| (pending.first, pending.series))
+            pending.map(|pending| (pending.first_timestamp, pending.series))
         };
         assert_eq!(observe(0), Some((at(0), None)));
         assert_eq!(observe(1), Some((at(0), Some((2, at(1))))));
@@ -259,19 +270,19 @@ mod tests {
             (None, None),
             "further repeats are counted but not sent"
         );
-        assert!(known.observe(occurrence("a", "something else"), at(3)).is_some());
+        assert!(cache.observe(occurrence("a", "something else"), at(3)).is_some());
         let series = |pending: Vec<PendingEvent>| {
             pending.into_iter().map(|pending| pending.series).collect::<Vec<_>>()
         };
-        assert_eq!(known.sweep(at(300)), []);
+        assert_eq!(cache.sweep(at(300)), []);
         assert_eq!(
-            series(known.sweep(at(363))),
+            series(cache.sweep(at(363))),
             [Some((4, at(3)))],
             "an event that never repeated is not sent again"
         );
-        assert_eq!(known.events.len(), 0);
+        assert_eq!(cache.events.len(), 0);
         assert_eq!(
-            known
+            cache
                 .observe(occurrence("a", "0 of 5 nodes are full"), at(400))
                 .map(|pending| pending.series),
             Some(None)
@@ -280,11 +291,11 @@ mod tests {
 
     #[test]
     fn ongoing_series_is_refreshed_before_its_event_expires() {
-        let mut known = SeriesCache::default();
+        let mut cache = SeriesCache::default();
         let count: usize = (0..10)
-            .map(|look| {
-                known.observe(occurrence("a", "full"), at(look * 300));
-                known.sweep(at(look * 300)).len()
+            .map(|sweep| {
+                cache.observe(occurrence("a", "full"), at(sweep * 300));
+                cache.sweep(at(sweep * 300)).len()
             })
             .sum();
         assert_eq!(count, 2);
@@ -292,10 +303,10 @@ mod tests {
 
     #[test]
     fn event_cache_is_bounded() {
-        let mut known = SeriesCache::default();
+        let mut cache = SeriesCache::default();
         for number in 0..CACHE_CAPACITY + 10 {
-            assert!(known.observe(occurrence(&number.to_string(), "full"), at(0)).is_some());
+            assert!(cache.observe(occurrence(&number.to_string(), "full"), at(0)).is_some());
         }
-        assert_eq!(known.events.len(), CACHE_CAPACITY);
+        assert_eq!(cache.events.len(), CACHE_CAPACITY);
     }
 }

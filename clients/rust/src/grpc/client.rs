@@ -180,8 +180,9 @@ impl Client {
             Box::pin(std::future::ready(Ok((connection, metadata)))) as BoxFuture<'static, _>
         };
         let (connection, metadata): (Connection, _) = self.call(Access::Write, connect).await?;
-        let opening = self.open(connection.clone(), metadata, path, input);
-        let output = self.finish(&connection, Instant::now() + self.timeout, opening).await?;
+        let open_stream = self.open(connection.clone(), metadata, path, input);
+        let output =
+            self.await_response(&connection, Instant::now() + self.timeout, open_stream).await?;
         let keep_guard = move |_: &Result<R, Error>| {
             let _ = &guard;
         };
@@ -211,7 +212,10 @@ impl Client {
                 )
                 .await?;
             let convert = move |status| {
-                client.failed(&connection, Error::from_grpc(&status, &connection.endpoint.url))
+                client.handle_failure(
+                    &connection,
+                    Error::from_grpc(&status, &connection.endpoint.url),
+                )
             };
             Ok(response.into_inner().map_err(convert).boxed())
         })
@@ -230,22 +234,21 @@ impl Client {
     ) -> Result<T, Error> {
         let Shared { config, headers, failover, discovery } = &*self.shared;
         if config.discover_servers {
-            discovery
-                .call_once(|| drop(tokio::spawn(keep_discovering(Arc::downgrade(&self.shared)))));
+            discovery.call_once(|| drop(tokio::spawn(run_discovery(Arc::downgrade(&self.shared)))));
         }
         let mut may_be_stale =
             config.credential_plugin.as_ref().is_some_and(|plugin| plugin.cached().is_some());
         loop {
             // A login does not count towards the deadline.
-            let plugin_headers = self.log_in().await?;
+            let plugin_headers = self.plugin_credential_headers().await?;
             let deadline = Instant::now() + self.timeout;
             let connect_and_send = || async {
                 let connected = tokio::time::timeout_at(deadline, failover.connection()).await;
                 let connection = connected.map_err(|_| Error::Timeout(self.timeout))??;
-                let mut all = headers.get().await?;
-                all.extend(plugin_headers.clone());
-                let metadata = MetadataMap::from_headers(all);
-                self.finish(
+                let mut request_headers = headers.get().await?;
+                request_headers.extend(plugin_headers.clone());
+                let metadata = MetadataMap::from_headers(request_headers);
+                self.await_response(
                     &connection,
                     deadline,
                     attempt(connection.clone(), metadata, deadline - Instant::now()),
@@ -255,7 +258,7 @@ impl Client {
             let delay = |error: &Error, retries| {
                 retry::delay(error, access, retries, failover.has_connected()).map(retry::jitter)
             };
-            match crate::retry::until(deadline, connect_and_send, delay).await {
+            match crate::retry::until_deadline(deadline, connect_and_send, delay).await {
                 Err(error) if may_be_stale && is_unauthenticated(&error) => may_be_stale = false,
                 result => return result,
             }
@@ -263,7 +266,7 @@ impl Client {
     }
 
     /// Runs the credential plugin if necessary, and returns its headers.
-    async fn log_in(&self) -> Result<HeaderMap, Error> {
+    async fn plugin_credential_headers(&self) -> Result<HeaderMap, Error> {
         let Some(plugin) = &self.shared.config.credential_plugin else {
             return Ok(HeaderMap::new());
         };
@@ -272,7 +275,7 @@ impl Client {
         Ok(credential.headers)
     }
 
-    async fn finish<T>(
+    async fn await_response<T>(
         &self,
         connection: &Connection,
         deadline: Instant,
@@ -280,14 +283,13 @@ impl Client {
     ) -> Result<T, Error> {
         match tokio::time::timeout_at(deadline, response).await {
             Ok(Ok(response)) => Ok(response),
-            Ok(Err(status)) => {
-                Err(self.failed(connection, Error::from_grpc(&status, &connection.endpoint.url)))
-            }
-            Err(_) => Err(self.failed(connection, Error::Timeout(self.timeout))),
+            Ok(Err(status)) => Err(self
+                .handle_failure(connection, Error::from_grpc(&status, &connection.endpoint.url))),
+            Err(_) => Err(self.handle_failure(connection, Error::Timeout(self.timeout))),
         }
     }
 
-    fn failed(&self, connection: &Connection, error: Error) -> Error {
+    fn handle_failure(&self, connection: &Connection, error: Error) -> Error {
         if let Some(plugin) =
             self.shared.config.credential_plugin.as_ref().filter(|_| is_unauthenticated(&error))
         {
@@ -311,7 +313,7 @@ fn grpc(connection: Connection) -> Grpc<Connection> {
 
 /// Periodically discovers servers until the client is dropped or the request is forbidden. Boxed
 /// because it is recursive: `call` spawns it, and it uses `call`.
-fn keep_discovering(shared: Weak<Shared>) -> BoxFuture<'static, ()> {
+fn run_discovery(shared: Weak<Shared>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         tokio::time::sleep(DISCOVERY_DELAY).await;
         while let Some(shared) = shared.upgrade() {

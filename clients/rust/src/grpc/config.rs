@@ -14,7 +14,7 @@ use super::{CredentialPlugin, Error, kubeconfig};
 /// Where a server writes the admin kubeconfig by default.
 const ADMIN_KUBECONFIG: &str = "/etc/kontiki/admin.kubeconfig";
 /// Where the kubelet mounts a pod's ServiceAccount.
-const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const SERVICE_ACCOUNT_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// The settings of a [`Client`](super::Client). Start with [`Config::load`] or [`Config::default`],
 /// then set fields.
@@ -133,8 +133,8 @@ impl Config {
             }
             return Ok(paths);
         }
-        let in_home = std::env::home_dir().map(|home| home.join(".kube/config"));
-        Ok(in_home
+        let home_kubeconfig = std::env::home_dir().map(|home| home.join(".kube/config"));
+        Ok(home_kubeconfig
             .into_iter()
             .chain([ADMIN_KUBECONFIG.into()])
             .filter(|path| path.exists())
@@ -148,7 +148,7 @@ impl Config {
             std::env::var(name).map_err(|error| Error::Configuration(format!("{name}: {error}")))
         };
         let read = |name| {
-            let path = Path::new(SERVICE_ACCOUNT).join(name);
+            let path = Path::new(SERVICE_ACCOUNT_DIRECTORY).join(name);
             std::fs::read_to_string(&path)
                 .map_err(|error| Error::Configuration(format!("{}: {error}", path.display())))
         };
@@ -159,7 +159,7 @@ impl Config {
             // The Service fails over by itself.
             discover_servers: false,
             ca_pem: read("ca.crt")?,
-            token_file: Some(Path::new(SERVICE_ACCOUNT).join("token")),
+            token_file: Some(Path::new(SERVICE_ACCOUNT_DIRECTORY).join("token")),
             namespace: read("namespace")?.trim().to_owned(),
             ..Self::default()
         })

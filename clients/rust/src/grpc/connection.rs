@@ -23,7 +23,7 @@ use crate::https;
 /// Deadline of the TCP and TLS handshakes together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval and timeout of HTTP/2 keepalive pings.
-const KEEPALIVE: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Bytes that a server may send on one stream before the caller reads them.
 const STREAM_WINDOW: u32 = 2 << 20;
 /// Far above the stream window, so that streams which the caller does not read cannot block the
@@ -81,7 +81,8 @@ impl Endpoint {
 }
 
 pub(super) fn tls_connector(config: &Config) -> Result<TlsConnector, Error> {
-    let mut roots = https::root_store(&config.ca_pem).map_err(Error::Configuration)?;
+    let mut roots = https::root_store(&config.ca_pem)
+        .map_err(|error| Error::Configuration(error.to_string()))?;
     if config.ca_pem.is_empty() {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     }
@@ -90,8 +91,8 @@ pub(super) fn tls_connector(config: &Config) -> Result<TlsConnector, Error> {
             "certificate authority: no PEM certificate found".to_owned(),
         ));
     }
-    let mut tls =
-        https::tls_config(roots, config.identity.as_ref()).map_err(Error::Configuration)?;
+    let mut tls = https::tls_config(roots, config.identity.as_ref())
+        .map_err(|error| Error::Configuration(error.to_string()))?;
     tls.resumption = Resumption::disabled();
     // Also advertise HTTP/1.1 in ALPN, so that a server without HTTP/2 completes the handshake and
     // can be reported as unsupported.
@@ -110,7 +111,8 @@ pub(super) struct Connection {
 
 impl Connection {
     pub async fn open(endpoint: Endpoint, tls: &TlsConnector) -> Result<Self, Error> {
-        let failed = |message: String| Error::Connect { server: endpoint.url.clone(), message };
+        let connect_error =
+            |message: String| Error::Connect { server: endpoint.url.clone(), message };
         let handshake = async {
             let stream = TcpStream::connect((
                 endpoint.host.as_str(),
@@ -122,8 +124,8 @@ impl Connection {
         };
         let stream = tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(handshake))
             .await
-            .map_err(|_| failed(format!("no response within {CONNECT_TIMEOUT:?}")))?
-            .map_err(|error| failed(error.to_string()))?;
+            .map_err(|_| connect_error(format!("no response within {CONNECT_TIMEOUT:?}")))?
+            .map_err(|error| connect_error(error.to_string()))?;
         if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
             return Err(Error::Unsupported {
                 server: endpoint.url,
@@ -132,15 +134,15 @@ impl Connection {
         }
         let (sender, driver) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
-            .keep_alive_interval(KEEPALIVE)
-            .keep_alive_timeout(KEEPALIVE)
+            .keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_INTERVAL)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_header_list_size(HEADER_BYTES_MAX)
             .handshake(TokioIo::new(Box::new(stream)))
             .await
-            .map_err(|error| failed(root_cause(&error)))?;
+            .map_err(|error| connect_error(root_cause(&error)))?;
         // A driver error is also reported to every open stream.
         tokio::spawn(driver);
         Ok(Self { endpoint: Arc::new(endpoint), sender })
@@ -187,7 +189,7 @@ fn is_grpc(response: &Response<Incoming>) -> bool {
     response
         .headers()
         .get(header::CONTENT_TYPE)
-        .is_some_and(|media| media.as_bytes().starts_with(b"application/grpc"))
+        .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
 }
 
 /// Whether the server guarantees that it has not processed the request (RFC 9113, section 8.7).

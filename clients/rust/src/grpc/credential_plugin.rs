@@ -23,26 +23,26 @@ use tokio::{io::AsyncReadExt, process::Command};
 use super::{Error, headers::set_token};
 use crate::transport::{ResponseBody, Transport};
 
-const VERSIONS: [&str; 2] =
+const API_VERSIONS: [&str; 2] =
     ["client.authentication.k8s.io/v1", "client.authentication.k8s.io/v1beta1"];
 /// Long enough for a login in a browser.
-const TIMEOUT: Duration = Duration::from_secs(300);
+const RUN_TIMEOUT: Duration = Duration::from_secs(300);
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Spec {
+struct ExecConfig {
     api_version: String,
     command: PathBuf,
     args: Vec<String>,
-    env: Vec<Variable>,
+    env: Vec<EnvVar>,
     install_hint: String,
     provide_cluster_info: bool,
     interactive_mode: InteractiveMode,
 }
 
 #[derive(Deserialize)]
-struct Variable {
+struct EnvVar {
     name: String,
     #[serde(default)]
     value: String,
@@ -54,6 +54,43 @@ enum InteractiveMode {
     #[default]
     IfAvailable,
     Always,
+}
+
+/// Why a plugin cannot be configured, or has produced no credential.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PluginError {
+    #[error(transparent)]
+    InvalidSpec(serde_json::Error),
+    #[error("apiVersion must be {}", API_VERSIONS.join(" or "))]
+    UnsupportedApiVersion,
+    #[error("command is not set")]
+    MissingCommand,
+    #[error("interactiveMode is Always, but standard input is not a terminal")]
+    NoTerminal,
+    #[error("{}", format!("{}\n{}", .cause, .install_hint).trim_end())]
+    Spawn { cause: io::Error, install_hint: String },
+    #[error("no pipe")]
+    NoPipe,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Task(tokio::task::JoinError),
+    #[error("no result within {0:?}")]
+    Timeout(Duration),
+    #[error("{0}")]
+    Exited(std::process::ExitStatus),
+    #[error("its output is too large")]
+    OutputTooLarge,
+    #[error("its output is not an ExecCredential of {api_version}")]
+    NotExecCredential { api_version: String },
+    #[error("it returned neither a token nor a client certificate")]
+    NoCredential,
+    #[error(transparent)]
+    InvalidCertificate(crate::Error),
+    #[error("expirationTimestamp is not an RFC 3339 time")]
+    InvalidExpiration,
+    #[error(transparent)]
+    InvalidToken(Error),
 }
 
 /// A token, a client certificate or both.
@@ -69,30 +106,27 @@ pub(super) struct Credential {
 ///
 /// As a [`ResolvesClientCert`], it yields the certificate of the last run.
 pub struct CredentialPlugin {
-    spec: Spec,
+    spec: ExecConfig,
     /// The `spec.cluster` of the program's input.
     cluster: Value,
-    last: Mutex<Credential>,
+    last_credential: Mutex<Credential>,
     /// Held while the program runs, so that concurrent requests cause one login.
     running: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl CredentialPlugin {
     /// A command with a slash is relative to `directory`; any other is looked up in `PATH`.
-    pub(super) fn new(exec: &Value, directory: &Path, cluster: Value) -> Result<Self, String> {
-        let mut spec = Spec::deserialize(exec).map_err(|error| error.to_string())?;
-        if !VERSIONS.contains(&spec.api_version.as_str()) {
-            return Err(format!("apiVersion must be {}", VERSIONS.join(" or ")));
+    pub(super) fn new(exec: &Value, directory: &Path, cluster: Value) -> Result<Self, PluginError> {
+        let mut spec = ExecConfig::deserialize(exec).map_err(PluginError::InvalidSpec)?;
+        if !API_VERSIONS.contains(&spec.api_version.as_str()) {
+            return Err(PluginError::UnsupportedApiVersion);
         }
         match spec.command.components().count() {
-            0 => return Err("command is not set".to_owned()),
+            0 => return Err(PluginError::MissingCommand),
             1 => {}
-            _ => {
-                spec.command = std::path::absolute(directory.join(&spec.command))
-                    .map_err(|error| error.to_string())?
-            }
+            _ => spec.command = std::path::absolute(directory.join(&spec.command))?,
         }
-        Ok(Self { spec, cluster, last: Mutex::default(), running: Arc::default() })
+        Ok(Self { spec, cluster, last_credential: Mutex::default(), running: Arc::default() })
     }
 
     /// Sends a REST request with the plugin's token, through a transport that has the plugin as its
@@ -115,12 +149,12 @@ impl CredentialPlugin {
     }
 
     pub(super) fn cached(&self) -> Option<Credential> {
-        let last = self.last.lock();
-        (Timestamp::now() < last.expires).then(|| last.clone())
+        let last_credential = self.last_credential.lock();
+        (Timestamp::now() < last_credential.expires).then(|| last_credential.clone())
     }
 
     pub(super) fn invalidate(&self) {
-        self.last.lock().expires = Timestamp::MIN;
+        self.last_credential.lock().expires = Timestamp::MIN;
     }
 
     pub(super) async fn credential(self: &Arc<Self>) -> Result<Credential, Error> {
@@ -132,14 +166,14 @@ impl CredentialPlugin {
         let plugin = Arc::clone(self);
         let login = tokio::spawn(async move {
             let _running = running;
-            let output = tokio::time::timeout(TIMEOUT, plugin.run())
+            let output = tokio::time::timeout(RUN_TIMEOUT, plugin.run())
                 .await
-                .map_err(|_| format!("no result within {TIMEOUT:?}"))??;
+                .map_err(|_| PluginError::Timeout(RUN_TIMEOUT))??;
             let credential = parse(&output, &plugin.spec.api_version)?;
-            plugin.last.lock().clone_from(&credential);
-            Ok::<_, String>(credential)
+            plugin.last_credential.lock().clone_from(&credential);
+            Ok::<_, PluginError>(credential)
         });
-        let result = login.await.unwrap_or_else(|error| Err(error.to_string()));
+        let result = login.await.unwrap_or_else(|error| Err(PluginError::Task(error)));
         result.map_err(|error| {
             Error::Configuration(format!(
                 "credential plugin {}: {error}",
@@ -148,14 +182,12 @@ impl CredentialPlugin {
         })
     }
 
-    async fn run(&self) -> Result<Vec<u8>, String> {
+    async fn run(&self) -> Result<Vec<u8>, PluginError> {
         let spec = &self.spec;
         let interactive =
             spec.interactive_mode != InteractiveMode::Never && io::stdin().is_terminal();
         if spec.interactive_mode == InteractiveMode::Always && !interactive {
-            return Err(
-                "interactiveMode is Always, but standard input is not a terminal".to_owned()
-            );
+            return Err(PluginError::NoTerminal);
         }
         let mut input = json!({
             "apiVersion": spec.api_version,
@@ -173,52 +205,51 @@ impl CredentialPlugin {
         command
             .stdin(if interactive { Stdio::inherit() } else { Stdio::null() })
             .stdout(Stdio::piped());
-        let mut child = command
-            .spawn()
-            .map_err(|error| format!("{error}\n{}", spec.install_hint).trim_end().to_owned())?;
-        let mut stdout = child.stdout.take().ok_or("no pipe")?.take(OUTPUT_BYTES_MAX);
+        let mut child = command.spawn().map_err(|error| PluginError::Spawn {
+            cause: error,
+            install_hint: spec.install_hint.clone(),
+        })?;
+        let mut stdout = child.stdout.take().ok_or(PluginError::NoPipe)?.take(OUTPUT_BYTES_MAX);
         let mut output = Vec::new();
-        stdout.read_to_end(&mut output).await.map_err(|error| error.to_string())?;
+        stdout.read_to_end(&mut output).await?;
         if stdout.limit() == 0 {
-            return Err("its output is too large".to_owned());
+            return Err(PluginError::OutputTooLarge);
         }
-        let status = child.wait().await.map_err(|error| error.to_string())?;
-        if status.success() { Ok(output) } else { Err(status.to_string()) }
+        let status = child.wait().await?;
+        if status.success() { Ok(output) } else { Err(PluginError::Exited(status)) }
     }
 }
 
 /// Errors never quote the output, which may contain credentials.
-fn parse(output: &[u8], api_version: &str) -> Result<Credential, String> {
+fn parse(output: &[u8], api_version: &str) -> Result<Credential, PluginError> {
     let output = kontiki_yaml::decode(output).map(|document| document.value).unwrap_or_default();
     if output["apiVersion"] != api_version {
-        return Err(format!("its output is not an ExecCredential of {api_version}"));
+        return Err(PluginError::NotExecCredential { api_version: api_version.to_owned() });
     }
     let [token, certificate, key, expires] =
         ["token", "clientCertificateData", "clientKeyData", "expirationTimestamp"]
             .map(|field| output["status"][field].as_str().unwrap_or_default());
     let certificate = match (token.trim(), certificate, key) {
         ("", "", "") => {
-            return Err("it returned neither a token nor a client certificate".to_owned());
+            return Err(PluginError::NoCredential);
         }
         (_, "", "") => None,
         _ => crate::https::identity(certificate, key)
-            .map_err(|error| error.to_string())?
+            .map_err(PluginError::InvalidCertificate)?
             .resolve(&[], &[]),
     };
     let expires = match expires {
         "" => Timestamp::MAX,
-        time => {
-            time.parse::<Timestamp>().map_err(|_| "expirationTimestamp is not an RFC 3339 time")?
-        }
+        time => time.parse::<Timestamp>().map_err(|_| PluginError::InvalidExpiration)?,
     };
     let mut headers = HeaderMap::new();
-    set_token(&mut headers, token).map_err(|error| error.to_string())?;
+    set_token(&mut headers, token).map_err(PluginError::InvalidToken)?;
     Ok(Credential { headers, certificate, expires })
 }
 
 impl ResolvesClientCert for CredentialPlugin {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.last.lock().certificate.clone()
+        self.last_credential.lock().certificate.clone()
     }
 
     fn has_certs(&self) -> bool {

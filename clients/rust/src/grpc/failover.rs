@@ -81,7 +81,8 @@ impl Failover {
         let endpoints = self.state.lock().endpoints.clone();
         let connection = Box::pin(self.connect_to_any(endpoints)).await?;
         let mut state = self.state.lock();
-        (state.connection, state.has_connected) = (Some(connection.clone()), true);
+        state.connection = Some(connection.clone());
+        state.has_connected = true;
         Ok(connection)
     }
 
@@ -91,11 +92,11 @@ impl Failover {
         let open = |endpoint: Endpoint| async move {
             (self.configured.contains(&endpoint), Connection::open(endpoint, &self.tls).await)
         };
-        let mut waiting = endpoints.into_iter();
+        let mut untried = endpoints.into_iter();
         let mut attempts = FuturesUnordered::new();
         let mut failure = None;
         loop {
-            attempts.extend(waiting.next().map(open));
+            attempts.extend(untried.next().map(open));
             match tokio::time::timeout(CONNECT_STAGGER, attempts.next()).await {
                 Ok(Some((_, Ok(connection)))) => return Ok(connection),
                 Ok(Some((true, Err(error)))) => failure = failure.or(Some(error)),
@@ -116,7 +117,8 @@ impl Failover {
         if state.certificate.as_ref().map(|old| &old.cert)
             != certificate.as_ref().map(|new| &new.cert)
         {
-            (state.connection, state.certificate) = (None, certificate);
+            state.connection = None;
+            state.certificate = certificate;
         }
     }
 

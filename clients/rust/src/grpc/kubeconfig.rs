@@ -72,23 +72,17 @@ pub(super) fn load(paths: &[PathBuf], context: Option<&str>) -> Result<Config, E
 
 impl File {
     fn read(path: &Path) -> Result<Self, Error> {
-        let content =
-            std::fs::read(path).map_err(|error| error.to_string()).and_then(|bytes| parse(&bytes));
-        let content = content.map_err(|error| {
-            Error::Configuration(format!("kubeconfig {}: {error}", path.display()))
-        })?;
+        let invalid_file = |cause: &dyn std::fmt::Display| {
+            Error::Configuration(format!("kubeconfig {}: {cause:#}", path.display()))
+        };
+        let bytes = std::fs::read(path).map_err(|error| invalid_file(&error))?;
+        let mut content = kontiki_yaml::decode(&bytes).map_err(|error| invalid_file(&error))?.value;
+        restore_user_names(&mut content, &bytes);
+        normalize(&mut content);
+        if !content.is_object() && !content.is_null() {
+            return Err(invalid_file(&"the document is not a map"));
+        }
         Ok(Self { path: path.to_owned(), content })
-    }
-}
-
-fn parse(bytes: &[u8]) -> Result<Value, String> {
-    let mut content = kontiki_yaml::decode(bytes)?.value;
-    restore_user_names(&mut content, bytes);
-    normalize(&mut content);
-    if content.is_object() || content.is_null() {
-        Ok(content)
-    } else {
-        Err("the document is not a map".to_owned())
     }
 }
 
@@ -143,11 +137,11 @@ fn invalid(files: &[File], message: &str) -> Error {
 
 fn find<'a>(files: &'a [File], kind: &'static str, name: &'a str) -> Result<Entry<'a>, Error> {
     let list = format!("{kind}s");
-    let found = files.iter().find_map(|file| {
+    let first_match = files.iter().find_map(|file| {
         let entry = file.content[&list].as_array()?.iter().find(|entry| entry["name"] == name)?;
         Some(Entry { kind, name, file: &file.path, fields: &entry[kind] })
     });
-    found.ok_or_else(|| invalid(files, &format!("{kind} {name:?} does not exist")))
+    first_match.ok_or_else(|| invalid(files, &format!("{kind} {name:?} does not exist")))
 }
 
 impl Entry<'_> {

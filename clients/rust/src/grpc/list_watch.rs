@@ -31,7 +31,10 @@ impl Client {
     /// [transient](Error::is_transient) errors are retried and other errors end the stream.
     #[must_use]
     pub fn list_and_watch(&self, request: ListRequest) -> ResponseStream<Change> {
-        let state = Watcher::new(ListWatch { client: self.clone(), request, listed: None }, None);
+        let state = Watcher::new(
+            ListWatch { client: self.clone(), request, list_resource_version: None },
+            None,
+        );
         stream::try_unfold(state, |mut state| async move { Ok(Some((state.next().await?, state))) })
             .fuse()
             .boxed()
@@ -42,7 +45,7 @@ struct ListWatch {
     client: Client,
     request: ListRequest,
     /// The resource version of the latest list.
-    listed: Option<String>,
+    list_resource_version: Option<String>,
 }
 
 impl Source for ListWatch {
@@ -59,7 +62,7 @@ impl Source for ListWatch {
         self.request.resource_version_match.clear();
         self.request.r#continue.clear();
         let list = Box::pin(self.client.list_all(request)).await?;
-        self.listed = Some(list.resource_version);
+        self.list_resource_version = Some(list.resource_version);
         Ok(Some(Change::Listed(list.items)))
     }
 
@@ -68,7 +71,7 @@ impl Source for ListWatch {
             resource: self.request.resource.clone(),
             label_selector: self.request.label_selector.clone(),
             field_selector: self.request.field_selector.clone(),
-            resource_version: self.listed.clone().unwrap_or_default(),
+            resource_version: self.list_resource_version.clone().unwrap_or_default(),
             encoding: self.request.encoding,
             ..Default::default()
         };
@@ -92,7 +95,7 @@ impl Source for ListWatch {
     fn recovery(&self, error: &Error) -> Recovery {
         if error.is_gone() {
             Recovery::Relist
-        } else if self.listed.is_some() && error.is_transient() {
+        } else if self.list_resource_version.is_some() && error.is_transient() {
             tracing::warn!(%error, "cannot list and watch; retrying");
             Recovery::Resume
         } else {

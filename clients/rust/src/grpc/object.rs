@@ -29,7 +29,7 @@ pub fn resource(api_version: &str, plural: &str, namespace: &str) -> proto::Reso
 /// Encodes a `serde_json::Value`, a `k8s-openapi` type or any other serializable value as JSON.
 pub fn to_object<T: Serialize + ?Sized>(value: &T) -> Result<proto::Object, Error> {
     Ok(proto::Object {
-        json: serde_json::to_vec(value).map_err(conversion)?.into(),
+        json: serde_json::to_vec(value).map_err(conversion_error)?.into(),
         ..Default::default()
     })
 }
@@ -37,16 +37,17 @@ pub fn to_object<T: Serialize + ?Sized>(value: &T) -> Result<proto::Object, Erro
 /// Decodes an object in any of the three encodings.
 pub fn from_object<T: DeserializeOwned>(object: &proto::Object) -> Result<T, Error> {
     let json = match &object.value {
-        Some(value) => serde_json::to_vec(&struct_to_json(value)).map_err(conversion)?.into(),
+        Some(value) => serde_json::to_vec(&struct_to_json(value)).map_err(conversion_error)?.into(),
         None if object.protobuf.is_empty() => object.json.clone(),
-        None => {
-            kontiki_api::protobuf::decode(&object.protobuf).map_err(conversion)?.to_string().into()
-        }
+        None => kontiki_api::protobuf::decode(&object.protobuf)
+            .map_err(conversion_error)?
+            .to_string()
+            .into(),
     };
-    serde_json::from_slice(&json).map_err(conversion)
+    serde_json::from_slice(&json).map_err(conversion_error)
 }
 
-fn conversion(error: impl std::fmt::Display) -> Error {
+fn conversion_error(error: impl std::fmt::Display) -> Error {
     Error::Conversion(error.to_string())
 }
 

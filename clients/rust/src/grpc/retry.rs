@@ -3,7 +3,7 @@
 use std::{ops::Range, time::Duration};
 
 use super::Error;
-use crate::retry::{backoff, retry_after};
+use crate::retry::{BACKOFF, retry_after};
 
 pub(super) const JITTER: Range<f64> = 1.0..1.5;
 /// Maximum retries of a read that reached a server. Bounded because failover does not help if an
@@ -34,10 +34,10 @@ pub(super) fn delay(
 ) -> Option<Duration> {
     let may_repeat = access == Access::Read && retries < READ_RETRIES_MAX;
     match error {
-        Error::Connect { .. } => has_connected.then(|| backoff(retries)),
-        Error::Disconnected { .. } => may_repeat.then(|| backoff(retries)),
+        Error::Connect { .. } => has_connected.then(|| BACKOFF.delay(retries)),
+        Error::Disconnected { .. } => may_repeat.then(|| BACKOFF.delay(retries)),
         Error::Status(status) if matches!(status.code, 502 | 503) => {
-            may_repeat.then(|| backoff(retries))
+            may_repeat.then(|| BACKOFF.delay(retries))
         }
         // A 429 with a cause is an eviction blocked by a PodDisruptionBudget, and is not retried.
         Error::Status(status) if status.details.as_ref()?.causes.is_empty() => retry_after(status),

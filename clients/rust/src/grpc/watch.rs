@@ -53,7 +53,7 @@ impl Event for WatchEvent {
     }
 
     fn resource_version(&self) -> Option<String> {
-        version(&self.resource_version, self.object.as_ref())
+        event_resource_version(&self.resource_version, self.object.as_ref())
     }
 }
 
@@ -66,12 +66,15 @@ impl Event for TableEvent {
 
     fn resource_version(&self) -> Option<String> {
         let table = self.table.as_ref()?;
-        version(&table.resource_version, table.rows.first().and_then(|row| row.object.as_ref()))
+        event_resource_version(
+            &table.resource_version,
+            table.rows.first().and_then(|row| row.object.as_ref()),
+        )
     }
 }
 
 /// Release 0.1.0 reports the resource version only in the object.
-fn version(reported: &str, object: Option<&Object>) -> Option<String> {
+fn event_resource_version(reported: &str, object: Option<&Object>) -> Option<String> {
     if !reported.is_empty() {
         return Some(reported.to_owned());
     }
@@ -84,17 +87,17 @@ struct Watch<E> {
     /// are complete.
     request: WatchRequest,
     pending: VecDeque<E>,
-    wants_bookmarks: bool,
+    forwards_bookmarks: bool,
 }
 
 impl<E: Event> Watch<E> {
     async fn start(client: Client, mut request: WatchRequest) -> Result<ResponseStream<E>, Error> {
-        let wants_bookmarks = request.allow_bookmarks || request.send_initial_events;
+        let forwards_bookmarks = request.allow_bookmarks || request.send_initial_events;
         request.allow_bookmarks = true;
         request.send_initial_events |= matches!(request.resource_version.as_str(), "" | "0");
         let stream = client.server_streaming(E::PATH, request.clone()).await?;
         let watch = Watcher::new(
-            Self { client, request, pending: VecDeque::new(), wants_bookmarks },
+            Self { client, request, pending: VecDeque::new(), forwards_bookmarks },
             Some(stream),
         );
         let events =
@@ -112,7 +115,7 @@ impl<E: Event> Watch<E> {
         {
             self.request.resource_version = version;
         }
-        if self.wants_bookmarks || !event.is_bookmark() {
+        if self.forwards_bookmarks || !event.is_bookmark() {
             self.pending.push_back(event);
         }
     }

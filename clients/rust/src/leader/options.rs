@@ -38,9 +38,9 @@ impl LeaderOptions {
 
     /// The Lease duration, in whole seconds, given the last attempt's latency. It must leave time
     /// for the next renewal to complete.
-    pub(super) fn lasts(&self, took: Duration) -> Duration {
-        let lasts = Duration::from_secs((3 * took + Duration::from_secs(2)).as_secs());
-        lasts.clamp(self.lease_duration, self.lease_duration_max)
+    pub(super) fn duration_for_latency(&self, latency: Duration) -> Duration {
+        let duration = Duration::from_secs((3 * latency + Duration::from_secs(2)).as_secs());
+        duration.clamp(self.lease_duration, self.lease_duration_max)
     }
 
     /// How long before the Lease expires its holder stops acting.
@@ -49,7 +49,7 @@ impl LeaderOptions {
     }
 
     /// Timeout of one attempt to acquire or renew.
-    pub(super) fn attempt_max(&self) -> Duration {
+    pub(super) fn attempt_timeout(&self) -> Duration {
         2 * self.renew_deadline
     }
 }

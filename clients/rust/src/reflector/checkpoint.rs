@@ -14,7 +14,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{CacheWriter, Change, Entry, ObjectKey, Prepared, Reflector, ReflectorOptions};
+use super::{
+    CacheWriter, Change, Entry, ObjectKey, PreparedReflector, Reflector, ReflectorOptions,
+};
 use crate::{
     client::Client,
     list_watch::{self, Sink},
@@ -36,14 +38,14 @@ impl<T: PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static> Reflec
     /// or corrupt file is ignored.
     pub fn start_with_checkpoint(
         client: Client,
-        key: ResourceKey,
+        resource: ResourceKey,
         options: ReflectorOptions,
         file: PathBuf,
         on_change: impl Fn(&Change<T>) + Send + Sync + 'static,
         cancel: CancellationToken,
     ) -> Self {
-        let (mut reflector, Prepared { client, options, cache, synced, .. }) =
-            Self::prepare(client, key, options, |_| Vec::new());
+        let (mut reflector, PreparedReflector { client, options, cache, synced, .. }) =
+            Self::prepare(client, resource, options, |_| Vec::new());
         let listed = watch::Sender::new(false);
         let is_dirty = watch::Sender::new(true);
         reflector.listed = listed.subscribe();
@@ -58,7 +60,7 @@ impl<T: PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static> Reflec
         let writer = Arc::new(Mutex::new(CacheWriter { cache, on_change, synced, listed: None }));
         list_watch::start(
             client,
-            key,
+            resource,
             options,
             SharedWriter { writer: Arc::clone(&writer), listed },
             cancel.clone(),
@@ -131,9 +133,9 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Saver<T> {
         }
         while self.is_dirty.subscribe().wait_for(|is_dirty| *is_dirty).await.is_ok() {
             let saver = Arc::clone(&self);
-            let encoding =
+            let encoding_time =
                 tokio::task::spawn_blocking(move || saver.save()).await.unwrap_or_default();
-            tokio::time::sleep(SAVE_INTERVAL_MIN.max(encoding * SAVE_INTERVAL_FACTOR)).await;
+            tokio::time::sleep(SAVE_INTERVAL_MIN.max(encoding_time * SAVE_INTERVAL_FACTOR)).await;
         }
     }
 
@@ -172,7 +174,7 @@ impl<T: Serialize> Saver<T> {
         };
         let objects: Objects<T> = self.reflector.cache.read().objects.iter().map(record).collect();
         let encoded = serde_json::to_vec(&objects);
-        let encoding = start.elapsed();
+        let encoding_time = start.elapsed();
         if let Err(error) =
             encoded.map_err(io::Error::from).and_then(|bytes| replace(&self.file, &bytes))
         {
@@ -180,7 +182,7 @@ impl<T: Serialize> Saver<T> {
             // A stale checkpoint would undo newer changes at the next start.
             drop(fs::remove_file(&self.file));
         }
-        encoding
+        encoding_time
     }
 }
 

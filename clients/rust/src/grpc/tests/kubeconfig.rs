@@ -35,14 +35,14 @@ fn write(directory: &TempDir, name: &str, content: impl AsRef<[u8]>) -> PathBuf 
 #[test]
 fn kubeconfig_loads_with_crlf_bom_utf16_or_json() {
     let directory = directory();
-    let with_mark = format!("\u{feff}{KUBECONFIG}");
+    let with_bom = format!("\u{feff}{KUBECONFIG}");
     let json =
         serde_json::to_string_pretty(&kontiki_yaml::decode(KUBECONFIG.as_bytes()).unwrap().value)
             .unwrap();
-    let utf16 = with_mark.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let utf16 = with_bom.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let texts = [
         KUBECONFIG.replace('\n', "\r\n"),
-        with_mark,
+        with_bom,
         format!("---\n{KUBECONFIG}---\n"),
         json.replace("  ", "\t"),
     ];
@@ -78,12 +78,12 @@ fn base64_may_have_line_breaks() {
 fn the_first_file_wins_and_paths_are_relative_to_their_file() {
     let first = tempfile::tempdir().unwrap();
     let second = directory();
-    let mine = "current-context: mine\n\
+    let override_config = "current-context: mine\n\
                 users: null\n\
                 contexts: [{name: mine, context: {cluster: one, namespace: null}}]";
     let paths = [
         write(&first, "empty", ""),
-        write(&first, "config", mine),
+        write(&first, "config", override_config),
         write(&second, "config", KUBECONFIG),
     ];
     let config = load(&paths, None).unwrap();

@@ -181,10 +181,10 @@ async fn watch_interrupted_during_initial_events_delivers_each_event_once() {
         received.into_iter().map(|event| event.unwrap().resource_version).collect::<Vec<_>>(),
         ["7", "3", "10"]
     );
-    for (number, expected) in
+    for (index, expected) in
         [("", true), ("", true), ("9", false), ("12", false)].into_iter().enumerate()
     {
-        let request: WatchRequest = servers.request(number);
+        let request: WatchRequest = servers.request(index);
         assert_eq!((request.resource_version.as_str(), request.send_initial_events), expected);
     }
     assert_eq!(servers.recipients(), [0, 1, 1, 0]);

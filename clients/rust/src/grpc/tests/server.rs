@@ -81,12 +81,12 @@ impl Servers {
         self.script.lock().requests.iter().map(|request| request.0).collect()
     }
 
-    pub fn headers(&self, number: usize) -> HeaderMap {
-        self.script.lock().requests[number].1.clone()
+    pub fn headers(&self, index: usize) -> HeaderMap {
+        self.script.lock().requests[index].1.clone()
     }
 
-    pub fn request<M: Message + Default>(&self, number: usize) -> M {
-        M::decode(&self.script.lock().requests[number].2[5..]).unwrap()
+    pub fn request<M: Message + Default>(&self, index: usize) -> M {
+        M::decode(&self.script.lock().requests[index].2[5..]).unwrap()
     }
 }
 

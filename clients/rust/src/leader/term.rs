@@ -15,49 +15,49 @@ use crate::{
 };
 
 /// A leadership term, with the deadline until which the leader may act.
-pub struct Tenure {
-    until: Mutex<Instant>,
+pub struct Term {
+    deadline: Mutex<Instant>,
     renewed: Notify,
-    over: CancellationToken,
+    ended: CancellationToken,
 }
 
-impl Tenure {
-    /// Cancelling `over` ends the tenure regardless of the deadline.
-    pub fn new(until: Instant, over: CancellationToken) -> Self {
-        Self { until: Mutex::new(until), renewed: Notify::new(), over }
+impl Term {
+    /// Cancelling `ended` ends the term regardless of the deadline.
+    pub fn new(deadline: Instant, ended: CancellationToken) -> Self {
+        Self { deadline: Mutex::new(deadline), renewed: Notify::new(), ended }
     }
 
     /// The current deadline.
-    pub fn until(&self) -> Instant {
-        *self.until.lock()
+    pub fn deadline(&self) -> Instant {
+        *self.deadline.lock()
     }
 
-    /// Moves the deadline to `until` if that is earlier.
-    pub fn shorten(&self, until: Instant) {
-        let mut current = self.until.lock();
-        *current = until.min(*current);
+    /// Moves the deadline to `deadline` if that is earlier.
+    pub fn shorten(&self, deadline: Instant) {
+        let mut current = self.deadline.lock();
+        *current = deadline.min(*current);
     }
 
     /// Sets a new deadline and wakes the requests that are waiting for a renewal.
-    pub fn renew(&self, until: Instant) {
-        *self.until.lock() = until;
+    pub fn renew(&self, deadline: Instant) {
+        *self.deadline.lock() = deadline;
         self.renewed.notify_waiters();
     }
 
     /// Returns whether the Lease is still held. Past the deadline, waits until it is renewed or the
-    /// tenure ends.
-    async fn lasts(&self) -> bool {
+    /// term ends.
+    async fn wait_until_held(&self) -> bool {
         loop {
             let renewed = self.renewed.notified();
-            if self.over.is_cancelled() {
+            if self.ended.is_cancelled() {
                 return false;
             }
-            if Instant::now() < *self.until.lock() {
+            if Instant::now() < *self.deadline.lock() {
                 return true;
             }
             tokio::select! {
                 () = renewed => {}
-                () = self.over.cancelled() => {}
+                () = self.ended.cancelled() => {}
             }
         }
     }
@@ -68,7 +68,7 @@ pub struct FencedTransport {
     /// The underlying transport.
     pub transport: Arc<dyn Transport>,
     /// The term during which requests are allowed.
-    pub tenure: Arc<Tenure>,
+    pub term: Arc<Term>,
 }
 
 #[async_trait]
@@ -77,7 +77,7 @@ impl Transport for FencedTransport {
         &self,
         request: http::Request<Bytes>,
     ) -> Result<http::Response<ResponseBody>, Error> {
-        if !self.tenure.lasts().await {
+        if !self.term.wait_until_held().await {
             let method = request.method().to_string();
             let path = request.uri().path().to_owned();
             return Err(Error::Transport {
