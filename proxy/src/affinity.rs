@@ -8,7 +8,7 @@ use std::fmt::Write;
 use serde::{Deserialize, de::IgnoredAny};
 
 /// Name prefix of session affinity sets.
-pub const PREFIX: &str = "clients-";
+pub const SET_PREFIX: &str = "clients-";
 
 #[derive(Deserialize)]
 struct Listing {
@@ -26,12 +26,12 @@ struct Set {
     table: String,
     name: String,
     #[serde(default)]
-    elem: Vec<Member>,
+    elem: Vec<Element>,
 }
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Member {
+enum Element {
     Client {
         elem: Client,
     },
@@ -47,21 +47,21 @@ struct Client {
 }
 
 /// Returns the commands that restore the affinity entries of `table` (such as `ip kontiki`) in the
-/// sets for which `is_there` is true. Empty if there are no entries.
+/// sets for which `set_exists` is true. Empty if there are no entries.
 #[must_use]
-pub fn restore(table: &str, listing: &str, is_there: impl Fn(&str) -> bool) -> String {
+pub fn restore_script(table: &str, listing: &str, set_exists: impl Fn(&str) -> bool) -> String {
     let sets =
         serde_json::from_str(listing).map(|Listing { nftables }| nftables).unwrap_or_default();
     let mut script = String::new();
     for set in sets.into_iter().filter_map(|object| object.set) {
         if format!("{} {}", set.family, set.table) != table
-            || !set.name.starts_with(PREFIX)
-            || !is_there(&set.name)
+            || !set.name.starts_with(SET_PREFIX)
+            || !set_exists(&set.name)
         {
             continue;
         }
-        for member in set.elem {
-            if let Member::Client { elem: Client { val, expires: seconds @ 1.. } } = member {
+        for element in set.elem {
+            if let Element::Client { elem: Client { val, expires: seconds @ 1.. } } = element {
                 // Writing to a String cannot fail.
                 let _ = writeln!(
                     script,
@@ -86,8 +86,8 @@ mod tests {
             {"set": {"family": "ip", "name": "clients-gone", "table": "kontiki", "elem": [{"elem": {"val": "10.0.0.8", "expires": 42}}]}},
             {"set": {"family": "ip6", "name": "clients-a", "table": "kontiki", "elem": [{"elem": {"val": "fd00::8", "expires": 42}}]}},
             {"set": {"family": "ip", "name": "hairpins", "table": "kontiki", "elem": [{"concat": ["10.0.0.1", "10.0.0.1"]}, "x"]}}]}"#;
-        let script = restore("ip kontiki", listing, |set| set == "clients-a");
+        let script = restore_script("ip kontiki", listing, |set| set == "clients-a");
         assert_eq!(script, "add element ip kontiki clients-a { 10.0.0.8 timeout 42s }\n");
-        assert_eq!(restore("ip kontiki", "no JSON", |_| true), "");
+        assert_eq!(restore_script("ip kontiki", "no JSON", |_| true), "");
     }
 }

@@ -15,15 +15,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// Delay after a failed `accept`.
-const ACCEPT_RETRY: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Limits on concurrent connections.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Total across all clients.
-    pub all: usize,
+    pub total: usize,
     /// Per client IP address.
-    pub each: usize,
+    pub per_client: usize,
 }
 
 /// Counts open connections per client.
@@ -46,12 +45,12 @@ impl ConnectionLimiter {
     /// Returns a permit for a new connection, or `None` if a limit is reached.
     pub fn acquire(self: &Arc<Self>, client: IpAddr) -> Option<Permit> {
         let mut counts = self.counts.lock();
-        let all = counts.values().sum::<usize>();
-        let own = counts.get(&client).copied().unwrap_or(0);
-        if all >= self.limits.all || own >= self.limits.each {
+        let total = counts.values().sum::<usize>();
+        let client_count = counts.get(&client).copied().unwrap_or(0);
+        if total >= self.limits.total || client_count >= self.limits.per_client {
             return None;
         }
-        counts.insert(client, own + 1);
+        counts.insert(client, client_count + 1);
         Some(Permit { limiter: Arc::clone(self), client })
     }
 
@@ -65,39 +64,41 @@ impl ConnectionLimiter {
 impl Drop for Permit {
     fn drop(&mut self) {
         let mut counts = self.limiter.counts.lock();
-        let left = counts.remove(&self.client).unwrap_or(0).saturating_sub(1);
-        if left > 0 {
-            counts.insert(self.client, left);
+        let remaining = counts.remove(&self.client).unwrap_or(0).saturating_sub(1);
+        if remaining > 0 {
+            counts.insert(self.client, remaining);
         }
     }
 }
 
-/// Passes each connection to `converse` until `cancel` fires, then waits up to `drain` before
-/// closing the remaining connections. A connection over the limits is closed immediately.
-pub async fn serve<Conversation: Future<Output = ()> + Send + 'static>(
+/// Passes each connection to `handle_connection` until `cancel` fires, then waits up to
+/// `drain_timeout` before closing the remaining connections. A connection over the limits is closed
+/// immediately.
+pub async fn serve<HandlerFuture: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     limits: Limits,
-    converse: impl Fn(TcpStream, SocketAddr) -> Conversation,
-    drain: Duration,
+    handle_connection: impl Fn(TcpStream, SocketAddr) -> HandlerFuture,
+    drain_timeout: Duration,
     cancel: CancellationToken,
 ) {
-    let open = TaskTracker::new();
+    let tasks = TaskTracker::new();
     let close = CancellationToken::new();
     let _close = close.clone().drop_guard();
-    let guests = ConnectionLimiter::new(limits);
+    let limiter = ConnectionLimiter::new(limits);
     while let Some(accepted) = cancel.run_until_cancelled(listener.accept()).await {
-        let Ok((stream, from)) = accepted else {
-            tokio::time::sleep(ACCEPT_RETRY).await;
+        let Ok((stream, client_address)) = accepted else {
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        let Some(seat) = guests.acquire(from.ip()) else { continue };
-        let conversation = close.clone().run_until_cancelled_owned(converse(stream, from));
-        open.spawn(async move {
-            conversation.await;
-            drop(seat);
+        let Some(permit) = limiter.acquire(client_address.ip()) else { continue };
+        let connection =
+            close.clone().run_until_cancelled_owned(handle_connection(stream, client_address));
+        tasks.spawn(async move {
+            connection.await;
+            drop(permit);
         });
     }
     drop(listener);
-    open.close();
-    drop(tokio::time::timeout(drain, open.wait()).await);
+    tasks.close();
+    drop(tokio::time::timeout(drain_timeout, tasks.wait()).await);
 }

@@ -21,6 +21,7 @@ pub enum Family {
 
 impl Family {
     #[must_use]
+    #[deprecated(note = "of=>from_address")]
     pub fn of(address: &IpAddr) -> Self {
         if address.is_ipv4() { Self::V4 } else { Self::V6 }
     }
@@ -28,9 +29,9 @@ impl Family {
     /// Returns this family's CIDR from a list such as `10.244.0.0/16,fd00:10:244::/56`, or an empty
     /// string.
     #[must_use]
-    pub fn network_in(self, cidrs: &str) -> &str {
-        let is_ours = |cidr: &&str| cidr.contains(':') == (self == Self::V6);
-        cidrs.split(',').map(str::trim).find(is_ours).unwrap_or_default()
+    pub fn find_cidr(self, cidrs: &str) -> &str {
+        let is_same_family = |cidr: &&str| cidr.contains(':') == (self == Self::V6);
+        cidrs.split(',').map(str::trim).find(is_same_family).unwrap_or_default()
     }
 
     fn address_type(self) -> &'static str {
@@ -49,7 +50,7 @@ pub struct Endpoints {
     /// Targets on this node, for traffic policy `Local`.
     pub local: Vec<Target>,
     /// The ready subset of `local`. Only these count for load balancer health checks.
-    pub ready_here: Vec<Target>,
+    pub ready_local: Vec<Target>,
     /// Endpoints that existing flows may keep using, regardless of topology.
     pub serving: Vec<Target>,
 }
@@ -57,85 +58,106 @@ pub struct Endpoints {
 /// Selects a port's ready endpoints, preferring endpoints with topology hints for this node or
 /// zone. If none is ready, selects the terminating endpoints that are still serving. Endpoints on
 /// `unreachable` nodes are omitted, unless no other endpoint can receive traffic.
-pub fn of<'a>(
+pub fn select<'a>(
     slices: impl Iterator<Item = &'a Arc<Slice>>,
     port: &ServicePort,
     family: Family,
     node: &Node,
     unreachable: &Unreachable,
 ) -> Endpoints {
-    including_headless(slices.filter(|slice| !slice.is_headless()), port, family, node, unreachable)
+    select_including_headless(
+        slices.filter(|slice| !slice.is_headless()),
+        port,
+        family,
+        node,
+        unreachable,
+    )
 }
 
-/// Like [`of`], but also for a headless Service.
-pub(crate) fn including_headless<'a>(
+/// Like [`select`], but also for a headless Service.
+pub(crate) fn select_including_headless<'a>(
     slices: impl Iterator<Item = &'a Arc<Slice>>,
     port: &ServicePort,
     family: Family,
     node: &Node,
     unreachable: &Unreachable,
 ) -> Endpoints {
-    let mut all: Vec<(&Endpoint, Target)> = Vec::new();
+    let mut candidates: Vec<(&Endpoint, Target)> = Vec::new();
     for slice in slices.filter(|slice| slice.address_type == family.address_type()) {
-        let protocol =
-            |own: &str| own == port.protocol || (own.is_empty() && port.protocol == "TCP");
-        let number =
-            slice.ports.iter().find(|own| own.name == port.name && protocol(&own.protocol));
-        let Some(number) = number.and_then(|own| own.port) else { continue };
+        let matches_protocol = |protocol: &str| {
+            protocol == port.protocol || (protocol.is_empty() && port.protocol == "TCP")
+        };
+        let slice_port = slice
+            .ports
+            .iter()
+            .find(|candidate| candidate.name == port.name && matches_protocol(&candidate.protocol));
+        let Some(target_port) = slice_port.and_then(|slice_port| slice_port.port) else { continue };
         let targets = slice
             .endpoints
             .iter()
-            .filter_map(|endpoint| Some((endpoint, (endpoint.address()?, number))));
-        all.extend(targets.filter(|(_, (address, _))| Family::of(address) == family));
+            .filter_map(|endpoint| Some((endpoint, (endpoint.address()?, target_port))));
+        candidates.extend(targets.filter(|(_, (address, _))| Family::of(address) == family));
     }
-    if all.iter().any(|(endpoint, _)| {
-        (endpoint.is_ready() || endpoint.is_last_resort()) && !unreachable.includes(endpoint)
+    if candidates.iter().any(|(endpoint, _)| {
+        (endpoint.is_ready() || endpoint.is_serving_terminating())
+            && !unreachable.includes(endpoint)
     }) {
-        all.retain(|(endpoint, _)| !unreachable.includes(endpoint));
+        candidates.retain(|(endpoint, _)| !unreachable.includes(endpoint));
     }
     let is_local = |endpoint: &Endpoint| {
         !endpoint.node_name.is_empty() && endpoint.node_name == node.metadata.name
     };
-    let ready: Vec<_> = all.iter().filter(|(endpoint, _)| endpoint.is_ready()).copied().collect();
-    let ending: Vec<_> =
-        all.iter().filter(|(endpoint, _)| endpoint.is_last_resort()).copied().collect();
-    let cluster = if ready.is_empty() { ending.clone() } else { near(&ready, node) };
-    let local = |list: &[(&Endpoint, Target)]| {
-        sorted(list.iter().filter(|(endpoint, _)| is_local(endpoint)))
+    let ready: Vec<_> =
+        candidates.iter().filter(|(endpoint, _)| endpoint.is_ready()).copied().collect();
+    let terminating: Vec<_> = candidates
+        .iter()
+        .filter(|(endpoint, _)| endpoint.is_serving_terminating())
+        .copied()
+        .collect();
+    let cluster =
+        if ready.is_empty() { terminating.clone() } else { filter_by_hints(&ready, node) };
+    let local_targets = |list: &[(&Endpoint, Target)]| {
+        sorted_targets(list.iter().filter(|(endpoint, _)| is_local(endpoint)))
     };
-    let ready_here = local(&ready);
-    let local = if ready_here.is_empty() { local(&ending) } else { ready_here.clone() };
-    let serving =
-        sorted(all.iter().filter(|(endpoint, _)| endpoint.is_ready() || endpoint.is_serving()));
-    Endpoints { cluster: sorted(cluster.iter()), local, ready_here, serving }
+    let ready_local = local_targets(&ready);
+    let local =
+        if ready_local.is_empty() { local_targets(&terminating) } else { ready_local.clone() };
+    let serving = sorted_targets(
+        candidates.iter().filter(|(endpoint, _)| endpoint.is_ready() || endpoint.is_serving()),
+    );
+    Endpoints { cluster: sorted_targets(cluster.iter()), local, ready_local, serving }
 }
 
-fn sorted<'a>(list: impl Iterator<Item = &'a (&'a Endpoint, Target)>) -> Vec<Target> {
+fn sorted_targets<'a>(list: impl Iterator<Item = &'a (&'a Endpoint, Target)>) -> Vec<Target> {
     list.map(|(_, target)| *target).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// Returns the endpoints with hints for this node, or else for its zone. Returns all endpoints if
 /// any of them lacks hints or no hint matches.
-fn near<'a>(ready: &[(&'a Endpoint, Target)], node: &Node) -> Vec<(&'a Endpoint, Target)> {
+fn filter_by_hints<'a>(
+    ready: &[(&'a Endpoint, Target)],
+    node: &Node,
+) -> Vec<(&'a Endpoint, Target)> {
     let zone = node.zone();
-    let names = |endpoint: &Endpoint, nodes: bool| -> Option<bool> {
+    // `None` if the endpoint has no hints at that level.
+    let is_hinted = |endpoint: &Endpoint, by_node: bool| -> Option<bool> {
         let hints = endpoint.hints.as_ref()?;
-        let (list, own) = if nodes {
+        let (hints, local_name) = if by_node {
             (&hints.for_nodes, node.metadata.name.as_str())
         } else {
             (&hints.for_zones, zone)
         };
-        (!list.is_empty()).then(|| list.iter().any(|named| named.name == own))
+        (!hints.is_empty()).then(|| hints.iter().any(|hint| hint.name == local_name))
     };
-    for nodes in [true, false] {
-        let named: Option<Vec<bool>> =
-            ready.iter().map(|(endpoint, _)| names(endpoint, nodes)).collect();
-        if let Some(named) = named.filter(|named| named.contains(&true)) {
+    for by_node in [true, false] {
+        let hinted: Option<Vec<bool>> =
+            ready.iter().map(|(endpoint, _)| is_hinted(endpoint, by_node)).collect();
+        if let Some(hinted) = hinted.filter(|hinted| hinted.contains(&true)) {
             return ready
                 .iter()
-                .zip(named)
-                .filter(|(_, named)| *named)
-                .map(|(one, _)| *one)
+                .zip(hinted)
+                .filter(|(_, hinted)| *hinted)
+                .map(|(candidate, _)| *candidate)
                 .collect();
         }
     }
@@ -161,35 +183,40 @@ mod tests {
         .unwrap();
         let ports = json!([{"name": "http", "protocol": "TCP", "port": 8080}]);
         let slices = [Arc::new(slice("web", json!({"endpoints": endpoints, "ports": ports})))];
-        let found = of(slices.iter(), &port, Family::V4, &node, &Unreachable::default());
-        let last = |list: &[Target]| -> Vec<u8> {
-            let last =
+        let selected = select(slices.iter(), &port, Family::V4, &node, &Unreachable::default());
+        let last_octets = |list: &[Target]| -> Vec<u8> {
+            let last_octet =
                 |address: &IpAddr| address.to_string().rsplit('.').next().unwrap().parse().unwrap();
-            list.iter().map(|(address, _)| last(address)).collect()
+            list.iter().map(|(address, _)| last_octet(address)).collect()
         };
         assert_eq!(
-            (last(&found.cluster).as_slice(), last(&found.local).as_slice()),
+            (last_octets(&selected.cluster).as_slice(), last_octets(&selected.local).as_slice()),
             (cluster, local),
             "{endpoints}"
         );
         assert!(
-            of(slices.iter(), &port, Family::V6, &node, &Unreachable::default()).cluster.is_empty()
+            select(slices.iter(), &port, Family::V6, &node, &Unreachable::default())
+                .cluster
+                .is_empty()
         );
     }
 
     #[test]
     fn terminating_endpoints_are_used_only_if_none_is_ready() {
-        let ending = json!({"ready": false, "serving": true, "terminating": true});
-        let gone = json!({"ready": false, "serving": false, "terminating": true});
+        let terminating = json!({"ready": false, "serving": true, "terminating": true});
+        let not_serving = json!({"ready": false, "serving": false, "terminating": true});
         check(
-            json!([{"addresses": ["10.0.0.1"]}, {"addresses": ["10.0.0.2"], "conditions": ending}]),
+            json!([
+                {"addresses": ["10.0.0.1"]},
+                {"addresses": ["10.0.0.2"], "conditions": terminating},
+            ]),
             &[1],
             &[],
         );
         check(
             json!([
-                {"addresses": ["10.0.0.1"], "conditions": gone},
-                {"addresses": ["10.0.0.2"], "conditions": ending},
+                {"addresses": ["10.0.0.1"], "conditions": not_serving},
+                {"addresses": ["10.0.0.2"], "conditions": terminating},
             ]),
             &[2],
             &[],
@@ -198,7 +225,7 @@ mod tests {
         check(
             json!([
                 {"addresses": ["10.0.0.1"], "nodeName": "b"},
-                {"addresses": ["10.0.0.2"], "nodeName": "a", "conditions": ending},
+                {"addresses": ["10.0.0.2"], "nodeName": "a", "conditions": terminating},
             ]),
             &[1],
             &[2],

@@ -9,10 +9,13 @@ use crate::endpoints::Family;
 
 /// A networking component whose failures are tracked independently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[deprecated(note = "Part=>Component")]
 pub enum Part {
     /// The static base rules of one IP family, which every Service depends on.
+    #[deprecated(note = "Base=>BaseRules")]
     Base(Family),
     /// Individual Services that are skipped because the kernel rejects their rules.
+    #[deprecated(note = "Rejected=>RejectedServices")]
     Rejected(Family),
     /// The Service rules of one family.
     Services(Family),
@@ -29,10 +32,11 @@ pub enum Part {
     /// The file that records the owners of the node's ports.
     PortLedger,
     /// The kernel's list of listening sockets.
+    #[deprecated(note = "Sockets=>ListeningSockets")]
     Sockets,
 }
 
-/// The error of each part whose last attempt failed. Clones share the state.
+/// The error of each component whose last attempt failed. Clones share the state.
 #[derive(Clone, Default)]
 pub struct Failures(Arc<Mutex<BTreeMap<Part, String>>>);
 
@@ -40,18 +44,22 @@ impl Failures {
     /// Records the result of an attempt and returns the result unchanged.
     pub(crate) fn record<T, E: std::fmt::Display>(
         &self,
-        part: Part,
+        component: Part,
         result: Result<T, E>,
     ) -> Result<T, E> {
         match &result {
-            Ok(_) => self.clear(part),
-            Err(error) => drop(self.0.lock().insert(part, error.to_string())),
+            Ok(_) => self.clear(component),
+            Err(error) => self.set(component, format!("{error:#}")),
         }
         result
     }
 
-    pub(crate) fn clear(&self, part: Part) {
-        self.0.lock().remove(&part);
+    pub(crate) fn set(&self, component: Part, message: String) {
+        self.0.lock().insert(component, message);
+    }
+
+    pub(crate) fn clear(&self, component: Part) {
+        self.0.lock().remove(&component);
     }
 
     #[must_use]

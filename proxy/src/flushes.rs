@@ -10,9 +10,9 @@ use nix::{
 use tokio::{net::UdpSocket, sync::watch};
 
 /// Minimum interval between notifications, which limits how often subscribers check their tables.
-const INTERVAL_MIN: Duration = Duration::from_millis(200);
+const NOTIFY_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// The length of the netlink and netfilter headers.
-const HEADERS: usize = 20;
+const HEADER_BYTES: usize = 20;
 
 /// Returns a channel that is notified whenever rules may have been removed. The subscriber must
 /// then check its tables. The channel is closed if nftables events are unavailable.
@@ -22,7 +22,7 @@ pub fn watch() -> watch::Receiver<()> {
     let socket = subscribe();
     tokio::spawn(async move {
         tokio::select! {
-            Err(error) = async { forward(socket?, &sender).await } => {
+            Err(error) = async { notify_on_flush(socket?, &sender).await } => {
                 tracing::warn!(
                     %error,
                     "cannot watch nftables; flushed rules are restored only periodically",
@@ -44,7 +44,7 @@ fn subscribe() -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket.into())
 }
 
-async fn forward(socket: UdpSocket, sender: &watch::Sender<()>) -> io::Result<()> {
+async fn notify_on_flush(socket: UdpSocket, sender: &watch::Sender<()>) -> io::Result<()> {
     let mut buffer = vec![0; 16 << 10];
     loop {
         socket.readable().await?;
@@ -63,20 +63,20 @@ async fn forward(socket: UdpSocket, sender: &watch::Sender<()>) -> io::Result<()
         }
         if is_flushed {
             sender.send_replace(());
-            tokio::time::sleep(INTERVAL_MIN).await;
+            tokio::time::sleep(NOTIFY_INTERVAL_MIN).await;
         }
     }
 }
 
 fn messages(mut datagram: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
-        let length = (u32::from_ne_bytes(*datagram.first_chunk()?) as usize).max(HEADERS);
+        let length = (u32::from_ne_bytes(*datagram.first_chunk()?) as usize).max(HEADER_BYTES);
         datagram.split_off(..length.next_multiple_of(4))
     })
 }
 
 /// Takes the value of the next attribute.
-fn attribute<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+fn next_attribute<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = usize::from(u16::from_ne_bytes(*rest.first_chunk()?));
     rest.split_off(..length.next_multiple_of(4))?.get(4..length)
 }
@@ -84,9 +84,13 @@ fn attribute<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 /// Whether the event deletes a rule from one of Kontiki's static chains. Deleting a table also
 /// produces such events. Generated chains, whose names contain a hyphen, are ignored.
 fn is_flush(message: &[u8]) -> Option<bool> {
-    let kind = i32::from(u16::from_ne_bytes(*message.get(4..)?.first_chunk()?)) & 0xff;
-    let mut attributes = message.get(HEADERS..)?;
-    let table = attribute(&mut attributes)?;
-    let chain = attribute(&mut attributes)?;
-    Some(kind == libc::NFT_MSG_DELRULE && table.starts_with(b"kontiki") && !chain.contains(&b'-'))
+    let message_type = i32::from(u16::from_ne_bytes(*message.get(4..)?.first_chunk()?)) & 0xff;
+    let mut attributes = message.get(HEADER_BYTES..)?;
+    let table = next_attribute(&mut attributes)?;
+    let chain = next_attribute(&mut attributes)?;
+    Some(
+        message_type == libc::NFT_MSG_DELRULE
+            && table.starts_with(b"kontiki")
+            && !chain.contains(&b'-'),
+    )
 }

@@ -19,9 +19,9 @@ use tokio_util::sync::CancellationToken;
 use crate::connections::{self, Limits};
 
 /// Timeout for reading the request headers.
-const HEAD_DEADLINE: Duration = Duration::from_secs(5);
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limits on concurrent connections per port.
-const CONNECTIONS_MAX: Limits = Limits { all: 64, each: 16 };
+const CONNECTIONS_MAX: Limits = Limits { total: 64, per_client: 16 };
 
 /// Returns the wildcard address that covers all of a node's IP families.
 #[must_use]
@@ -33,36 +33,38 @@ pub fn wildcard_address(addresses: &[IpAddr]) -> IpAddr {
     }
 }
 
-/// An HTTP response.
-pub type Answer = Response<Full<Bytes>>;
+pub type HttpResponse = Response<Full<Bytes>>;
 
-/// Serves requests until `cancel` fires. `answer` maps a path to its response.
+/// Serves requests until `cancel` fires. `handler` maps a path to its response.
 pub async fn serve(
     listener: TcpListener,
-    answer: impl Fn(&str) -> Answer + Send + Sync + 'static,
+    handler: impl Fn(&str) -> HttpResponse + Send + Sync + 'static,
     cancel: CancellationToken,
 ) {
-    let answer = Arc::new(answer);
-    let converse = move |stream: TcpStream, _| {
-        let answer = Arc::clone(&answer);
+    let handler = Arc::new(handler);
+    let handle_connection = move |stream: TcpStream, _| {
+        let handler = Arc::clone(&handler);
         async move {
             let service = service_fn(move |request: Request<Incoming>| {
-                let answer = answer(request.uri().path());
-                async move { Ok::<_, Infallible>(answer) }
+                let response = handler(request.uri().path());
+                async move { Ok::<_, Infallible>(response) }
             });
             let mut builder = http1::Builder::new();
-            builder.timer(TokioTimer::new()).header_read_timeout(HEAD_DEADLINE).keep_alive(false);
+            builder
+                .timer(TokioTimer::new())
+                .header_read_timeout(HEADER_READ_TIMEOUT)
+                .keep_alive(false);
             if let Err(error) = builder.serve_connection(TokioIo::new(stream), service).await {
                 tracing::debug!(%error, "HTTP connection failed");
             }
         }
     };
-    connections::serve(listener, CONNECTIONS_MAX, converse, Duration::ZERO, cancel).await;
+    connections::serve(listener, CONNECTIONS_MAX, handle_connection, Duration::ZERO, cancel).await;
 }
 
 /// Handles `/metrics` in the Prometheus text format. Other paths get 404.
 #[must_use]
-pub fn metrics(path: &str, registry: &Registry) -> Answer {
+pub fn metrics(path: &str, registry: &Registry) -> HttpResponse {
     let (code, text) = match path {
         "/metrics" => kontiki_metrics::text(registry)
             .map_or((StatusCode::INTERNAL_SERVER_ERROR, String::new()), |text| {
@@ -70,10 +72,10 @@ pub fn metrics(path: &str, registry: &Registry) -> Answer {
             }),
         _ => (StatusCode::NOT_FOUND, String::new()),
     };
-    let mut answer = Response::new(Full::new(Bytes::from(text)));
-    *answer.status_mut() = code;
-    answer
+    let mut response = Response::new(Full::new(Bytes::from(text)));
+    *response.status_mut() = code;
+    response
         .headers_mut()
         .insert(header::CONTENT_TYPE, HeaderValue::from_static(kontiki_metrics::MEDIA_TYPE));
-    answer
+    response
 }

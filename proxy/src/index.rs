@@ -32,23 +32,26 @@ impl Index {
     pub fn set_service(&mut self, key: &Key, service: Option<Arc<Service>>) {
         let before = match service {
             Some(service) => {
-                service.addresses().into_iter().for_each(|address| self.add_address(address, key));
+                service
+                    .cluster_ips()
+                    .into_iter()
+                    .for_each(|address| self.add_address(address, key));
                 self.services.insert(key.clone(), service)
             }
             None => self.services.remove(key),
         };
-        let is_there = self.services.contains_key(key);
-        if before.is_some() != is_there {
+        let exists = self.services.contains_key(key);
+        if before.is_some() != exists {
             let count = self.namespaces.entry(key.0.clone()).or_default();
-            *count = if is_there { *count + 1 } else { count.saturating_sub(1) };
+            *count = if exists { *count + 1 } else { count.saturating_sub(1) };
             if *count == 0 {
                 self.namespaces.remove(&key.0);
             }
         }
         before
             .iter()
-            .flat_map(|service| service.addresses())
-            .for_each(|address| self.check_address(address, key));
+            .flat_map(|service| service.cluster_ips())
+            .for_each(|address| self.remove_address_if_unused(address, key));
     }
 
     /// Applies a change to an EndpointSlice and returns the affected Services.
@@ -58,37 +61,38 @@ impl Index {
         before: Option<&Slice>,
         after: Option<Arc<Slice>>,
     ) -> BTreeSet<Key> {
-        let key_of = |slice: &Slice| (slice.metadata.namespace.clone(), slice.service().to_owned());
-        let mut touched = BTreeSet::new();
+        let service_key =
+            |slice: &Slice| (slice.metadata.namespace.clone(), slice.service_name().to_owned());
+        let mut affected = BTreeSet::new();
         if let Some(before) = before {
-            let key = key_of(before);
+            let key = service_key(before);
             if let Some(slices) = self.slices.get_mut(&key) {
                 slices.remove(name);
                 if slices.is_empty() {
                     self.slices.remove(&key);
                 }
             }
-            touched.insert(key);
+            affected.insert(key);
         }
         if let Some(after) = after {
-            let key = key_of(&after);
+            let key = service_key(&after);
             after
                 .endpoints
                 .iter()
                 .filter_map(|endpoint| endpoint.address())
                 .for_each(|address| self.add_address(address, &key));
             self.slices.entry(key.clone()).or_default().insert(name.to_owned(), after);
-            touched.insert(key);
+            affected.insert(key);
         }
         if let Some(slice) = before {
-            let key = key_of(slice);
+            let key = service_key(slice);
             slice
                 .endpoints
                 .iter()
                 .filter_map(|endpoint| endpoint.address())
-                .for_each(|address| self.check_address(address, &key));
+                .for_each(|address| self.remove_address_if_unused(address, &key));
         }
-        touched
+        affected
     }
 
     fn add_address(&mut self, address: IpAddr, key: &Key) {
@@ -96,14 +100,14 @@ impl Index {
     }
 
     /// Removes an address entry unless the Service or one of its endpoints still has the address.
-    fn check_address(&mut self, address: IpAddr, key: &Key) {
-        let own =
-            self.services.get(key).is_some_and(|service| service.addresses().contains(&address));
-        let of_endpoint = || {
-            let endpoints = self.slices_of(key).flat_map(|slice| &slice.endpoints);
+    fn remove_address_if_unused(&mut self, address: IpAddr, key: &Key) {
+        let is_cluster_ip =
+            self.services.get(key).is_some_and(|service| service.cluster_ips().contains(&address));
+        let is_endpoint_address = || {
+            let endpoints = self.service_slices(key).flat_map(|slice| &slice.endpoints);
             endpoints.filter_map(|endpoint| endpoint.address()).any(|other| other == address)
         };
-        if !own && !of_endpoint() {
+        if !is_cluster_ip && !is_endpoint_address() {
             self.addresses.remove(&(address, key.clone()));
         }
     }
@@ -117,7 +121,9 @@ impl Index {
         };
         self.slices
             .keys()
-            .filter(|key| self.slices_of(key).flat_map(|slice| &slice.endpoints).any(has_changed))
+            .filter(|key| {
+                self.service_slices(key).flat_map(|slice| &slice.endpoints).any(has_changed)
+            })
             .cloned()
             .collect()
     }
@@ -148,7 +154,7 @@ impl Index {
         self.services.keys()
     }
 
-    pub fn slices_of(&self, key: &Key) -> impl Iterator<Item = &Arc<Slice>> + Clone {
+    pub fn service_slices(&self, key: &Key) -> impl Iterator<Item = &Arc<Slice>> + Clone {
         self.slices.get(key).into_iter().flat_map(BTreeMap::values)
     }
 
@@ -187,9 +193,9 @@ pub(crate) mod tests {
             let key = (service.metadata.namespace.clone(), service.metadata.name.clone());
             index.set_service(&key, Some(Arc::new(service)));
         }
-        for (number, (service, slice)) in slices.iter().enumerate() {
+        for (position, (service, slice)) in slices.iter().enumerate() {
             index.set_slice(
-                &number.to_string(),
+                &position.to_string(),
                 None,
                 Some(Arc::new(self::slice(service, slice.clone()))),
             );
@@ -214,19 +220,19 @@ pub(crate) mod tests {
             "spec": {"clusterIP": "10.96.0.7"},
         });
         let mut index = index(&[service], &[]);
-        let of =
+        let count_services =
             |index: &Index, address: &str| index.with_address(address.parse().unwrap()).count();
-        assert_eq!(of(&index, "10.96.0.7"), 1);
-        let one = slice("web", json!({"endpoints": [{"addresses": ["10.244.0.2"]}]}));
-        index.set_slice("1", None, Some(Arc::new(one.clone())));
-        index.set_slice("2", None, Some(Arc::new(one.clone())));
-        index.set_slice("1", Some(&one), None);
-        assert_eq!(of(&index, "10.244.0.2"), 1, "the other slice has it still");
-        index.set_slice("2", Some(&one), None);
-        assert_eq!(of(&index, "10.244.0.2"), 0);
+        assert_eq!(count_services(&index, "10.96.0.7"), 1);
+        let endpoint_slice = slice("web", json!({"endpoints": [{"addresses": ["10.244.0.2"]}]}));
+        index.set_slice("1", None, Some(Arc::new(endpoint_slice.clone())));
+        index.set_slice("2", None, Some(Arc::new(endpoint_slice.clone())));
+        index.set_slice("1", Some(&endpoint_slice), None);
+        assert_eq!(count_services(&index, "10.244.0.2"), 1, "the other slice has it still");
+        index.set_slice("2", Some(&endpoint_slice), None);
+        assert_eq!(count_services(&index, "10.244.0.2"), 0);
         assert!(index.has_namespace("n"));
         index.set_service(&key("web"), None);
         assert!(!index.has_namespace("n"));
-        assert_eq!(of(&index, "10.96.0.7"), 0);
+        assert_eq!(count_services(&index, "10.96.0.7"), 0);
     }
 }

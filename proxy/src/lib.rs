@@ -104,21 +104,21 @@ pub enum Error {
 /// Runs the Service proxy, policy enforcement, DNS and ingress until `cancel` fires. The rules stay
 /// in the kernel afterwards, so connections are not interrupted.
 pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, ()> {
-    Box::pin(all_parts(options, cancel))
+    Box::pin(run_components(options, cancel))
 }
 
-async fn all_parts(options: Options, cancel: CancellationToken) {
+async fn run_components(options: Options, cancel: CancellationToken) {
     let index = Arc::new(RwLock::new(index::Index::default()));
     let status = Arc::new(status::Status::default());
     if options.proxies_services {
         status::serve(http::wildcard_address(&options.node_addresses), &status, &cancel).await;
     }
     let proxier = proxier::Proxier::start(&options, Arc::clone(&index), status, &cancel);
-    let names = dns::server::run(&options, index, &cancel);
+    let dns_server = dns::server::run(&options, index, &cancel);
     let policies = async {
         match &options.policies {
             Some(policies) => policies.run(&options.failures, &cancel).await,
-            None => nft::delete_tables(policies::name).await,
+            None => nft::delete_tables(policies::table_name).await,
         }
     };
     let ingress = ingress::Ingress::start(&options, proxier.caches(), &cancel);
@@ -126,12 +126,12 @@ async fn all_parts(options: Options, cancel: CancellationToken) {
         proxier: &proxier,
         node: proxier.caches().node,
         table: ingress.table(),
-        served: ingress.served(),
+        served_ports: ingress.served_ports(),
     };
     tokio::join!(
         proxier.run(&cancel),
         policies,
-        names,
+        dns_server,
         ingress.run(&cancel),
         ports::run(&options, sources, &cancel)
     );

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// The subset of `ObjectMeta` that the proxy reads.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Meta {
+pub struct ObjectMeta {
     pub name: String,
     pub deletion_timestamp: Option<String>,
     pub namespace: String,
@@ -31,7 +31,7 @@ pub struct Annotations {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Service {
-    pub metadata: Meta,
+    pub metadata: ObjectMeta,
     pub spec: ServiceSpec,
     pub status: ServiceStatus,
 }
@@ -40,7 +40,7 @@ pub struct Service {
 #[serde(default, rename_all = "camelCase")]
 pub struct ServiceStatus {
     pub load_balancer: LoadBalancer,
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     pub conditions: Vec<Condition>,
 }
 
@@ -53,18 +53,18 @@ pub struct Condition {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LoadBalancer {
-    #[serde(deserialize_with = "list")]
-    pub ingress: Vec<Ingress>,
+    #[serde(deserialize_with = "null_as_empty_list")]
+    pub ingress: Vec<LoadBalancerIngress>,
 }
 
 /// An address of a load balancer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Ingress {
+pub struct LoadBalancerIngress {
     pub ip: String,
     /// `Proxy` if traffic must go through the load balancer.
     pub ip_mode: String,
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     pub ports: Vec<PortStatus>,
 }
 
@@ -84,13 +84,13 @@ pub struct ServiceSpec {
     #[serde(rename = "clusterIP")]
     pub cluster_ip: String,
     /// One ClusterIP per IP family.
-    #[serde(rename = "clusterIPs", deserialize_with = "list")]
+    #[serde(rename = "clusterIPs", deserialize_with = "null_as_empty_list")]
     pub cluster_ips: Vec<String>,
     /// CNAME target of an `ExternalName` Service.
     pub external_name: String,
-    #[serde(rename = "externalIPs", deserialize_with = "list")]
+    #[serde(rename = "externalIPs", deserialize_with = "null_as_empty_list")]
     pub external_ips: Vec<String>,
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     pub ports: Vec<ServicePort>,
     /// `ClientIP` pins each client to one endpoint.
     pub session_affinity: String,
@@ -104,7 +104,7 @@ pub struct ServiceSpec {
     /// If set, another implementation than the built-in one provides the load balancer.
     pub load_balancer_class: Option<String>,
     /// Client CIDRs that may use the load balancer. Empty allows all.
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     pub load_balancer_source_ranges: Vec<String>,
     /// Whether endpoints that are not ready are in DNS too.
     pub publish_not_ready_addresses: bool,
@@ -125,12 +125,11 @@ pub struct ClientIp {
     pub timeout_seconds: Option<u32>,
 }
 
-/// Default session affinity timeout.
-const AFFINITY_SECONDS: u32 = 10_800;
+const DEFAULT_AFFINITY_SECONDS: u32 = 10_800;
 /// Label that assigns a Service to another proxy.
-const PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
+const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 /// Label that makes all proxies ignore a Service.
-const HEADLESS: &str = "service.kubernetes.io/headless";
+const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -145,7 +144,7 @@ pub struct ServicePort {
 
 impl Service {
     /// Returns the ClusterIPs. Empty for a headless Service.
-    pub fn addresses(&self) -> Vec<IpAddr> {
+    pub fn cluster_ips(&self) -> Vec<IpAddr> {
         let list = if self.spec.cluster_ips.is_empty() {
             std::slice::from_ref(&self.spec.cluster_ip)
         } else {
@@ -155,19 +154,20 @@ impl Service {
     }
 
     /// Returns the session affinity timeout in seconds, or `None` if affinity is off.
-    pub fn affinity(&self) -> Option<u32> {
+    pub fn affinity_seconds(&self) -> Option<u32> {
         let config =
             self.spec.session_affinity_config.as_ref().and_then(|config| config.client_ip.as_ref());
-        let seconds = config.and_then(|client| client.timeout_seconds).unwrap_or(AFFINITY_SECONDS);
+        let seconds =
+            config.and_then(|client| client.timeout_seconds).unwrap_or(DEFAULT_AFFINITY_SECONDS);
         (self.spec.session_affinity == "ClientIP").then_some(seconds)
     }
 
     /// Whether this proxy handles the Service.
-    pub fn is_ours(&self) -> bool {
+    pub fn is_proxied(&self) -> bool {
         let labels = &self.metadata.labels;
         self.spec.r#type != "ExternalName"
-            && !labels.contains_key(PROXY_NAME)
-            && !labels.contains_key(HEADLESS)
+            && !labels.contains_key(PROXY_NAME_LABEL)
+            && !labels.contains_key(HEADLESS_LABEL)
     }
 
     pub fn is_headless(&self) -> bool {
@@ -195,23 +195,22 @@ impl Service {
     }
 }
 
-/// An EndpointSlice.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
+#[deprecated(note = "Slice=>EndpointSlice")]
 pub struct Slice {
     /// Name, namespace, and the label with the Service's name.
-    pub metadata: Meta,
+    pub metadata: ObjectMeta,
     /// `IPv4`, `IPv6` or `FQDN`.
     pub address_type: String,
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     pub endpoints: Vec<Endpoint>,
     /// Shared by all endpoints of the slice.
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     pub ports: Vec<EndpointPort>,
 }
 
-/// Deserializes null as an empty list.
-pub(crate) fn list<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
+pub(crate) fn null_as_empty_list<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Vec<T>, D::Error> {
     Ok(Option::<Vec<T>>::deserialize(deserializer)?.unwrap_or_default())
@@ -224,15 +223,16 @@ pub struct Endpoint {
     pub addresses: Vec<String>,
     pub conditions: Conditions,
     /// DNS label of the endpoint under the Service's name.
-    #[serde(deserialize_with = "text")]
+    #[serde(deserialize_with = "null_as_empty_string")]
     pub hostname: String,
-    #[serde(deserialize_with = "text")]
+    #[serde(deserialize_with = "null_as_empty_string")]
     pub node_name: String,
     pub hints: Option<Hints>,
 }
 
-/// Deserializes null as an empty string.
-fn text<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+fn null_as_empty_string<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<String, D::Error> {
     Ok(Option::<String>::deserialize(deserializer)?.unwrap_or_default())
 }
 
@@ -240,16 +240,16 @@ fn text<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Hints {
-    #[serde(deserialize_with = "list")]
-    pub for_zones: Vec<Named>,
-    #[serde(deserialize_with = "list")]
-    pub for_nodes: Vec<Named>,
+    #[serde(deserialize_with = "null_as_empty_list")]
+    pub for_zones: Vec<HintTarget>,
+    #[serde(deserialize_with = "null_as_empty_list")]
+    pub for_nodes: Vec<HintTarget>,
 }
 
 /// A zone or node in a topology hint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Named {
+pub struct HintTarget {
     pub name: String,
 }
 
@@ -277,8 +277,7 @@ impl Endpoint {
         self.conditions.serving.unwrap_or(true)
     }
 
-    /// Whether the endpoint is terminating but still serving.
-    pub fn is_last_resort(&self) -> bool {
+    pub fn is_serving_terminating(&self) -> bool {
         self.is_serving() && self.conditions.terminating == Some(true)
     }
 }
@@ -287,17 +286,19 @@ impl Endpoint {
 #[serde(default)]
 pub struct EndpointPort {
     /// Matches the name of the Service port.
-    #[serde(deserialize_with = "text")]
+    #[serde(deserialize_with = "null_as_empty_string")]
     pub name: String,
-    #[serde(deserialize_with = "text")]
+    #[serde(deserialize_with = "null_as_empty_string")]
     pub protocol: String,
     /// `None` if unset (all ports) or out of range.
-    #[serde(deserialize_with = "port")]
+    #[serde(deserialize_with = "lenient_port")]
     pub port: Option<u16>,
 }
 
 /// The API accepts any integer here. An invalid port must not fail decoding of the whole slice.
-fn port<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<u16>, D::Error> {
+fn lenient_port<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u16>, D::Error> {
     let number = Option::<i64>::deserialize(deserializer)?;
     Ok(number.and_then(|number| u16::try_from(number).ok()).filter(|number| *number != 0))
 }
@@ -306,7 +307,7 @@ fn port<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<u16>
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Node {
-    pub metadata: Meta,
+    pub metadata: ObjectMeta,
     pub spec: NodeSpec,
     pub status: NodeStatus,
 }
@@ -314,14 +315,14 @@ pub struct Node {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeStatus {
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     addresses: Vec<serde_json::Value>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeSpec {
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     pub taints: Vec<Taint>,
 }
 
@@ -332,7 +333,7 @@ pub struct Taint {
 }
 
 /// Taint of a node that the cluster autoscaler is about to remove.
-const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
+const TO_BE_DELETED_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 
 impl Node {
     /// Whether `address` is an `ExternalIP` of the node.
@@ -340,18 +341,18 @@ impl Node {
         self.status
             .addresses
             .iter()
-            .any(|one| one["type"] == "ExternalIP" && one["address"] == address)
+            .any(|entry| entry["type"] == "ExternalIP" && entry["address"] == address)
     }
 
     pub fn external_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let external = self.status.addresses.iter().filter(|one| one["type"] == "ExternalIP");
-        external.filter_map(|one| one["address"].as_str()?.parse().ok())
+        let external = self.status.addresses.iter().filter(|entry| entry["type"] == "ExternalIP");
+        external.filter_map(|entry| entry["address"].as_str()?.parse().ok())
     }
 
     /// Whether load balancers may send new traffic to the node.
     pub fn is_eligible(&self) -> bool {
         self.metadata.deletion_timestamp.is_none()
-            && self.spec.taints.iter().all(|taint| taint.key != TO_BE_DELETED)
+            && self.spec.taints.iter().all(|taint| taint.key != TO_BE_DELETED_TAINT)
     }
 
     /// Returns the zone label, or an empty string.
@@ -361,14 +362,13 @@ impl Node {
 }
 
 impl Slice {
-    /// Returns the name of the owning Service.
-    pub fn service(&self) -> &str {
+    pub fn service_name(&self) -> &str {
         self.metadata.labels.get("kubernetes.io/service-name").map_or("", String::as_str)
     }
 
     /// Whether the slice is labeled headless, like its Service. Proxies ignore such slices.
     pub fn is_headless(&self) -> bool {
-        self.metadata.labels.contains_key(HEADLESS)
+        self.metadata.labels.contains_key(HEADLESS_LABEL)
     }
 }
 
@@ -381,7 +381,7 @@ mod tests {
 
     #[test]
     fn slice_with_an_invalid_port_is_still_decoded() {
-        for (number, wanted) in [
+        for (number, expected) in [
             (json!(80), Some(80)),
             (json!(null), None),
             (json!(0), None),
@@ -390,7 +390,7 @@ mod tests {
         ] {
             let slice: Slice =
                 serde_json::from_value(json!({"ports": [{"port": number}]})).unwrap();
-            assert_eq!(slice.ports[0].port, wanted, "{number}");
+            assert_eq!(slice.ports[0].port, expected, "{number}");
         }
     }
 }

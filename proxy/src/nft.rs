@@ -11,7 +11,7 @@ use tokio::{
 use crate::{Error, endpoints::Family};
 
 /// Timeout of one `nft` call. Exceeding it means that the kernel is stuck.
-const DEADLINE: Duration = Duration::from_secs(20);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval for checking that the tables still exist in the kernel.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The error that `nft` prints for a missing table or chain.
@@ -23,8 +23,8 @@ pub async fn apply(script: &str) -> Result<(), Error> {
 }
 
 /// Deletes any leftover tables of a disabled component.
-pub async fn delete_tables(name: fn(Family) -> String) {
-    for table in [Family::V4, Family::V6].map(name) {
+pub async fn delete_tables(table_name: fn(Family) -> String) {
+    for table in [Family::V4, Family::V6].map(table_name) {
         if let Err(error) = apply(&format!("add table {table}\ndelete table {table}\n")).await {
             tracing::warn!(
                 table,
@@ -58,18 +58,18 @@ impl Generation {
 }
 
 /// A table's name and expected generation. The generation is `None` if the table must not exist.
-pub type Expected = (String, Option<Generation>);
+pub type ExpectedTable = (String, Option<Generation>);
 
 /// Triggers for checking that the tables still exist in the kernel: flush events and a periodic
 /// timer.
-pub struct Checks {
+pub struct CheckTriggers {
     timer: Interval,
     flushes: watch::Receiver<()>,
 }
 
-impl Checks {
-    pub fn new(period: Duration) -> Self {
-        let mut timer = tokio::time::interval_at(Instant::now() + period, period);
+impl CheckTriggers {
+    pub fn new(interval: Duration) -> Self {
+        let mut timer = tokio::time::interval_at(Instant::now() + interval, interval);
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self { timer, flushes: crate::flushes::watch() }
     }
@@ -79,35 +79,35 @@ impl Checks {
 /// names of these tables. Tables go missing when the whole ruleset is flushed, as distribution
 /// firewalls do at startup. `chain` names a chain that normally contains a rule in each table, so
 /// that a table that was only emptied is detected too.
-pub async fn wait(
+pub async fn wait_for_change(
     notify: &Notify,
-    tables: Vec<Expected>,
+    tables: Vec<ExpectedTable>,
     chain: &str,
-    checks: &mut Checks,
+    triggers: &mut CheckTriggers,
 ) -> Vec<String> {
     while !tables.is_empty() {
         tokio::select! {
             biased;
-            _ = checks.timer.tick() => {}
-            Ok(()) = checks.flushes.changed() => {}
+            _ = triggers.timer.tick() => {}
+            Ok(()) = triggers.flushes.changed() => {}
             () = notify.notified() => return Vec::new(),
         }
-        let mut lost = Vec::new();
+        let mut missing_tables = Vec::new();
         for (table, generation) in &tables {
             match is_current(table, chain, *generation).await {
                 Ok(true) => {}
-                Ok(false) => lost.push(table.clone()),
+                Ok(false) => missing_tables.push(table.clone()),
                 Err(error) => {
                     tracing::debug!(%error, "cannot check whether the nftables tables exist")
                 }
             }
         }
-        if !lost.is_empty() {
+        if !missing_tables.is_empty() {
             tracing::warn!(
-                ?lost,
+                lost = ?missing_tables,
                 "nftables rules were removed or replaced externally; rebuilding their tables"
             );
-            return lost;
+            return missing_tables;
         }
     }
     notify.notified().await;
@@ -120,10 +120,10 @@ async fn is_current(
     generation: Option<Generation>,
 ) -> Result<bool, Error> {
     match (has_rules(table, chain).await?, generation) {
-        (true, Some(Generation(number))) => {
+        (true, Some(Generation(expected))) => {
             match run(&["list", "set", table, "generation"], "").await {
                 Err(Error::Rules(message)) if message.contains(NOT_FOUND_MESSAGE) => Ok(false),
-                listing => Ok(listing?.contains(&format!("{number:#010x}"))),
+                listing => Ok(listing?.contains(&format!("{expected:#010x}"))),
             }
         }
         (exists, generation) => Ok(exists == generation.is_some()),
@@ -134,8 +134,9 @@ async fn is_current(
 async fn has_rules(table: &str, chain: &str) -> Result<bool, Error> {
     match run(&["list", "chain", table, chain], "").await {
         Ok(listing) => {
-            let mut first_words = listing.lines().filter_map(|line| line.split_whitespace().next());
-            Ok(first_words.any(|word| !matches!(word, "table" | "chain" | "type" | "}")))
+            let mut first_tokens =
+                listing.lines().filter_map(|line| line.split_whitespace().next());
+            Ok(first_tokens.any(|token| !matches!(token, "table" | "chain" | "type" | "}")))
         }
         Err(Error::Rules(message)) if message.contains(NOT_FOUND_MESSAGE) => Ok(false),
         Err(error) => Err(error),
@@ -144,7 +145,7 @@ async fn has_rules(table: &str, chain: &str) -> Result<bool, Error> {
 
 /// Runs `nft` with `script` on standard input and returns its output.
 pub async fn run(arguments: &[&str], script: &str) -> Result<String, Error> {
-    let failed = |error: &dyn std::fmt::Display| Error::Rules(error.to_string());
+    let rules_error = |error: &dyn std::fmt::Display| Error::Rules(error.to_string());
     let mut child = kontiki_host::environment::async_command("nft")
         .env("PATH", kontiki_host::environment::search_path())
         .args(arguments)
@@ -154,7 +155,9 @@ pub async fn run(arguments: &[&str], script: &str) -> Result<String, Error> {
         .kill_on_drop(true)
         .spawn()
         .map_err(|error| {
-            failed(&format!("start nft (Debian and Ubuntu: apt-get install nftables): {error}"))
+            rules_error(&format!(
+                "start nft (Debian and Ubuntu: apt-get install nftables): {error}"
+            ))
         })?;
     let input = child.stdin.take();
     let run = async {
@@ -163,13 +166,15 @@ pub async fn run(arguments: &[&str], script: &str) -> Result<String, Error> {
         }
         child.wait_with_output().await
     };
-    let output = tokio::time::timeout(DEADLINE, run).await.map_err(|_| failed(&"nft timed out"))?;
-    let output = output.map_err(|error| failed(&error))?;
+    let output = tokio::time::timeout(COMMAND_TIMEOUT, run)
+        .await
+        .map_err(|_| rules_error(&"nft timed out"))?;
+    let output = output.map_err(|error| rules_error(&error))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     if output.status.success() {
         Ok(text(&output.stdout))
     } else {
-        Err(failed(&text(&output.stderr)))
+        Err(rules_error(&text(&output.stderr)))
     }
 }
 
@@ -179,8 +184,8 @@ pub mod tests {
     use super::*;
 
     /// Waits until the table has rules that reference its verdict maps.
-    async fn appears(table: &str) {
-        let looked = async {
+    async fn wait_for_rules(table: &str) {
+        let poll = async {
             while !run(&["list", "table", table], "")
                 .await
                 .is_ok_and(|listing| listing.contains("vmap @"))
@@ -188,15 +193,15 @@ pub mod tests {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), looked)
+        tokio::time::timeout(Duration::from_secs(20), poll)
             .await
             .unwrap_or_else(|_| panic!("no rules in {table}"));
     }
 
     /// Runs a future in a new network namespace. Requires root.
-    pub fn in_a_namespace<F: Future<Output = ()>>(run: impl FnOnce() -> F + Send + 'static) {
+    pub fn in_network_namespace<F: Future<Output = ()>>(run: impl FnOnce() -> F + Send + 'static) {
         // Use a separate thread, so that the network namespace is destroyed when it exits.
-        let tried = std::thread::spawn(move || {
+        let test_thread = std::thread::spawn(move || {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
             tokio::runtime::Builder::new_current_thread()
                 .enable_all()
@@ -204,21 +209,21 @@ pub mod tests {
                 .unwrap()
                 .block_on(run());
         });
-        tried.join().unwrap();
+        test_thread.join().unwrap();
     }
 
-    /// Waits for `keep` to create `table`, then flushes the ruleset and later the table. The rules
-    /// must be restored each time.
-    pub async fn flush_once(table: &str, keep: impl Future<Output = ()>) {
+    /// Waits for `sync_loop` to create `table`, then flushes the ruleset and later the table. The
+    /// rules must be restored each time.
+    pub async fn assert_restored_after_flush(table: &str, sync_loop: impl Future<Output = ()>) {
         let flushed = async {
-            appears(table).await;
+            wait_for_rules(table).await;
             run(&["flush", "ruleset"], "").await.unwrap();
-            appears(table).await;
+            wait_for_rules(table).await;
             run(&["flush", "table", table], "").await.unwrap();
-            appears(table).await;
+            wait_for_rules(table).await;
         };
         tokio::select! {
-            () = keep => panic!("it ended"),
+            () = sync_loop => panic!("it ended"),
             () = flushed => {}
         }
     }

@@ -23,7 +23,7 @@ use crate::{
     detector::Unreachable,
     endpoints::{self, Family},
     failures::{Failures, Part},
-    health::{Checks, Ports},
+    health::{HealthCheck, HealthCheckServer, HealthChecks},
     http,
     index::{Index, Key},
     ingress,
@@ -38,7 +38,7 @@ use crate::{
 /// Changes within this window are batched into one transaction.
 const BATCH_WINDOW: Duration = Duration::from_millis(5);
 /// Delay before retrying rules that the kernel rejected.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Changes that the reflector callbacks have queued for the sync loop.
 #[derive(Default)]
@@ -52,10 +52,10 @@ struct PendingChanges {
 }
 
 impl PendingChanges {
-    fn of(&self, keys: impl IntoIterator<Item = Key>) {
-        self.status.queued(Timestamp::now());
+    fn services_changed(&self, keys: impl IntoIterator<Item = Key>) {
+        self.status.record_queued(Timestamp::now());
         for key in keys {
-            self.ingress.of_service(&key);
+            self.ingress.service_changed(&key);
             self.ports.service_changed(&key);
             self.dirty.lock().insert(key);
         }
@@ -96,56 +96,56 @@ impl Proxier {
             ports: Arc::clone(&options.ports),
             ..PendingChanges::default()
         });
-        let all = ReflectorOptions::default();
-        let file = |name| options.checkpoints.join(name);
+        let all_objects = ReflectorOptions::default();
+        let checkpoint_path = |name| options.checkpoints.join(name);
         // The DNS server reads the index too.
-        let watches = options.proxies_services || options.serves_dns;
-        let known = Arc::clone(&index);
+        let needs_services = options.proxies_services || options.serves_dns;
+        let shared_index = Arc::clone(&index);
         let shared_changes = Arc::clone(&changes);
         let on_service = move |change: &Change<Service>| {
             let key = (change.key.namespace.clone(), change.key.name.clone());
-            known.write().set_service(&key, change.new.clone());
-            shared_changes.of([key]);
+            shared_index.write().set_service(&key, change.new.clone());
+            shared_changes.services_changed([key]);
         };
-        let services = if watches {
+        let services = if needs_services {
             Reflector::start_with_checkpoint(
                 options.client.clone(),
                 SERVICES,
-                all.clone(),
-                file("services.json"),
+                all_objects.clone(),
+                checkpoint_path("services.json"),
                 on_service,
                 cancel.clone(),
             )
         } else {
             Reflector::fixed([])
         };
-        let known = Arc::clone(&index);
+        let shared_index = Arc::clone(&index);
         let shared_changes = Arc::clone(&changes);
         let on_slice = move |change: &Change<Slice>| {
-            let keys = known.write().set_slice(
+            let keys = shared_index.write().set_slice(
                 &change.key.name,
                 change.old.as_deref(),
                 change.new.clone(),
             );
-            shared_changes.of(keys);
+            shared_changes.services_changed(keys);
         };
-        let slices = if watches {
+        let slices = if needs_services {
             Reflector::start_with_checkpoint(
                 options.client.clone(),
                 ENDPOINT_SLICES,
-                all,
-                file("endpointslices.json"),
+                all_objects,
+                checkpoint_path("endpointslices.json"),
                 on_slice,
                 cancel.clone(),
             )
         } else {
             Reflector::fixed([])
         };
-        let own = ReflectorOptions {
+        let this_node = ReflectorOptions {
             field_selector: format!("metadata.name={}", options.node_name),
             ..ReflectorOptions::default()
         };
-        let known = Arc::clone(&index);
+        let shared_index = Arc::clone(&index);
         let shared_changes = Arc::clone(&changes);
         let on_node = move |change: &Change<Node>| {
             shared_changes
@@ -157,15 +157,15 @@ impl Proxier {
                     .unwrap_or_default()
             };
             if inputs(&change.old) != inputs(&change.new) {
-                let keys: Vec<Key> = known.read().keys().cloned().collect();
-                shared_changes.of(keys);
+                let keys: Vec<Key> = shared_index.read().keys().cloned().collect();
+                shared_changes.services_changed(keys);
             }
         };
         let node = Reflector::start_with_checkpoint(
             options.client.clone(),
             NODES,
-            own,
-            file("node.json"),
+            this_node,
+            checkpoint_path("node.json"),
             on_node,
             cancel.clone(),
         );
@@ -219,7 +219,9 @@ impl Proxier {
         let pod_cidr = self.pod_cidr.clone();
         let mut reserved =
             Reserved { nodes: self.all_node_addresses.borrow().clone(), ..self.reserved.clone() };
-        for slice in self.index.read().slices_of(&("default".to_owned(), "kubernetes".to_owned())) {
+        for slice in
+            self.index.read().service_slices(&("default".to_owned(), "kubernetes".to_owned()))
+        {
             reserved.servers.extend(
                 slice
                     .endpoints
@@ -253,7 +255,7 @@ impl Proxier {
             while unreachable.changed().await.is_ok() {
                 let affected =
                     self.index.write().set_unreachable(unreachable.borrow_and_update().clone());
-                self.pending.of(affected);
+                self.pending.services_changed(affected);
             }
         };
         tokio::select! {
@@ -262,81 +264,94 @@ impl Proxier {
         }
     }
 
-    /// The sync loop. `period` is the interval for checking that the rules are still in the kernel.
-    async fn sync_loop(&self, period: Duration) {
+    /// The sync loop. `check_interval` is the interval for checking that the rules are still in the
+    /// kernel.
+    async fn sync_loop(&self, check_interval: Duration) {
         tokio::join!(self.services.synced(), self.slices.synced());
         self.index.write().set_complete();
         let mut tables = vec![Table::new(Family::V4), Table::new(Family::V6)];
         if !self.proxies_services && !self.routes_pods {
             tables.clear();
-            nft::delete_tables(base::table).await;
+            nft::delete_tables(base::table_name).await;
         }
-        let mut ports = Ports::new(
+        let mut health_server = HealthCheckServer::new(
             http::wildcard_address(&self.node_addresses),
             Arc::clone(&self.pending.status),
         );
-        let mut are_open = true;
-        let mut tried = Instant::now();
-        let mut again = false;
-        let mut checks: BTreeMap<Key, (u16, usize)> = BTreeMap::new();
-        let mut looks = nft::Checks::new(period);
+        let mut are_health_ports_open = true;
+        let mut last_bind_attempt = Instant::now();
+        let mut has_failed_before = false;
+        let mut checks: BTreeMap<Key, ServiceHealth> = BTreeMap::new();
+        let mut check_triggers = nft::CheckTriggers::new(check_interval);
         let mut reserved = Reserved::default();
         loop {
             let mut keys = std::mem::take(&mut *self.pending.dirty.lock());
-            let around = self.node_context();
-            if reserved != around.reserved {
-                reserved.clone_from(&around.reserved);
+            let context = self.node_context();
+            if reserved != context.reserved {
+                reserved.clone_from(&context.reserved);
                 keys.extend(self.services_with_reserved_ports());
             }
             if !self.proxies_services {
                 keys.clear();
             }
             let mut failed = false;
-            let begun = Instant::now();
+            let started_at = Instant::now();
             for table in &mut tables {
-                failed |= !self.update(table, &keys, &around).await;
+                failed |= !self.update(table, &keys, &context).await;
             }
-            self.pending.status.synced(!failed, Timestamp::now(), begun.elapsed());
+            self.pending.status.record_sync(!failed, Timestamp::now(), started_at.elapsed());
             let before = checks.clone();
             for key in &keys {
-                match self.check(key, &around) {
+                match self.service_health(key, &context) {
                     Some(check) => checks.insert(key.clone(), check),
                     None => checks.remove(key),
                 };
             }
-            // Retry a port that is in use once per period, not on every unrelated change.
-            if before != checks || (!are_open && tried.elapsed() >= period) {
-                let wanted: Checks = checks
+            // Retry a port that is in use once per interval, not on every unrelated change.
+            if before != checks
+                || (!are_health_ports_open && last_bind_attempt.elapsed() >= check_interval)
+            {
+                let desired: HealthChecks = checks
                     .iter()
-                    .map(|(key, (port, count))| (*port, (key.clone(), *count)))
+                    .map(|(key, &ServiceHealth { node_port, local_endpoints })| {
+                        (node_port, HealthCheck { service: key.clone(), local_endpoints })
+                    })
                     .collect();
-                (are_open, tried) = (ports.set(&wanted).await, Instant::now());
+                are_health_ports_open = health_server.set(&desired).await;
+                last_bind_attempt = Instant::now();
             }
             if failed {
                 // Rebuild the table from the cached state. The first retry is immediate, because
                 // usually only the incremental update is at fault.
-                if std::mem::replace(&mut again, true) {
-                    tokio::time::sleep(RETRY).await;
+                if std::mem::replace(&mut has_failed_before, true) {
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 continue;
             }
-            again = false;
-            let held = tables
+            has_failed_before = false;
+            let expected_tables = tables
                 .iter()
-                .filter(|table| table.applied)
-                .map(|table| (base::table(table.family), Some(table.generation)))
+                .filter(|table| table.is_applied)
+                .map(|table| (base::table_name(table.family), Some(table.generation)))
                 .collect();
-            let wakeup = nft::wait(&self.pending.notify, held, base::NEVER_EMPTY, &mut looks);
+            let wakeup = nft::wait_for_change(
+                &self.pending.notify,
+                expected_tables,
+                base::NON_EMPTY_CHAIN,
+                &mut check_triggers,
+            );
             // No event signals that a busy port has been released, so wake up on a timeout to retry
             // it.
-            let lost = if are_open {
+            let missing_tables = if are_health_ports_open {
                 wakeup.await
             } else {
-                tokio::time::timeout(2 * period, wakeup).await.unwrap_or_default()
+                tokio::time::timeout(2 * check_interval, wakeup).await.unwrap_or_default()
             };
-            for table in tables.iter_mut().filter(|table| lost.contains(&base::table(table.family)))
+            for table in tables
+                .iter_mut()
+                .filter(|table| missing_tables.contains(&base::table_name(table.family)))
             {
-                table.applied = false;
+                table.is_applied = false;
             }
             tokio::time::sleep(BATCH_WINDOW).await;
         }
@@ -356,47 +371,52 @@ impl Proxier {
     }
 
     /// Returns a Service's desired fragment, which is empty if the Service does not exist.
-    fn fragment(&self, key: &Key, around: &NodeContext, family: Family) -> Fragment {
+    fn fragment(&self, key: &Key, context: &NodeContext, family: Family) -> Fragment {
         let index = self.index.read();
         let service = index.service(key);
         service
-            .map(|service| rules::fragment(service, index.slices_of(key), around, family))
+            .map(|service| rules::fragment(service, index.service_slices(key), context, family))
             .unwrap_or_default()
     }
 
     /// The fixed part of a family's table.
-    fn base(&self, family: Family, pod_cidr: &str) -> String {
+    fn base_rules(&self, family: Family, pod_cidr: &str) -> String {
         let range = self.loopback_load_balancers.filter(|_| family == Family::V4);
         let sink = self.dns_address.or_else(|| self.node_addresses.first().copied());
-        let refusal = range.zip(sink).map(|(range, sink)| base::refuse_unassigned(range, sink));
-        base::base(family, pod_cidr, self.routes_pods) + &refusal.unwrap_or_default()
+        let reject_chains =
+            range.zip(sink).map(|(range, sink)| base::reject_unassigned(range, sink));
+        base::base_rules(family, pod_cidr, self.routes_pods) + &reject_chains.unwrap_or_default()
     }
 
     /// Syncs one family's table. Returns whether the kernel accepted the update.
-    async fn update(&self, table: &mut Table, keys: &BTreeSet<Key>, around: &NodeContext) -> bool {
+    async fn update(&self, table: &mut Table, keys: &BTreeSet<Key>, context: &NodeContext) -> bool {
         let family = table.family;
         table.rejected.retain(|key, _| !keys.contains(key));
         drop(self.failures.record(
             Part::Rejected(family),
             table.rejected.values().next().cloned().map_or(Ok(()), Err),
         ));
-        let script = table.change(
-            keys.iter().map(|key| (key.clone(), self.fragment(key, around, family))).collect(),
+        let script = table.apply_changes(
+            keys.iter().map(|key| (key.clone(), self.fragment(key, context, family))).collect(),
         );
-        let pod_cidr = table.family.network_in(&self.pod_cidr);
+        let pod_cidr = table.family.find_cidr(&self.pod_cidr);
         // An unused IP family needs no table.
-        let needed = table.applied
+        let is_needed = table.is_applied
             || !pod_cidr.is_empty()
             || table.family == Family::V4
             || !table.state.is_empty();
-        let rebuild = needed && !table.applied;
-        let script = if rebuild { table.state.whole(&self.base(family, pod_cidr)) } else { script };
-        let clients = if rebuild { table.clients().await } else { String::new() };
-        if !needed {
+        let rebuild = is_needed && !table.is_applied;
+        let script = if rebuild {
+            table.state.rebuild_script(&self.base_rules(family, pod_cidr))
+        } else {
+            script
+        };
+        let affinity_script = if rebuild { table.affinity_script().await } else { String::new() };
+        if !is_needed {
             self.failures.clear(Part::Services(family));
             self.failures.clear(Part::Base(family));
         } else if !script.is_empty() {
-            let script = script + &table.generation.renew(&base::table(family));
+            let script = script + &table.generation.renew(&base::table_name(family));
             if let Err(error) =
                 self.failures.record(Part::Services(family), nft::apply(&script).await)
             {
@@ -404,24 +424,24 @@ impl Proxier {
                     %error,
                     "the kernel rejected the Service rules; rebuilding all of them",
                 );
-                table.applied = false;
+                table.is_applied = false;
                 if rebuild {
                     drop(self.failures.record(
                         Part::Base(family),
-                        table.leave_out_rejected(&self.base(family, pod_cidr)).await,
+                        table.exclude_rejected_service(&self.base_rules(family, pod_cidr)).await,
                     ));
                 }
                 return false;
             }
             self.failures.clear(Part::Base(family));
-            table.applied = true;
+            table.is_applied = true;
             if rebuild {
-                conntrack::settings::set();
+                conntrack::settings::apply();
             }
             // Use a separate transaction, so that a failure to restore session affinity does not
             // block the rules.
-            if !clients.is_empty()
-                && let Err(error) = nft::apply(&clients).await
+            if !affinity_script.is_empty()
+                && let Err(error) = nft::apply(&affinity_script).await
             {
                 tracing::warn!(
                     %error,
@@ -429,36 +449,51 @@ impl Proxier {
                 );
             }
         }
-        if !table.stale.is_empty() {
-            delete_stale_flows(table.family, std::mem::take(&mut table.stale)).await;
+        if !table.stale_frontends.is_empty() {
+            delete_stale_flows(table.family, std::mem::take(&mut table.stale_frontends)).await;
         }
         true
     }
 
-    /// Returns a Service's health check node port, if it has one, and its number of ready local
-    /// endpoints.
-    fn check(&self, key: &Key, around: &NodeContext) -> Option<(u16, usize)> {
+    /// Returns `None` if the Service has no health check node port.
+    fn service_health(&self, key: &Key, context: &NodeContext) -> Option<ServiceHealth> {
         let index = self.index.read();
-        let service = index.service(key).filter(|service| service.is_ours())?;
+        let service = index.service(key).filter(|service| service.is_proxied())?;
         let port = service.spec.health_check_node_port;
-        let wanted = port != 0 && service.spec.external_traffic_policy == "Local";
-        let here = |family| {
-            let found = |port: &ServicePort| {
-                endpoints::of(index.slices_of(key), port, family, &around.node, &around.unreachable)
-                    .ready_here
+        let has_health_check = port != 0 && service.spec.external_traffic_policy == "Local";
+        let count_local = |family| {
+            let ready_local_targets = |port: &ServicePort| {
+                endpoints::select(
+                    index.service_slices(key),
+                    port,
+                    family,
+                    &context.node,
+                    &context.unreachable,
+                )
+                .ready_local
             };
             service
                 .spec
                 .ports
                 .iter()
-                .flat_map(found)
+                .flat_map(ready_local_targets)
                 .map(|(address, _)| address)
                 .collect::<BTreeSet<IpAddr>>()
                 .len()
         };
         // A dual-stack endpoint counts once.
-        wanted.then(|| (port, here(Family::V4).max(here(Family::V6))))
+        has_health_check.then(|| ServiceHealth {
+            node_port: port,
+            local_endpoints: count_local(Family::V4).max(count_local(Family::V6)),
+        })
     }
+}
+
+/// A Service's health check node port and its number of ready local endpoints.
+#[derive(Clone, PartialEq, Eq)]
+struct ServiceHealth {
+    node_port: u16,
+    local_endpoints: usize,
 }
 
 /// One family's table.
@@ -467,10 +502,10 @@ struct Table {
     state: State,
     /// Whether the kernel's table matches `state`. Initially false, because a previous process may
     /// have left the table in any state.
-    applied: bool,
+    is_applied: bool,
     generation: nft::Generation,
     /// Frontends whose conntrack entries must be cleaned up once the rules are applied.
-    stale: conntrack::Frontends,
+    stale_frontends: conntrack::Frontends,
     /// Services whose rules the kernel rejected, with the error. Each is excluded from the table
     /// until it changes.
     rejected: BTreeMap<Key, String>,
@@ -480,17 +515,17 @@ impl Table {
     fn new(family: Family) -> Self {
         Self {
             family,
-            state: State::new(&base::table(family)),
-            applied: false,
+            state: State::new(&base::table_name(family)),
+            is_applied: false,
             generation: nft::Generation::default(),
-            stale: conntrack::Frontends::new(),
+            stale_frontends: conntrack::Frontends::new(),
             rejected: BTreeMap::new(),
         }
     }
 
     /// Applies changes to the state and returns the nftables script for them. If several Services
     /// claim an address, conntrack cleanup uses the endpoints of the Service that takes precedence.
-    fn change(&mut self, changes: Vec<(Key, Fragment)>) -> String {
+    fn apply_changes(&mut self, changes: Vec<(Key, Fragment)>) -> String {
         let mut touched = BTreeSet::new();
         for (key, fragment) in &changes {
             let before =
@@ -499,21 +534,22 @@ impl Table {
         }
         let before = self.state.targets(&touched);
         let script = self.state.change(changes);
-        self.stale.extend(conntrack::changed(&before, &self.state.targets(&touched)));
+        self.stale_frontends
+            .extend(conntrack::changed_frontends(&before, &self.state.targets(&touched)));
         script
     }
 
     /// Uses bisection to find a Service whose rules the kernel rejects, and removes its rules so
     /// that the other Services work. Fails if the kernel rejects even the `base` rules.
-    async fn leave_out_rejected(&mut self, base: &str) -> Result<(), crate::Error> {
+    async fn exclude_rejected_service(&mut self, base: &str) -> Result<(), crate::Error> {
         let script = |keys: &[Key]| {
-            let mut state = State::new(&base::table(self.family));
+            let mut state = State::new(&base::table_name(self.family));
             state.change(
                 keys.iter()
                     .filter_map(|key| Some((key.clone(), self.state.fragment(key)?.clone())))
                     .collect(),
             );
-            state.whole(base)
+            state.rebuild_script(base)
         };
         nft::check(&script(&[])).await?;
         let mut suspects: Vec<Key> = self.state.keys().cloned().collect();
@@ -529,26 +565,30 @@ impl Table {
             nft::check(&script(&[])).await?;
             self.rejected
                 .insert(key.clone(), format!("Service {}/{} is left out: {error}", key.0, key.1));
-            self.change(vec![(key, Fragment::default())]);
+            self.apply_changes(vec![(key, Fragment::default())]);
         }
         Ok(())
     }
 
     /// Returns the commands that restore the kernel's current session affinity entries.
-    async fn clients(&self) -> String {
+    async fn affinity_script(&self) -> String {
         if !self.state.has_sets() {
             return String::new();
         }
         let listing = nft::run(&["-j", "list", "sets", base::family_keyword(self.family)], "")
             .await
             .unwrap_or_default();
-        affinity::restore(&base::table(self.family), &listing, |set| self.state.has_set(set))
+        affinity::restore_script(&base::table_name(self.family), &listing, |set| {
+            self.state.has_set(set)
+        })
     }
 }
 
-async fn delete_stale_flows(family: Family, stale: conntrack::Frontends) {
-    let done = tokio::task::spawn_blocking(move || conntrack::delete_stale(family, &stale)).await;
-    match done {
+async fn delete_stale_flows(family: Family, stale_frontends: conntrack::Frontends) {
+    let result =
+        tokio::task::spawn_blocking(move || conntrack::delete_stale(family, &stale_frontends))
+            .await;
+    match result {
         Ok(Ok(count)) if count > 0 => tracing::debug!(count, "deleted stale conntrack entries"),
         Ok(Ok(_)) => {}
         Ok(Err(error)) => tracing::warn!(%error, "cannot delete stale conntrack entries"),

@@ -5,7 +5,7 @@ use kontiki_api::cidr::Cidr;
 
 /// Removes duplicates and ranges that are contained in another.
 #[must_use]
-pub fn outermost(mut ranges: Vec<Cidr>) -> Vec<Cidr> {
+pub fn remove_nested(mut ranges: Vec<Cidr>) -> Vec<Cidr> {
     ranges.sort_by_key(|range| (range.network(), range.prefix()));
     let mut kept: Vec<Cidr> = Vec::with_capacity(ranges.len());
     for range in ranges {
@@ -24,16 +24,19 @@ mod tests {
 
     #[test]
     fn nested_and_duplicate_ranges_are_removed() {
-        for (ranges, wanted) in [
+        for (ranges, expected) in [
             ("", ""),
             ("10.1.2.0/24 10.0.0.0/8 10.1.0.0/16 11.0.0.0/8", "10.0.0.0/8 11.0.0.0/8"),
             ("10.1.2.3/16 10.1.0.0/16 10.2.0.0/16", "10.1.0.0/16 10.2.0.0/16"),
             ("fd00:1::/32 fd00::/16 0.0.0.0/0 10.0.0.0/8", "0.0.0.0/0 fd00::/16"),
         ] {
-            let kept = outermost(
+            let kept = remove_nested(
                 ranges.split_whitespace().map(|range| Cidr::parse(range).unwrap()).collect(),
             );
-            assert_eq!(kept.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "), wanted);
+            assert_eq!(
+                kept.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "),
+                expected
+            );
         }
     }
 }

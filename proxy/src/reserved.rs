@@ -8,6 +8,7 @@ pub type Port = (&'static str, u16);
 
 /// Ports, and the addresses at which they are reserved.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[deprecated(note = "Reserved=>ReservedPorts")]
 pub struct Reserved {
     /// The addresses of all Nodes.
     pub nodes: Arc<BTreeSet<IpAddr>>,

@@ -12,18 +12,18 @@ use kontiki_api::cidr::Cidr;
 use crate::{
     affinity,
     base::{
-        ENDPOINTS, INDEX, LOCAL_ENDPOINTS, LOCAL_PORT_ENDPOINTS, PORT_ENDPOINTS, PROTOCOLS,
-        address_type, family_keyword, mark,
+        ENDPOINT_INDEX_FIELD, ENDPOINT_MAPS, LOCAL_ENDPOINT_MAPS, LOCAL_NODE_PORT_ENDPOINT_MAPS,
+        NODE_PORT_ENDPOINT_MAPS, PROTOCOLS, address_type, family_keyword, masquerade_mark_rule,
     },
     conntrack,
     detector::Unreachable,
     endpoints::{self, Endpoints, Family, Target},
-    model::{Meta, Node, Service, ServicePort, Slice},
+    model::{Node, ObjectMeta, Service, ServicePort, Slice},
     ports::{
         self,
         claims::{Port, Scope},
     },
-    ranges::outermost,
+    ranges::remove_nested,
     reserved::Reserved,
     ruleset::{Fragment, Precedence, digest},
 };
@@ -43,7 +43,7 @@ pub struct NodeContext {
     /// Ports that no Service may capture.
     pub reserved: Reserved,
     /// The owners of the ports on the node's addresses.
-    pub ports: ports::Current,
+    pub ports: ports::CurrentLedger,
     /// The nodes whose endpoints get no new connections.
     pub unreachable: Arc<Unreachable>,
 }
@@ -62,10 +62,10 @@ impl NodeContext {
     }
 
     fn serves_load_balancer(&self, service: &Service, port: &ServicePort, address: IpAddr) -> bool {
-        let is_own = self.node_addresses.contains(&address)
-            || self.node.external_addresses().any(|own| own == address);
+        let is_node_address = self.node_addresses.contains(&address)
+            || self.node.external_addresses().any(|external| external == address);
         service.is_granted(port)
-            && (!is_own
+            && (!is_node_address
                 || self.is_owner(service, &port.protocol, port.port, Scope::Address(address)))
     }
 
@@ -78,83 +78,90 @@ impl NodeContext {
 pub fn fragment<'a>(
     service: &Service,
     slices: impl Iterator<Item = &'a Arc<Slice>> + Clone,
-    around: &NodeContext,
+    context: &NodeContext,
     family: Family,
 ) -> Fragment {
     let mut fragment = Fragment::default();
-    if !service.is_ours() {
+    if !service.is_proxied() {
         return fragment;
     }
     // The DNS address is served locally, so no Service may capture it.
-    let is_led =
-        |address: &IpAddr| Family::of(address) == family && Some(*address) != around.dns_address;
-    let addresses: Vec<IpAddr> = service.addresses().into_iter().filter(is_led).collect();
+    let is_routable =
+        |address: &IpAddr| Family::of(address) == family && Some(*address) != context.dns_address;
+    let addresses: Vec<IpAddr> = service.cluster_ips().into_iter().filter(is_routable).collect();
     if addresses.is_empty() {
         return fragment;
     }
-    addresses.iter().for_each(|address| fragment.element("cluster_ips", address.to_string(), None));
+    addresses
+        .iter()
+        .for_each(|address| fragment.add_element("cluster_ips", address.to_string(), None));
     for port in &service.spec.ports {
-        let found = endpoints::of(slices.clone(), port, family, &around.node, &around.unreachable);
-        let mut writer = Writer {
+        let selected =
+            endpoints::select(slices.clone(), port, family, &context.node, &context.unreachable);
+        let mut builder = FragmentBuilder {
             fragment: &mut fragment,
             service,
             port,
             family,
-            context: around,
-            found: &found,
+            context,
+            selected: &selected,
         };
-        addresses.iter().for_each(|address| writer.inside(*address));
+        addresses.iter().for_each(|address| builder.add_cluster_ip(*address));
+        let external = service
+            .spec
+            .external_ips
+            .iter()
+            .filter_map(|text| text.parse().ok())
+            .filter(is_routable);
         let external =
-            service.spec.external_ips.iter().filter_map(|text| text.parse().ok()).filter(is_led);
-        let external =
-            external.filter(|address| around.serves_external_ip(service, port, *address));
-        external.for_each(|address| writer.named(address, Precedence::Named));
+            external.filter(|address| context.serves_external_ip(service, port, *address));
+        external.for_each(|address| builder.add_external_address(address, Precedence::ExternalIp));
         for ingress in &service.status.load_balancer.ingress {
-            let Some(address) = ingress.ip.parse().ok().filter(is_led) else { continue };
-            if around.is_loopback_load_balancer(address) {
-                writer.loopback_load_balancer(address);
+            let Some(address) = ingress.ip.parse().ok().filter(is_routable) else { continue };
+            if context.is_loopback_load_balancer(address) {
+                builder.add_loopback_load_balancer(address);
             } else if ingress.ip_mode == "Proxy"
-                || !around.serves_load_balancer(service, port, address)
+                || !context.serves_load_balancer(service, port, address)
             {
                 continue;
             } else {
-                writer.named(address, Precedence::Balancer);
+                builder.add_external_address(address, Precedence::LoadBalancer);
                 // The cloud provider translates the node's external address to its internal address
                 // before the packet arrives, so add the rules for the internal address too.
-                let internal = around.node_addresses.iter().copied().find(is_led);
+                let internal = context.node_addresses.iter().copied().find(is_routable);
                 let internal = internal
-                    .filter(|internal| around.serves_load_balancer(service, port, *internal));
+                    .filter(|internal| context.serves_load_balancer(service, port, *internal));
                 if let Some(internal) =
-                    internal.filter(|_| around.node.has_external_address(&ingress.ip))
+                    internal.filter(|_| context.node.has_external_address(&ingress.ip))
                 {
-                    writer.named(internal, Precedence::Balancer);
-                    writer.guard(internal);
+                    builder.add_external_address(internal, Precedence::LoadBalancer);
+                    builder.restrict_sources(internal);
                 }
             }
-            writer.guard(address);
+            builder.restrict_sources(address);
         }
         if port.node_port != 0
-            && around.is_owner(service, &port.protocol, port.node_port, Scope::External)
+            && context.is_owner(service, &port.protocol, port.node_port, Scope::External)
         {
-            writer.outside(None);
+            builder.add_external(None);
         }
-        for (address, _) in found.cluster.iter().chain(&found.local) {
-            fragment.element("hairpins", format!("{address} . {address}"), None);
+        for (address, _) in selected.cluster.iter().chain(&selected.local) {
+            fragment.add_element("hairpins", format!("{address} . {address}"), None);
         }
     }
     fragment
 }
 
-struct Writer<'a> {
+struct FragmentBuilder<'a> {
     fragment: &'a mut Fragment,
     service: &'a Service,
     port: &'a ServicePort,
     family: Family,
     context: &'a NodeContext,
-    found: &'a Endpoints,
+    selected: &'a Endpoints,
 }
 
-impl Writer<'_> {
+impl FragmentBuilder<'_> {
     fn protocol(&self) -> String {
         self.port.protocol.to_lowercase()
     }
@@ -169,10 +176,10 @@ impl Writer<'_> {
 
     /// Records the endpoints that existing flows may keep using, regardless of the traffic policy.
     fn record_targets(&mut self, address: Option<IpAddr>) {
-        if let Some(protocol) = conntrack::number(&self.port.protocol) {
-            let number = if address.is_some() { self.port.port } else { self.port.node_port };
-            let endpoints = self.found.serving.iter().copied().collect();
-            self.fragment.targets.insert((protocol, address, number), endpoints);
+        if let Some(protocol) = conntrack::protocol_number(&self.port.protocol) {
+            let port = if address.is_some() { self.port.port } else { self.port.node_port };
+            let endpoints = self.selected.serving.iter().copied().collect();
+            self.fragment.targets.insert((protocol, address, port), endpoints);
         }
     }
 
@@ -181,36 +188,40 @@ impl Writer<'_> {
         self.context.reserved.includes(address, &self.port.protocol, port)
     }
 
-    fn refuse(&mut self, address: Option<IpAddr>, verdict: &str) {
+    fn reject(&mut self, address: Option<IpAddr>, verdict: &str) {
         let map = if address.is_some() { "unanswered" } else { "unanswered_ports" };
-        self.fragment.element(map, self.key(address), Some(verdict.to_owned()));
+        self.fragment.add_element(map, self.key(address), Some(verdict.to_owned()));
     }
 
     fn route(&mut self, address: Option<IpAddr>, chain: &str) {
         let map = if address.is_some() { "services" } else { "node_ports" };
-        self.fragment.element(map, self.key(address), Some(format!("goto {chain}")));
+        self.fragment.add_element(map, self.key(address), Some(format!("goto {chain}")));
     }
 
-    fn chain(&mut self, name: String, rules: Vec<String>) -> String {
+    fn add_chain(&mut self, name: String, rules: Vec<String>) -> String {
         self.fragment.chains.insert(name.clone(), rules);
         name
     }
 
     /// Adds the rules for a ClusterIP.
-    fn inside(&mut self, address: IpAddr) {
-        let local = self.service.spec.internal_traffic_policy == "Local";
-        let found = self.found;
-        let targets = if local { &found.local } else { &found.cluster };
+    fn add_cluster_ip(&mut self, address: IpAddr) {
+        let is_local = self.service.spec.internal_traffic_policy == "Local";
+        let selected = self.selected;
+        let targets = if is_local { &selected.local } else { &selected.cluster };
         self.record_targets(Some(address));
         if targets.is_empty() {
             // Drop instead of rejecting if there are endpoints but the traffic policy excludes
             // them.
-            let verdict = if found.cluster.is_empty() { "goto reject_all" } else { "drop" };
+            let verdict = if selected.cluster.is_empty() { "goto reject_all" } else { "drop" };
             // Still claim the address, so that another Service cannot capture its traffic.
-            self.fragment.element("services", self.key(Some(address)), Some("return".to_owned()));
-            return self.refuse(Some(address), verdict);
+            self.fragment.add_element(
+                "services",
+                self.key(Some(address)),
+                Some("return".to_owned()),
+            );
+            return self.reject(Some(address), verdict);
         }
-        let chain = self.pick(Some(address), targets, local);
+        let chain = self.add_balancing_chain(Some(address), targets, is_local);
         self.route(Some(address), &chain);
     }
 
@@ -218,121 +229,132 @@ impl Writer<'_> {
     /// regardless of `ipMode`, because pods cannot reach the host's loopback directly. All clients
     /// are inside the cluster, so they may use every endpoint, and their source address is
     /// preserved for NetworkPolicies.
-    fn loopback_load_balancer(&mut self, address: IpAddr) {
-        let found = self.found;
-        if !found.cluster.is_empty() {
-            self.fragment.rights.insert(address.to_string(), Precedence::Balancer);
+    fn add_loopback_load_balancer(&mut self, address: IpAddr) {
+        let selected = self.selected;
+        if !selected.cluster.is_empty() {
+            self.fragment.precedences.insert(address.to_string(), Precedence::LoadBalancer);
             self.record_targets(Some(address));
-            let chain = self.pick(Some(address), &found.cluster, false);
+            let chain = self.add_balancing_chain(Some(address), &selected.cluster, false);
             self.route(Some(address), &chain);
         }
     }
 
     /// Adds the rules for an external or load balancer IP, which other Services may also claim.
-    fn named(&mut self, address: IpAddr, right: Precedence) {
-        if !self.service.addresses().contains(&address) {
-            self.fragment.rights.insert(address.to_string(), right);
+    fn add_external_address(&mut self, address: IpAddr, precedence: Precedence) {
+        if !self.service.cluster_ips().contains(&address) {
+            self.fragment.precedences.insert(address.to_string(), precedence);
         }
-        self.outside(Some(address));
+        self.add_external(Some(address));
     }
 
     /// Adds the rules for external traffic to an address, or to the node port if `address` is
     /// `None`.
-    fn outside(&mut self, address: Option<IpAddr>) {
+    fn add_external(&mut self, address: Option<IpAddr>) {
         if self.is_reserved(address) {
             return;
         }
-        let local = self.service.spec.external_traffic_policy == "Local";
-        let found = self.found;
-        if found.cluster.is_empty() && (!local || found.local.is_empty()) {
+        let is_local = self.service.spec.external_traffic_policy == "Local";
+        let selected = self.selected;
+        if selected.cluster.is_empty() && (!is_local || selected.local.is_empty()) {
             // Leave the address and its conntrack entries to any other Service that claims it.
-            return self.refuse(address, "goto reject_all");
+            return self.reject(address, "goto reject_all");
         }
         self.record_targets(address);
-        let everywhere = self.pick(address, &found.cluster, false);
-        if !local {
+        let cluster_chain = self.add_balancing_chain(address, &selected.cluster, false);
+        if !is_local {
             // Masquerade, so that replies to an external client return through this node.
-            let name = format!("outside-{everywhere}");
-            let chain = self.chain(name, vec![mark(), format!("goto {everywhere}")]);
+            let name = format!("outside-{cluster_chain}");
+            let chain =
+                self.add_chain(name, vec![masquerade_mark_rule(), format!("goto {cluster_chain}")]);
             return self.route(address, &chain);
         }
         let ip = family_keyword(self.family);
         // Traffic from pods and from the node itself can use every endpoint, despite
         // `externalTrafficPolicy: Local`.
         let mut rules = Vec::new();
-        let pods = self.family.network_in(&self.context.pod_cidr);
-        if !pods.is_empty() {
-            rules.push(format!("{ip} saddr {pods} goto {everywhere}"));
+        let pod_cidr = self.family.find_cidr(&self.context.pod_cidr);
+        if !pod_cidr.is_empty() {
+            rules.push(format!("{ip} saddr {pod_cidr} goto {cluster_chain}"));
         }
-        rules.push(format!("fib saddr type local {}", mark()));
-        rules.push(format!("fib saddr type local goto {everywhere}"));
-        let here = if found.local.is_empty() {
+        rules.push(format!("fib saddr type local {}", masquerade_mark_rule()));
+        rules.push(format!("fib saddr type local goto {cluster_chain}"));
+        let local_chain = if selected.local.is_empty() {
             rules.push("drop".to_owned());
             "none".to_owned()
         } else {
-            let here = self.pick(address, &found.local, true);
-            rules.push(format!("goto {here}"));
-            here
+            let local_chain = self.add_balancing_chain(address, &selected.local, true);
+            rules.push(format!("goto {local_chain}"));
+            local_chain
         };
-        let chain = self.chain(format!("outside-{everywhere}-{here}"), rules);
+        let chain = self.add_chain(format!("outside-{cluster_chain}-{local_chain}"), rules);
         self.route(address, &chain);
     }
 
     /// Adds a chain that picks one of `targets`, and returns its name.
-    fn pick(&mut self, address: Option<IpAddr>, targets: &[Target], local: bool) -> String {
-        if let Some(seconds) = self.service.affinity() {
-            return self.pick_with_affinity(targets, local, seconds);
+    fn add_balancing_chain(
+        &mut self,
+        address: Option<IpAddr>,
+        targets: &[Target],
+        is_local: bool,
+    ) -> String {
+        if let Some(seconds) = self.service.affinity_seconds() {
+            return self.add_affinity_chains(targets, is_local, seconds);
         }
         let protocol = self.protocol();
-        let (maps, prefix) = match (address.is_some(), local) {
-            (true, false) => (&ENDPOINTS, "pick"),
-            (true, true) => (&LOCAL_ENDPOINTS, "pick-local"),
-            (false, false) => (&PORT_ENDPOINTS, "port"),
-            (false, true) => (&LOCAL_PORT_ENDPOINTS, "port-local"),
+        let (maps, prefix) = match (address.is_some(), is_local) {
+            (true, false) => (&ENDPOINT_MAPS, "pick"),
+            (true, true) => (&LOCAL_ENDPOINT_MAPS, "pick-local"),
+            (false, false) => (&NODE_PORT_ENDPOINT_MAPS, "port"),
+            (false, true) => (&LOCAL_NODE_PORT_ENDPOINT_MAPS, "port-local"),
         };
-        let map = maps[PROTOCOLS.iter().position(|known| *known == protocol).unwrap_or(0)];
+        let map = maps[PROTOCOLS.iter().position(|name| *name == protocol).unwrap_or(0)];
         let key = self.key(address);
-        for (index, (target, number)) in targets.iter().enumerate() {
-            self.fragment.element(
+        for (index, (target, target_port)) in targets.iter().enumerate() {
+            self.fragment.add_element(
                 map,
                 format!("{key} . {index}"),
-                Some(format!("{target} . {number}")),
+                Some(format!("{target} . {target_port}")),
             );
         }
         let ip = family_keyword(self.family);
-        let what = if address.is_some() { format!("{ip} daddr . ") } else { String::new() };
-        let choose = format!("{INDEX} set numgen random mod {}", targets.len());
+        let address_key = if address.is_some() { format!("{ip} daddr . ") } else { String::new() };
+        let set_random_index =
+            format!("{ENDPOINT_INDEX_FIELD} set numgen random mod {}", targets.len());
         let rule = format!(
-            "meta l4proto {protocol} {choose} dnat {ip} to {what}meta l4proto . th dport . \
-             {INDEX} map @{map}"
+            "meta l4proto {protocol} {set_random_index} dnat {ip} to {address_key}meta l4proto . \
+             th dport . {ENDPOINT_INDEX_FIELD} map @{map}"
         );
-        self.chain(format!("{prefix}-{protocol}-{}", targets.len()), vec![rule])
+        self.add_chain(format!("{prefix}-{protocol}-{}", targets.len()), vec![rule])
     }
 
     /// Sends a returning client to its previous endpoint. Each endpoint records its clients in its
     /// own set, which is deleted with the endpoint.
-    fn pick_with_affinity(&mut self, targets: &[Target], local: bool, seconds: u32) -> String {
-        let Meta { name, namespace, .. } = &self.service.metadata;
-        let own = format!("{namespace}/{name}:{}/{}", self.port.name, self.port.protocol);
+    fn add_affinity_chains(&mut self, targets: &[Target], is_local: bool, seconds: u32) -> String {
+        let ObjectMeta { name, namespace, .. } = &self.service.metadata;
+        let service_port_name =
+            format!("{namespace}/{name}:{}/{}", self.port.name, self.port.protocol);
         let ip = family_keyword(self.family);
         let mut rules = Vec::new();
         let mut choices = Vec::new();
-        for (index, (target, number)) in targets.iter().enumerate() {
-            let id = digest(&format!("{own}>{target}:{number}"));
-            let set = format!("{}{id}", affinity::PREFIX);
+        for (index, (target, target_port)) in targets.iter().enumerate() {
+            let id = digest(&format!("{service_port_name}>{target}:{target_port}"));
+            let set = format!("{}{id}", affinity::SET_PREFIX);
             let chain = format!("endpoint-{id}");
-            let definition =
+            let declaration =
                 format!("type {}; size 65535; flags dynamic,timeout;", address_type(self.family));
-            self.fragment.sets.insert(set.clone(), definition);
-            let to = if self.family == Family::V4 {
-                format!("{target}:{number}")
+            self.fragment.sets.insert(set.clone(), declaration);
+            let destination = if self.family == Family::V4 {
+                format!("{target}:{target_port}")
             } else {
-                format!("[{target}]:{number}")
+                format!("[{target}]:{target_port}")
             };
-            let remember = format!("update @{set} {{ {ip} saddr timeout {seconds}s }}");
-            self.chain(
+            let record_client = format!("update @{set} {{ {ip} saddr timeout {seconds}s }}");
+            self.add_chain(
                 chain.clone(),
-                vec![remember, format!("meta l4proto {} dnat to {to}", self.protocol())],
+                vec![
+                    record_client,
+                    format!("meta l4proto {} dnat to {destination}", self.protocol()),
+                ],
             );
             rules.push(format!("{ip} saddr @{set} goto {chain}"));
             choices.push(format!("{index} : goto {chain}"));
@@ -342,20 +364,20 @@ impl Writer<'_> {
             targets.len(),
             choices.join(", ")
         ));
-        let prefix = if local { "local" } else { "service" };
-        self.chain(format!("{prefix}-{}", digest(&own)), rules)
+        let prefix = if is_local { "local" } else { "service" };
+        self.add_chain(format!("{prefix}-{}", digest(&service_port_name)), rules)
     }
 
     /// Enforces `loadBalancerSourceRanges` on an address.
-    fn guard(&mut self, address: IpAddr) {
-        let of_family = |range: &Cidr| range.is_v6() == (self.family == Family::V6);
+    fn restrict_sources(&mut self, address: IpAddr) {
+        let is_same_family = |range: &Cidr| range.is_v6() == (self.family == Family::V6);
         let ranges = self
             .service
             .spec
             .load_balancer_source_ranges
             .iter()
             .filter_map(|range| Cidr::parse(range.trim()));
-        let mut ranges: Vec<Cidr> = ranges.filter(of_family).collect();
+        let mut ranges: Vec<Cidr> = ranges.filter(is_same_family).collect();
         if self.is_reserved(Some(address))
             || ranges.is_empty()
             || ranges.iter().any(|range| range.prefix() == 0)
@@ -369,19 +391,19 @@ impl Writer<'_> {
             .context
             .node_addresses
             .iter()
-            .any(|own| ranges.iter().any(|range| range.place(*own).is_some()))
+            .any(|node_address| ranges.iter().any(|range| range.place(*node_address).is_some()))
         {
             ranges.extend(Cidr::parse(&format!(
                 "{address}/{}",
                 if address.is_ipv4() { 32 } else { 128 }
             )));
         }
-        let ranges: Vec<String> = outermost(ranges).iter().map(ToString::to_string).collect();
+        let ranges: Vec<String> = remove_nested(ranges).iter().map(ToString::to_string).collect();
         let rule =
             format!("{} saddr != {{ {} }} drop", family_keyword(self.family), ranges.join(", "));
-        let chain = self.chain(format!("guard-{}", digest(&rule)), vec![rule]);
+        let chain = self.add_chain(format!("guard-{}", digest(&rule)), vec![rule]);
         let key = self.key(Some(address));
-        self.fragment.element("guarded", key, Some(format!("goto {chain}")));
+        self.fragment.add_element("guarded", key, Some(format!("goto {chain}")));
     }
 }
 

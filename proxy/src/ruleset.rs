@@ -31,11 +31,11 @@ pub type Element = (Cow<'static, str>, String);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Precedence {
     /// The address is allocated to the Service, as a ClusterIP is.
-    Own,
+    ClusterIp,
     /// The address is in the Service's load balancer status.
-    Balancer,
+    LoadBalancer,
     /// The address is listed in `externalIPs`.
-    Named,
+    ExternalIp,
 }
 
 /// The nftables objects of one Service or pod.
@@ -48,8 +48,8 @@ pub struct Fragment {
     pub sets: BTreeMap<String, String>,
     /// Map elements with their values, and set elements with `None`.
     pub elements: BTreeMap<Element, Option<String>>,
-    /// Precedence of the claim on each address that starts an element key. Defaults to `Own`.
-    pub rights: BTreeMap<String, Precedence>,
+    /// Precedence of the claim on each address that starts an element key. Defaults to `ClusterIp`.
+    pub precedences: BTreeMap<String, Precedence>,
     /// The endpoints that existing flows may keep using. This generates no rules; a change triggers
     /// conntrack cleanup.
     pub targets: Frontends,
@@ -57,7 +57,7 @@ pub struct Fragment {
 
 impl Fragment {
     /// Adds a map element, or a set element if `value` is `None`.
-    pub fn element(
+    pub fn add_element(
         &mut self,
         set: impl Into<Cow<'static, str>>,
         key: String,
@@ -74,19 +74,19 @@ impl Fragment {
     /// Returns the precedence and value of this fragment's claim on an element.
     fn claim_on(&self, element: &Element) -> Option<(Precedence, &Option<String>)> {
         let value = self.elements.get(element)?;
-        Some((self.precedence_of(element.1.split(' ').next().unwrap_or_default()), value))
+        Some((self.address_precedence(element.1.split(' ').next().unwrap_or_default()), value))
     }
 
-    fn precedence_of(&self, address: &str) -> Precedence {
-        self.rights.get(address).copied().unwrap_or(Precedence::Own)
+    fn address_precedence(&self, address: &str) -> Precedence {
+        self.precedences.get(address).copied().unwrap_or(Precedence::ClusterIp)
     }
 
     /// Returns each frontend with the precedence of the claim on it.
     fn claims(&self) -> impl Iterator<Item = (&Frontend, Precedence)> {
-        let right = |address: &IpAddr| self.precedence_of(&address.to_string());
-        self.targets
-            .keys()
-            .map(move |frontend| (frontend, frontend.1.as_ref().map_or(Precedence::Own, right)))
+        let precedence = |address: &IpAddr| self.address_precedence(&address.to_string());
+        self.targets.keys().map(move |frontend| {
+            (frontend, frontend.1.as_ref().map_or(Precedence::ClusterIp, precedence))
+        })
     }
 }
 
@@ -97,9 +97,9 @@ pub fn digest(text: &str) -> String {
     hex::encode(&Sha256::digest(text)[..16])
 }
 
-struct Shared {
+struct SharedChain {
     body: Vec<String>,
-    users: usize,
+    references: usize,
 }
 
 /// The tracked contents of one nftables table.
@@ -107,7 +107,7 @@ pub struct State {
     /// The nftables family and table name.
     table: String,
     fragments: HashMap<Key, Fragment>,
-    chains: HashMap<String, Shared>,
+    chains: HashMap<String, SharedChain>,
     sets: HashMap<String, usize>,
     /// All claims on elements, sorted so that each element's strongest claim comes first. The map
     /// is flat because most elements have only one claim, and a nested `BTreeMap` would cost a
@@ -162,17 +162,18 @@ impl State {
     /// frontends are omitted.
     #[must_use]
     pub fn targets(&self, frontends: &BTreeSet<Frontend>) -> Frontends {
-        let of = |frontend: &Frontend| {
+        let targets_for = |frontend: &Frontend| {
             let strongest =
-                self.frontends.range((*frontend, Precedence::Own, Key::default())..).next();
+                self.frontends.range((*frontend, Precedence::ClusterIp, Key::default())..).next();
             let (_, _, owner) = strongest.filter(|(claimed, ..)| claimed == frontend)?;
             Some((*frontend, self.fragments.get(owner)?.targets.get(frontend)?.clone()))
         };
-        frontends.iter().filter_map(of).collect()
+        frontends.iter().filter_map(targets_for).collect()
     }
 
     /// Applies changes and returns the nftables script for them, which may be empty. An empty
     /// fragment removes its key.
+    #[deprecated(note = "change=>update")]
     pub fn change(&mut self, changes: Vec<(Key, Fragment)>) -> String {
         let mut script = Script::new(&self.table);
         let mut chains = BTreeSet::new();
@@ -181,57 +182,59 @@ impl State {
         for (key, fragment) in changes {
             let before = self.fragments.remove(&key).unwrap_or_default();
             if before == fragment {
-                self.keep(key, fragment);
+                self.store_fragment(key, fragment);
                 continue;
             }
-            self.count_chains(&before, &fragment, &mut chains, &mut script);
+            self.update_chain_references(&before, &fragment, &mut chains, &mut script);
             for set in fragment.sets.keys().filter(|set| !before.sets.contains_key(*set)) {
                 *self.sets.entry(set.clone()).or_default() += 1;
-                script.set(set, &fragment.sets[set]);
+                script.add_set(set, &fragment.sets[set]);
             }
             for set in before.sets.keys().filter(|set| !fragment.sets.contains_key(*set)) {
-                if let Some(users) = self.sets.get_mut(set) {
-                    *users -= 1;
+                if let Some(references) = self.sets.get_mut(set) {
+                    *references -= 1;
                 }
                 sets.insert(set.clone());
             }
-            self.claim(&key, &before, &fragment, &mut touched);
-            self.claim_frontends(&key, &before, &fragment);
-            self.keep(key, fragment);
+            self.update_element_claims(&key, &before, &fragment, &mut touched);
+            self.update_frontend_claims(&key, &before, &fragment);
+            self.store_fragment(key, fragment);
         }
         for (element, before) in touched {
             let after = self.strongest_claim(&element).cloned();
-            script.element(element, before, after);
+            script.update_element(element, before, after);
         }
         for name in chains {
-            if self.chains.get(&name).is_some_and(|chain| chain.users == 0) {
+            if self.chains.get(&name).is_some_and(|chain| chain.references == 0) {
                 self.chains.remove(&name);
-                script.drop_chain(&name);
+                script.delete_chain(&name);
             }
         }
         for name in sets {
             if self.sets.get(&name) == Some(&0) {
                 self.sets.remove(&name);
-                script.drop_set(&name);
+                script.delete_set(&name);
             }
         }
-        script.text()
+        script.into_text()
     }
 
     /// The value of the strongest claim on an element; `None` if it is unclaimed.
     fn strongest_claim(&self, element: &Element) -> Option<&Option<String>> {
-        let ((claimed, ..), value) =
-            self.elements.range((element.clone(), Precedence::Own, Key::default())..).next()?;
+        let ((claimed, ..), value) = self
+            .elements
+            .range((element.clone(), Precedence::ClusterIp, Key::default())..)
+            .next()?;
         (claimed == element).then_some(value)
     }
 
-    fn keep(&mut self, key: Key, fragment: Fragment) {
+    fn store_fragment(&mut self, key: Key, fragment: Fragment) {
         if !fragment.is_empty() {
             self.fragments.insert(key, fragment);
         }
     }
 
-    fn count_chains(
+    fn update_chain_references(
         &mut self,
         before: &Fragment,
         after: &Fragment,
@@ -241,17 +244,17 @@ impl State {
         for (name, body) in &after.chains {
             let chain = self.chains.entry(name.clone()).or_insert_with(|| {
                 script.add_chain(name);
-                Shared { body: Vec::new(), users: 0 }
+                SharedChain { body: Vec::new(), references: 0 }
             });
-            chain.users += usize::from(!before.chains.contains_key(name));
+            chain.references += usize::from(!before.chains.contains_key(name));
             if chain.body != *body {
-                script.rules(name, !chain.body.is_empty(), body);
+                script.add_rules(name, !chain.body.is_empty(), body);
                 chain.body.clone_from(body);
             }
         }
         for name in before.chains.keys().filter(|name| !after.chains.contains_key(*name)) {
             if let Some(chain) = self.chains.get_mut(name) {
-                chain.users -= 1;
+                chain.references -= 1;
             }
             unused.insert(name.clone());
         }
@@ -259,7 +262,7 @@ impl State {
 
     /// Updates a fragment's claims, and records in `touched` the previous effective value of each
     /// changed element.
-    fn claim(
+    fn update_element_claims(
         &mut self,
         key: &Key,
         before: &Fragment,
@@ -277,44 +280,45 @@ impl State {
             touched
                 .entry(element.clone())
                 .or_insert_with(|| self.strongest_claim(element).cloned());
-            if let Some((right, _)) = before.claim_on(element) {
-                self.elements.remove(&(element.clone(), right, key.clone()));
+            if let Some((precedence, _)) = before.claim_on(element) {
+                self.elements.remove(&(element.clone(), precedence, key.clone()));
             }
-            if let Some((right, value)) = after.claim_on(element) {
-                self.elements.insert((element.clone(), right, key.clone()), value.clone());
+            if let Some((precedence, value)) = after.claim_on(element) {
+                self.elements.insert((element.clone(), precedence, key.clone()), value.clone());
             }
         }
     }
 
-    fn claim_frontends(&mut self, key: &Key, before: &Fragment, after: &Fragment) {
-        for (frontend, right) in before.claims() {
-            self.frontends.remove(&(*frontend, right, key.clone()));
+    fn update_frontend_claims(&mut self, key: &Key, before: &Fragment, after: &Fragment) {
+        for (frontend, precedence) in before.claims() {
+            self.frontends.remove(&(*frontend, precedence, key.clone()));
         }
-        self.frontends
-            .extend(after.claims().map(|(frontend, right)| (*frontend, right, key.clone())));
+        self.frontends.extend(
+            after.claims().map(|(frontend, precedence)| (*frontend, precedence, key.clone())),
+        );
     }
 
     /// Returns a script that recreates the table from scratch: `base` and all tracked contents.
     #[must_use]
-    pub fn whole(&self, base: &str) -> String {
+    pub fn rebuild_script(&self, base: &str) -> String {
         let table = &self.table;
         let mut script = Script::new(table);
         for (name, chain) in &self.chains {
             script.add_chain(name);
-            script.rules(name, false, &chain.body);
+            script.add_rules(name, false, &chain.body);
         }
-        for (name, definition) in self.fragments.values().flat_map(|fragment| &fragment.sets) {
-            script.set(name, definition);
+        for (name, declaration) in self.fragments.values().flat_map(|fragment| &fragment.sets) {
+            script.add_set(name, declaration);
         }
         let mut previous = None;
         for ((element, ..), value) in &self.elements {
             if previous.replace(element) != Some(element) {
-                script.element(element.clone(), None, Some(value.clone()));
+                script.update_element(element.clone(), None, Some(value.clone()));
             }
         }
         format!(
             "add table {table}\ndelete table {table}\ntable {table} {{\n{base}}}\n{}",
-            script.text()
+            script.into_text()
         )
     }
 }
@@ -392,22 +396,22 @@ mod tests {
     #[test]
     fn address_conflicts_are_resolved_by_precedence_then_by_name() {
         let mut state = State::new("ip kontiki");
-        let named = |right| Fragment {
-            rights: BTreeMap::from([("10.0.0.1".to_owned(), right)]),
+        let with_precedence = |precedence| Fragment {
+            precedences: BTreeMap::from([("10.0.0.1".to_owned(), precedence)]),
             ..fragment("a", "accept")
         };
-        state.change(vec![(key("a"), named(Precedence::Named))]);
+        state.change(vec![(key("a"), with_precedence(Precedence::ExternalIp))]);
         let change = |before: &str, after: &str| {
             let element = |verb, chain| {
                 format!("{verb} element services {{ 10.0.0.1 . tcp . 80 : goto {chain} }}")
             };
             [element("delete", before), element("add", after)]
         };
-        let has = |script: &str, wanted: [String; 2]| {
-            wanted.iter().all(|line| lines(script).contains(line))
+        let has = |script: &str, expected: [String; 2]| {
+            expected.iter().all(|line| lines(script).contains(line))
         };
         assert!(has(&state.change(vec![(key("z"), fragment("z", "accept"))]), change("a", "z")));
-        assert_eq!(state.change(vec![(key("a"), named(Precedence::Balancer))]), "");
+        assert_eq!(state.change(vec![(key("a"), with_precedence(Precedence::LoadBalancer))]), "");
         assert!(has(&state.change(vec![(key("a"), fragment("a", "accept"))]), change("z", "a")));
         assert!(has(&state.change(vec![(key("a"), Fragment::default())]), change("a", "z")));
         state.change(vec![(key("z"), Fragment::default())]);
@@ -422,38 +426,38 @@ mod tests {
     }
 
     impl Kernel {
-        fn leads_to(&self, chain: &str) -> bool {
+        fn is_referenced(&self, chain: &str) -> bool {
             self.elements.values().any(|value| value == &format!("goto {chain}"))
         }
 
         fn run(&mut self, script: &str) {
             for line in lines(script) {
-                let words: Vec<&str> = line.split(' ').collect();
-                let inside = || {
+                let tokens: Vec<&str> = line.split(' ').collect();
+                let elements = || {
                     line[line.find('{').unwrap_or(0)..]
                         .trim_matches(['{', '}', ' '])
                         .split(", ")
                         .map(str::to_owned)
                 };
-                match words[..2] {
+                match tokens[..2] {
                     ["add", "chain"] => assert!(
-                        self.chains.insert(words[2].to_owned(), Vec::new()).is_none(),
+                        self.chains.insert(tokens[2].to_owned(), Vec::new()).is_none(),
                         "{line}"
                     ),
                     ["add", "rule"] => self
                         .chains
-                        .entry(words[2].to_owned())
+                        .entry(tokens[2].to_owned())
                         .or_default()
-                        .push(words[3..].join(" ")),
+                        .push(tokens[3..].join(" ")),
                     ["flush", "chain"] => {
-                        self.chains.entry(words[2].to_owned()).or_default().clear()
+                        self.chains.entry(tokens[2].to_owned()).or_default().clear()
                     }
                     ["delete", "chain"] => {
-                        assert!(!self.leads_to(words[2]), "{line}: in use");
-                        assert!(self.chains.remove(words[2]).is_some(), "{line}");
+                        assert!(!self.is_referenced(tokens[2]), "{line}: in use");
+                        assert!(self.chains.remove(tokens[2]).is_some(), "{line}");
                     }
                     ["add", "element"] => {
-                        for element in inside() {
+                        for element in elements() {
                             let (key, value) = element.split_once(" : ").unwrap_or((&element, ""));
                             assert!(
                                 value
@@ -463,18 +467,18 @@ mod tests {
                             );
                             assert!(
                                 self.elements
-                                    .insert(format!("{} {key}", words[2]), value.to_owned())
+                                    .insert(format!("{} {key}", tokens[2]), value.to_owned())
                                     .is_none(),
                                 "{line}"
                             );
                         }
                     }
                     ["delete", "element"] => {
-                        for element in inside() {
+                        for element in elements() {
                             let key =
                                 element.split_once(" : ").map_or(element.as_str(), |(key, _)| key);
                             assert!(
-                                self.elements.remove(&format!("{} {key}", words[2])).is_some(),
+                                self.elements.remove(&format!("{} {key}", tokens[2])).is_some(),
                                 "{line}"
                             );
                         }
@@ -498,15 +502,15 @@ mod tests {
                 let mut fragment = Fragment::default();
                 for element in elements {
                     fragment.chains.insert(chain.clone(), vec![format!("rule of {chain}")]);
-                    fragment.element("services", element.to_string(), Some(format!("goto {chain}")));
+                    fragment.add_element("services", element.to_string(), Some(format!("goto {chain}")));
                 }
                 kernel.run(&state.change(vec![(key(&service.to_string()), fragment)]));
             }
-            let whole = state.whole("");
-            let fresh = whole.split_once("}\n").map_or("", |(_, fresh)| fresh);
-            let mut from_nothing = Kernel::default();
-            from_nothing.run(fresh);
-            prop_assert_eq!(kernel, from_nothing);
+            let script = state.rebuild_script("");
+            let fresh = script.split_once("}\n").map_or("", |(_, fresh)| fresh);
+            let mut rebuilt = Kernel::default();
+            rebuilt.run(fresh);
+            prop_assert_eq!(kernel, rebuilt);
         }
     }
 }

@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::http::{self, Answer};
+use crate::http::{self, HttpResponse};
 
 /// Port of the health checks, on every address.
 const HEALTH_PORT: u16 = 10256;
@@ -37,22 +37,23 @@ struct State {
     /// Whether the node is eligible for load balancer traffic. False until the Node is observed.
     is_eligible: bool,
     /// When the oldest unsynced change was queued.
-    pending: Option<Timestamp>,
+    pending_since: Option<Timestamp>,
     /// Time of the last successful sync.
-    updated: Option<Timestamp>,
+    last_updated: Option<Timestamp>,
 }
 
 impl State {
     /// Whether no change has been pending for `SYNC_TIMEOUT` or longer.
-    fn keeps_up(&self, now: Timestamp) -> bool {
-        self.pending.is_none_or(|since| now.duration_since(since).unsigned_abs() < SYNC_TIMEOUT)
+    fn is_up_to_date(&self, now: Timestamp) -> bool {
+        self.pending_since
+            .is_none_or(|since| now.duration_since(since).unsigned_abs() < SYNC_TIMEOUT)
     }
 }
 
 /// The proxy's health state and sync metrics.
 pub struct Status {
     state: Mutex<State>,
-    seconds: Histogram,
+    sync_duration: Histogram,
     last_queued: Gauge,
     last_synced: Gauge,
     failures: Counter,
@@ -64,7 +65,7 @@ impl Default for Status {
         let last_synced = Gauge::default();
         Self {
             state: Mutex::default(),
-            seconds: doubling(0.001, 15),
+            sync_duration: doubling(0.001, 15),
             last_queued,
             last_synced,
             failures: Counter::default(),
@@ -74,18 +75,19 @@ impl Default for Status {
 
 impl Status {
     /// Records that a change is waiting to be synced.
-    pub fn queued(&self, now: Timestamp) {
-        self.state.lock().pending.get_or_insert(now);
+    pub fn record_queued(&self, now: Timestamp) {
+        self.state.lock().pending_since.get_or_insert(now);
         self.last_queued.set(now.as_second());
     }
 
-    /// Records a sync attempt. `is_done` is true if it succeeded.
-    pub fn synced(&self, is_done: bool, now: Timestamp, took: Duration) {
-        if is_done {
+    /// Records a sync attempt.
+    pub fn record_sync(&self, has_succeeded: bool, now: Timestamp, duration: Duration) {
+        if has_succeeded {
             let mut state = self.state.lock();
-            (state.pending, state.updated) = (None, Some(now));
+            state.pending_since = None;
+            state.last_updated = Some(now);
             self.last_synced.set(now.as_second());
-            self.seconds.observe(took.as_secs_f64());
+            self.sync_duration.observe(duration.as_secs_f64());
         } else {
             self.failures.inc();
         }
@@ -93,8 +95,8 @@ impl Status {
 
     /// Whether the rules are in sync, or less than a minute behind.
     #[must_use]
-    pub fn keeps_up(&self, now: Timestamp) -> bool {
-        self.state.lock().keeps_up(now)
+    pub fn is_up_to_date(&self, now: Timestamp) -> bool {
+        self.state.lock().is_up_to_date(now)
     }
 
     /// Sets whether the node is eligible for new load balancer traffic.
@@ -107,7 +109,7 @@ impl Status {
         registry.register(
             "sync_proxy_rules_duration_seconds",
             "Latency of rule syncs in seconds",
-            self.seconds.clone(),
+            self.sync_duration.clone(),
         );
         let queued = self.last_queued.clone();
         registry.register(
@@ -131,18 +133,18 @@ impl Status {
 }
 
 /// Builds the `/healthz` or `/livez` response. `/livez` ignores the node's eligibility.
-fn health(state: State, path: &str, now: Timestamp) -> Answer {
-    let is_live = state.keeps_up(now);
+fn health_response(state: State, path: &str, now: Timestamp) -> HttpResponse {
+    let is_live = state.is_up_to_date(now);
     let is_healthy = is_live && (path == "/livez" || state.is_eligible);
-    let updated = state.updated.map_or(Value::Null, |at| json!(at.to_string()));
-    let one = json!({ "lastUpdated": updated, "healthy": is_live });
+    let last_updated = state.last_updated.map_or(Value::Null, |at| json!(at.to_string()));
+    let family_status = json!({ "lastUpdated": last_updated, "healthy": is_live });
     // A healthy proxy reports the current time as its last update.
-    let last = if is_healthy { json!(now.to_string()) } else { updated };
+    let reported_update = if is_healthy { json!(now.to_string()) } else { last_updated };
     let mut body = json!({
-        "lastUpdated": last,
+        "lastUpdated": reported_update,
         "currentTime": now.to_string(),
         "healthy": is_live,
-        "status": { "IPv4": one },
+        "status": { "IPv4": family_status },
     });
     if path != "/livez" {
         body["nodeEligible"] = json!(state.is_eligible);
@@ -151,14 +153,14 @@ fn health(state: State, path: &str, now: Timestamp) -> Answer {
     response(code, "application/json", body.to_string())
 }
 
-fn response(code: StatusCode, media: &'static str, text: String) -> Answer {
-    let mut answer = Response::new(Full::new(Bytes::from(text)));
-    *answer.status_mut() = code;
-    answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(media));
-    answer
+fn response(code: StatusCode, content_type: &'static str, text: String) -> HttpResponse {
+    let mut response = Response::new(Full::new(Bytes::from(text)));
+    *response.status_mut() = code;
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
         .headers_mut()
         .insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    answer
+    response
 }
 
 /// Serves health checks on `address` and metrics on localhost until `cancel` fires. If a port is in
@@ -167,21 +169,21 @@ pub async fn serve(address: IpAddr, status: &Arc<Status>, cancel: &CancellationT
     let shared = Arc::clone(status);
     let registry = status.registry();
     let on_health = move |path: &str| match path {
-        "/healthz" | "/livez" => health(*shared.state.lock(), path, Timestamp::now()),
+        "/healthz" | "/livez" => health_response(*shared.state.lock(), path, Timestamp::now()),
         _ => response(StatusCode::NOT_FOUND, "text/plain", String::new()),
     };
-    let on_stats = move |path: &str| match path {
+    let on_metrics = move |path: &str| match path {
         "/healthz" => response(StatusCode::OK, "text/plain", "ok".to_owned()),
         "/proxyMode" => response(StatusCode::OK, "text/plain", "nftables".to_owned()),
         path => http::metrics(path, &registry),
     };
-    open((address, HEALTH_PORT).into(), on_health, cancel).await;
-    open((Ipv4Addr::LOCALHOST, METRICS_PORT).into(), on_stats, cancel).await;
+    bind_and_serve((address, HEALTH_PORT).into(), on_health, cancel).await;
+    bind_and_serve((Ipv4Addr::LOCALHOST, METRICS_PORT).into(), on_metrics, cancel).await;
 }
 
 /// Serves the kubelet's `/healthz` liveness endpoint on localhost, as in Kubernetes.
 pub async fn serve_health(port: u16, cancel: CancellationToken) {
-    let answer = |path: &str| match path {
+    let handler = |path: &str| match path {
         "/healthz" | "/healthz/ping" | "/healthz/syncloop" => {
             response(StatusCode::OK, "text/plain; charset=utf-8", "ok".to_owned())
         }
@@ -191,16 +193,16 @@ pub async fn serve_health(port: u16, cancel: CancellationToken) {
             "404 page not found\n".to_owned(),
         ),
     };
-    open((Ipv4Addr::LOCALHOST, port).into(), answer, &cancel).await;
+    bind_and_serve((Ipv4Addr::LOCALHOST, port).into(), handler, &cancel).await;
 }
 
-async fn open(
+async fn bind_and_serve(
     address: SocketAddr,
-    answer: impl Fn(&str) -> Answer + Send + Sync + 'static,
+    handler: impl Fn(&str) -> HttpResponse + Send + Sync + 'static,
     cancel: &CancellationToken,
 ) {
     match TcpListener::bind(address).await {
-        Ok(listener) => drop(tokio::spawn(http::serve(listener, answer, cancel.clone()))),
+        Ok(listener) => drop(tokio::spawn(http::serve(listener, handler, cancel.clone()))),
         Err(error) => {
             tracing::warn!(%address, %error, "cannot serve the proxy's health or metrics endpoint")
         }
@@ -213,27 +215,27 @@ mod tests {
 
     fn codes(status: &Status, now: Timestamp) -> [u16; 2] {
         let state = *status.state.lock();
-        ["/healthz", "/livez"].map(|path| health(state, path, now).status().as_u16())
+        ["/healthz", "/livez"].map(|path| health_response(state, path, now).status().as_u16())
     }
 
     #[test]
     fn healthz_requires_an_eligible_node_and_recently_synced_rules() {
         let status = Status::default();
-        let begin = Timestamp::UNIX_EPOCH;
-        let after = |seconds| begin + Duration::from_secs(seconds);
-        assert_eq!(codes(&status, begin), [503, 200], "the Node has not been observed yet");
+        let start = Timestamp::UNIX_EPOCH;
+        let after = |sync_duration| start + Duration::from_secs(sync_duration);
+        assert_eq!(codes(&status, start), [503, 200], "the Node has not been observed yet");
         status.set_eligible(true);
-        status.queued(begin);
-        status.queued(after(50));
+        status.record_queued(start);
+        status.record_queued(after(50));
         assert_eq!(codes(&status, after(59)), [200, 200]);
         assert_eq!(codes(&status, after(61)), [503, 503], "the rules are a minute behind");
-        status.synced(false, after(62), Duration::ZERO);
+        status.record_sync(false, after(62), Duration::ZERO);
         assert_eq!(
             codes(&status, after(62)),
             [503, 503],
             "a failed sync leaves the proxy unhealthy"
         );
-        status.synced(true, after(63), Duration::ZERO);
+        status.record_sync(true, after(63), Duration::ZERO);
         assert_eq!(codes(&status, after(200)), [200, 200]);
         status.set_eligible(false);
         assert_eq!(codes(&status, after(200)), [503, 200]);

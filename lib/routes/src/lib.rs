@@ -71,7 +71,7 @@ impl Shard {
     /// The ports that the object is served on, or keeps while it cannot be served.
     #[must_use]
     pub fn ports(&self) -> BTreeSet<u16> {
-        let held = self.holdings.iter().flatten().filter_map(|holding| match holding.claim {
+        let held_ports = self.holdings.iter().flatten().filter_map(|holding| match holding.claim {
             Claim::Port(port) => Some(port),
             _ => None,
         });
@@ -79,7 +79,7 @@ impl Shard {
             .iter()
             .map(|listener| listener.port)
             .chain(self.routes.iter().map(|route| route.port))
-            .chain(held)
+            .chain(held_ports)
             .collect()
     }
 }
@@ -204,8 +204,9 @@ impl Route {
             Path::Regex { length, .. } => *length,
             Path::Fallback => 0,
         };
-        let detail = Reverse((path, self.method.is_some(), self.headers.len(), self.query.len()));
-        (self.host.precedence(), detail, self.is_boundary(), source)
+        let specificity =
+            Reverse((path, self.method.is_some(), self.headers.len(), self.query.len()));
+        (self.host.precedence(), specificity, self.is_boundary(), source)
     }
 }
 

@@ -27,14 +27,16 @@ pub enum Claim {
 }
 
 impl Claim {
-    /// What a route for `host` needs.
+    /// The claim that a route for `host` needs.
     #[must_use]
+    #[deprecated(note = "of_route=>for_route")]
     pub fn of_route(port: u16, host: &Host) -> Self {
         if *host == Host::Any { Self::CatchAll(port) } else { Self::Host(host.clone()) }
     }
 
-    /// What an Ingress's certificate for `host` needs.
+    /// The claim that an Ingress's certificate for `host` needs.
     #[must_use]
+    #[deprecated(note = "of_certificate=>for_certificate")]
     pub fn of_certificate(port: u16, host: &Host) -> Self {
         match host {
             Host::Exact(_) => Self::Host(host.clone()),
@@ -52,9 +54,10 @@ pub enum Role {
     Owner,
     /// Owns a name within another namespace's wildcard, for as long as that namespace consents.
     Delegate,
-    /// Has the consent of the owner, which is the namespace `of`. Becomes an owner if that
-    /// namespace releases the claim.
+    /// Has the consent of the owner. Becomes an owner if that namespace releases the claim.
     Guest {
+        #[serde(rename = "of")]
+        #[deprecated(note = "of=>owner_namespace")]
         of: String,
     },
     /// Has the consent of a delegate, or is in a delegate's namespace.

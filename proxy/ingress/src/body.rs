@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use crate::{
-    connection::{Busy, Client},
+    connection::{BusyGuard, Client},
     pool::{Connection, Endpoint},
 };
 
@@ -30,9 +30,15 @@ pub enum Progress {
     TooLarge,
 }
 
-/// A request body, with the number of bytes that it may still have. The default is empty.
+/// A request body with a size limit. The default is empty.
 #[derive(Default)]
-pub struct Upload(Option<Box<(Incoming, u64, watch::Sender<Progress>)>>);
+pub struct Upload(Option<Box<UploadState>>);
+
+struct UploadState {
+    body: Incoming,
+    bytes_remaining: u64,
+    progress: watch::Sender<Progress>,
+}
 
 impl Upload {
     /// An empty body reports no progress.
@@ -41,7 +47,8 @@ impl Upload {
             return (Self(None), None);
         }
         let (sender, receiver) = watch::channel(Progress::WaitingForBackend);
-        (Self(Some(Box::new((body, bytes_max, sender)))), Some(receiver))
+        let state = UploadState { body, bytes_remaining: bytes_max, progress: sender };
+        (Self(Some(Box::new(state))), Some(receiver))
     }
 }
 
@@ -50,7 +57,8 @@ impl Body for Upload {
     type Error = io::Error;
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> NextFrame {
-        let Some((body, left, progress)) = self.get_mut().0.as_deref_mut() else {
+        let Some(UploadState { body, bytes_remaining, progress }) = self.get_mut().0.as_deref_mut()
+        else {
             return Poll::Ready(None);
         };
         let Poll::Ready(frame) = Pin::new(body).poll_frame(context) else {
@@ -61,21 +69,21 @@ impl Body for Upload {
         };
         let length =
             frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()).map_or(0, Bytes::len);
-        let Some(rest) = left.checked_sub(length as u64) else {
+        let Some(remaining) = bytes_remaining.checked_sub(length as u64) else {
             progress.send_replace(Progress::TooLarge);
             return Poll::Ready(Some(Err(io::ErrorKind::FileTooLarge.into())));
         };
-        *left = rest;
+        *bytes_remaining = remaining;
         progress.send_replace(Progress::WaitingForBackend);
         Poll::Ready(frame).map_err(io::Error::other)
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.as_deref().is_none_or(|(body, ..)| body.is_end_stream())
+        self.0.as_deref().is_none_or(|state| state.body.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.0.as_deref().map_or_else(|| SizeHint::with_exact(0), |(body, ..)| body.size_hint())
+        self.0.as_deref().map_or_else(|| SizeHint::with_exact(0), |state| state.body.size_hint())
     }
 }
 
@@ -87,30 +95,32 @@ pub struct Download {
     /// An upload that continues extends the read timeout.
     pub upload: Option<watch::Receiver<Progress>>,
     pub read_timeout: Duration,
-    /// Of the whole request.
+    /// The deadline of the whole request.
     pub deadline: Option<Instant>,
     /// Set while the backend sends nothing.
-    pub waiting: Option<(Pin<Box<Sleep>>, Busy)>,
+    pub read_timer: Option<(Pin<Box<Sleep>>, BusyGuard)>,
 }
 
 impl Download {
     fn poll_frame(&mut self, context: &mut Context<'_>) -> NextFrame {
         while self.deadline.is_none_or(|deadline| Instant::now() < deadline) {
             if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
-                self.waiting = None;
+                self.read_timer = None;
                 self.client.record_progress();
                 return Poll::Ready(frame).map_err(io::Error::other);
             }
-            let (timer, _) = self.waiting.get_or_insert_with(|| {
+            let (timer, _) = self.read_timer.get_or_insert_with(|| {
                 self.upload.iter_mut().for_each(watch::Receiver::mark_unchanged);
-                let end = Instant::now() + self.read_timeout;
+                let read_deadline = Instant::now() + self.read_timeout;
                 (
-                    Box::pin(sleep_until(self.deadline.map_or(end, |deadline| deadline.min(end)))),
-                    Busy::new(&self.client),
+                    Box::pin(sleep_until(
+                        self.deadline.map_or(read_deadline, |deadline| deadline.min(read_deadline)),
+                    )),
+                    BusyGuard::new(&self.client),
                 )
             });
             ready!(timer.as_mut().poll(context));
-            self.waiting = None;
+            self.read_timer = None;
             if self.upload.as_ref().is_none_or(|upload| !upload.borrow().has_changed()) {
                 break;
             }
@@ -139,21 +149,21 @@ impl Body for ResponseBody {
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> NextFrame {
         match self.get_mut() {
-            Self::Local(text) => Poll::Ready(text.take().map(|text| Ok(Frame::data(text)))),
+            Self::Local(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
             Self::Backend(download) => Download::poll_frame(download, context),
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Self::Local(text) => text.is_none(),
+            Self::Local(bytes) => bytes.is_none(),
             Self::Backend(download) => download.body.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Local(text) => SizeHint::with_exact(text.as_ref().map_or(0, Bytes::len) as u64),
+            Self::Local(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, Bytes::len) as u64),
             Self::Backend(download) => download.body.size_hint(),
         }
     }

@@ -30,7 +30,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{handler, table::Table};
 
-pub const LIMITS: Limits = Limits { connections: 10_000, client_timeout: Duration::from_secs(60) };
+pub const LIMITS: Limits =
+    Limits { connections_max: 10_000, client_timeout: Duration::from_secs(60) };
 /// Maximum size of a message's headers, and of each buffer.
 pub const BUFFER_BYTES: u32 = 64 << 10;
 pub const STREAM_WINDOW: u32 = 256 << 10;
@@ -41,13 +42,13 @@ pub const CLOSE_DELAY: Duration = Duration::from_secs(2);
 const STREAMS_MAX: u32 = 128;
 /// Progress checks per client timeout. The TLS handshake and the first request's headers each get
 /// one interval.
-const CHECKS: u32 = 6;
-const KEEPALIVE: Duration = Duration::from_secs(15);
+const CHECKS_PER_TIMEOUT: u32 = 6;
+const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy)]
 pub struct Limits {
     /// Over all ports.
-    pub connections: u32,
+    pub connections_max: u32,
     /// How long a client may be idle, send no part of a body, or read no part of a response.
     pub client_timeout: Duration,
 }
@@ -67,26 +68,26 @@ pub struct Client {
     pub address_header: HeaderValue,
     /// Cancelled when the listener is closed.
     pub closing: CancellationToken,
-    busy: AtomicUsize,
+    busy_count: AtomicUsize,
     has_progressed: AtomicBool,
     _permit: OwnedSemaphorePermit,
 }
 
 /// Suspends the connection's timeout while a request's own timeouts apply. Dropping it counts as
 /// progress.
-pub struct Busy(Arc<Client>);
+pub struct BusyGuard(Arc<Client>);
 
-impl Busy {
+impl BusyGuard {
     pub fn new(client: &Arc<Client>) -> Self {
-        client.busy.fetch_add(1, SeqCst);
+        client.busy_count.fetch_add(1, SeqCst);
         Self(Arc::clone(client))
     }
 }
 
-impl Drop for Busy {
+impl Drop for BusyGuard {
     fn drop(&mut self) {
         self.0.record_progress();
-        self.0.busy.fetch_sub(1, SeqCst);
+        self.0.busy_count.fetch_sub(1, SeqCst);
     }
 }
 
@@ -102,23 +103,24 @@ impl Client {
     /// Completes when the client has made no progress in time. Unlike a deadline, the periodic
     /// check costs a request no timer.
     async fn stalled(&self) {
-        let mut left = 1;
-        while left > 0 {
-            sleep(self.port.limits.client_timeout / CHECKS).await;
-            left = if self.busy.load(SeqCst) > 0 || self.has_progressed.swap(false, SeqCst) {
-                CHECKS
-            } else {
-                left - 1
-            };
+        let mut checks_remaining = 1;
+        while checks_remaining > 0 {
+            sleep(self.port.limits.client_timeout / CHECKS_PER_TIMEOUT).await;
+            checks_remaining =
+                if self.busy_count.load(SeqCst) > 0 || self.has_progressed.swap(false, SeqCst) {
+                    CHECKS_PER_TIMEOUT
+                } else {
+                    checks_remaining - 1
+                };
         }
     }
 }
 
 /// Disables Nagle's algorithm, and enables the detection of dead peers.
-pub fn configure(stream: &TcpStream) -> io::Result<()> {
+pub fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, KEEPALIVE)?;
-    sockopt::set_tcp_keepintvl(stream, KEEPALIVE / 3)?;
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE_TIME)?;
+    sockopt::set_tcp_keepintvl(stream, KEEPALIVE_IDLE_TIME / 3)?;
     stream.set_nodelay(true)
 }
 
@@ -142,7 +144,7 @@ pub async fn accept(
             address,
             address_header,
             closing: closing.child_token(),
-            busy: AtomicUsize::new(0),
+            busy_count: AtomicUsize::new(0),
             has_progressed: AtomicBool::new(false),
             _permit: permit,
         };
@@ -151,11 +153,13 @@ pub async fn accept(
 }
 
 async fn handshake(stream: TcpStream, client: Arc<Client>) -> io::Result<()> {
-    configure(&stream)?;
+    configure_socket(&stream)?;
     if let Some(tls) = client.port.tls.clone() {
-        let stream =
-            timeout(client.port.limits.client_timeout / CHECKS, Box::pin(tls.accept(stream)))
-                .await??;
+        let stream = timeout(
+            client.port.limits.client_timeout / CHECKS_PER_TIMEOUT,
+            Box::pin(tls.accept(stream)),
+        )
+        .await??;
         serve(Box::new(stream), client).await;
     } else {
         serve(Box::new(stream), client).await;
@@ -173,9 +177,9 @@ async fn serve(stream: impl Stream, client: Arc<Client>) {
     builder.http1().max_buf_size(BUFFER_BYTES as usize);
     builder.http2().max_header_list_size(BUFFER_BYTES).max_send_buf_size(BUFFER_BYTES as usize);
     builder.http2().max_concurrent_streams(STREAMS_MAX).initial_stream_window_size(STREAM_WINDOW);
-    let shared = Arc::clone(&client);
+    let service_client = Arc::clone(&client);
     let service = service_fn(move |request: Request<Incoming>| {
-        let client = Arc::clone(&shared);
+        let client = Arc::clone(&service_client);
         Box::pin(async move { Ok::<_, Infallible>(handler::handle(request, &client).await) })
     });
     let mut connection =

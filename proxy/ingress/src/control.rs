@@ -1,7 +1,7 @@
 //! The protocol between the agent and the proxy: length-prefixed JSON on a Unix socket, with file
 //! descriptors.
 //!
-//! The proxy first sends its [`build`] with its listening sockets. It then acknowledges each
+//! The proxy first sends its [`build_id`] with its listening sockets. It then acknowledges each
 //! `Option<Update>` with `null`; `None` stops it. The greeting and the stop request are exchanged
 //! between different builds and must not change. [`Update`] may.
 
@@ -37,6 +37,8 @@ const RESPONSE_BYTES_MAX: u32 = 4096;
 #[derive(Default, Serialize, Deserialize)]
 pub struct Update {
     /// Whether `shards` replaces the whole table.
+    #[serde(rename = "is_complete")]
+    #[deprecated(note = "is_complete=>is_full_sync")]
     pub is_complete: bool,
     /// All listeners, in the order of the message's file descriptors.
     pub listeners: Vec<Listener>,
@@ -45,17 +47,18 @@ pub struct Update {
     /// The endpoints that have changed, and those of all Services in `shards`.
     pub endpoints: Vec<(ServicePort, Vec<SocketAddr>)>,
     /// Addresses that were removed from `endpoints` because their node is unreachable.
-    pub lost: Vec<IpAddr>,
+    #[serde(rename = "lost")]
+    pub unreachable_addresses: Vec<IpAddr>,
 }
 
 /// Identifies the running executable file.
-pub fn build() -> io::Result<String> {
-    let file = std::fs::metadata("/proc/self/exe")?;
-    Ok(format!("{}:{}", file.dev(), file.ino()))
+pub fn build_id() -> io::Result<String> {
+    let metadata = std::fs::metadata("/proc/self/exe")?;
+    Ok(format!("{}:{}", metadata.dev(), metadata.ino()))
 }
 
-/// Receives the proxy's [`build`] and listening sockets.
-pub async fn greeting(stream: &mut UnixStream) -> io::Result<(String, Vec<OwnedFd>)> {
+/// Receives the proxy's [`build_id`] and listening sockets.
+pub async fn receive_greeting(stream: &mut UnixStream) -> io::Result<(String, Vec<OwnedFd>)> {
     receive(stream, RESPONSE_BYTES_MAX).await
 }
 
@@ -76,7 +79,7 @@ pub(crate) async fn send(
     sockets: &[BorrowedFd<'_>],
 ) -> io::Result<()> {
     // One leading byte carries the descriptors.
-    let pass = || -> io::Result<usize> {
+    let send_sockets = || -> io::Result<usize> {
         let mut space = [MaybeUninit::uninit(); ANCILLARY_BYTES];
         let mut ancillary = SendAncillaryBuffer::new(&mut space);
         if !ancillary.push(SendAncillaryMessage::ScmRights(sockets)) {
@@ -89,7 +92,7 @@ pub(crate) async fn send(
             SendFlags::NOSIGNAL,
         )?)
     };
-    stream.async_io(Interest::WRITABLE, pass).await?;
+    stream.async_io(Interest::WRITABLE, send_sockets).await?;
     stream.write_u32(u32::try_from(json.len()).map_err(io::Error::other)?).await?;
     stream.write_all(json).await
 }
@@ -98,7 +101,7 @@ pub(crate) async fn receive<T: DeserializeOwned>(
     stream: &mut UnixStream,
     bytes_max: u32,
 ) -> io::Result<(T, Vec<OwnedFd>)> {
-    let take = || -> io::Result<Vec<OwnedFd>> {
+    let receive_sockets = || -> io::Result<Vec<OwnedFd>> {
         let mut space = [MaybeUninit::uninit(); ANCILLARY_BYTES];
         let mut ancillary = RecvAncillaryBuffer::new(&mut space);
         rustix::net::recvmsg(
@@ -112,7 +115,7 @@ pub(crate) async fn receive<T: DeserializeOwned>(
         };
         Ok(sockets.collect())
     };
-    let sockets = stream.async_io(Interest::READABLE, take).await?;
+    let sockets = stream.async_io(Interest::READABLE, receive_sockets).await?;
     let length = stream.read_u32().await?;
     if length > bytes_max {
         return Err(io::Error::other("the message is too large"));

@@ -31,7 +31,7 @@ use crate::{
     route::Route,
 };
 
-const ATTEMPTS: usize = 4;
+const ATTEMPTS_MAX: usize = 4;
 const BODY_BYTES_MAX: u64 = 1 << 30;
 /// Allows one retransmission of the SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,7 +39,7 @@ const IO_TIMEOUT: Duration = Duration::from_secs(60);
 /// Replaces [`IO_TIMEOUT`] for gRPC and upgraded connections.
 const STREAM_TIMEOUT: Duration = Duration::from_hours(1);
 /// Stands for a timeout that is off.
-const NEVER: Duration = Duration::from_hours(365 * 24);
+const NO_TIMEOUT: Duration = Duration::from_hours(365 * 24);
 
 /// One request's attempts.
 struct Exchange<'a> {
@@ -54,8 +54,8 @@ struct Exchange<'a> {
     deadline: Option<Instant>,
 }
 
-fn duration(milliseconds: u64) -> Duration {
-    if milliseconds == 0 { NEVER } else { Duration::from_millis(milliseconds).min(NEVER) }
+fn timeout_from_millis(milliseconds: u64) -> Duration {
+    if milliseconds == 0 { NO_TIMEOUT } else { Duration::from_millis(milliseconds).min(NO_TIMEOUT) }
 }
 
 pub async fn forward(
@@ -66,7 +66,8 @@ pub async fn forward(
     spec: &Forward,
 ) -> Result<Response<ResponseBody>, StatusCode> {
     let (service, protocol) = pick_backend(route, spec).ok_or(StatusCode::INTERNAL_SERVER_ERROR)?;
-    let upgrade = headers::upgrade(request.headers()).filter(|_| !pool::is_http2(protocol));
+    let upgrade =
+        headers::upgrade_protocol(request.headers()).filter(|_| !pool::is_http2(protocol));
     let on_upgrade = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
     // The client chooses the content type, so that alone must not lift the defaults.
     let is_grpc = pool::is_http2(protocol) && headers::is_grpc(request.headers());
@@ -84,18 +85,20 @@ pub async fn forward(
     rewrite(&mut request, client, authority, route, spec, protocol, upgrade)
         .ok_or(StatusCode::BAD_REQUEST)?;
 
-    let io_timeout =
-        spec.request_timeout_ms.map_or(if is_grpc { STREAM_TIMEOUT } else { IO_TIMEOUT }, duration);
-    let read_timeout = spec.read_timeout_ms.map_or(io_timeout, duration);
-    let deadline =
-        spec.request_timeout_ms.map(|milliseconds| Instant::now() + duration(milliseconds));
+    let io_timeout = spec
+        .request_timeout_ms
+        .map_or(if is_grpc { STREAM_TIMEOUT } else { IO_TIMEOUT }, timeout_from_millis);
+    let read_timeout = spec.read_timeout_ms.map_or(io_timeout, timeout_from_millis);
+    let deadline = spec
+        .request_timeout_ms
+        .map(|milliseconds| Instant::now() + timeout_from_millis(milliseconds));
     let mut exchange = Exchange {
         service,
         protocol,
         upload,
-        connect_timeout: spec.connect_timeout_ms.map_or(CONNECT_TIMEOUT, duration),
+        connect_timeout: spec.connect_timeout_ms.map_or(CONNECT_TIMEOUT, timeout_from_millis),
         client_timeout: if is_grpc { read_timeout } else { client.port.limits.client_timeout },
-        send_timeout: spec.send_timeout_ms.map_or(io_timeout, duration),
+        send_timeout: spec.send_timeout_ms.map_or(io_timeout, timeout_from_millis),
         read_timeout,
         deadline,
     };
@@ -104,12 +107,12 @@ pub async fn forward(
     *response.version_mut() = Version::HTTP_11;
     let client = Arc::clone(client);
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        let near = on_upgrade.ok_or(StatusCode::BAD_GATEWAY)?;
-        let far = hyper::upgrade::on(&mut response);
+        let client_upgrade = on_upgrade.ok_or(StatusCode::BAD_GATEWAY)?;
+        let backend_upgrade = hyper::upgrade::on(&mut response);
         tokio::spawn(tunnel(
-            near,
-            far,
-            spec.read_timeout_ms.map_or(STREAM_TIMEOUT, duration),
+            client_upgrade,
+            backend_upgrade,
+            spec.read_timeout_ms.map_or(STREAM_TIMEOUT, timeout_from_millis),
             (client, connection),
         ));
         return Ok(response.map(|_| ResponseBody::Local(None)));
@@ -125,7 +128,7 @@ pub async fn forward(
             upload,
             read_timeout,
             deadline,
-            waiting: None,
+            read_timer: None,
         })
     };
     Ok(response.map(download).map(ResponseBody::Backend))
@@ -134,12 +137,12 @@ pub async fn forward(
 /// Selects a backend by weight. `None` if its reference is invalid.
 fn pick_backend<'a>(route: &'a Route, spec: &Forward) -> Option<(&'a Service, Protocol)> {
     let total: u64 = spec.backends.iter().map(|backend| u64::from(backend.weight)).sum();
-    let mut point = rand::random::<u64>().checked_rem(total)?;
+    let mut offset = rand::random::<u64>().checked_rem(total)?;
     for (backend, service) in spec.backends.iter().zip(&route.services) {
-        let Some(rest) = point.checked_sub(backend.weight.into()) else {
+        let Some(rest) = offset.checked_sub(backend.weight.into()) else {
             return Some((service.as_deref()?, backend.protocol));
         };
-        point = rest;
+        offset = rest;
     }
     None
 }
@@ -195,36 +198,40 @@ impl Exchange<'_> {
         &mut self,
         mut request: Request<Upload>,
     ) -> Result<(Response<Incoming>, Arc<Endpoint>, Connection), StatusCode> {
-        let mut failed = Vec::new();
+        let mut failed_addresses = Vec::new();
         let mut status = StatusCode::SERVICE_UNAVAILABLE;
-        let is_repeatable = self.upload.is_none() && request.method().is_idempotent();
-        for attempt in 0..ATTEMPTS {
-            let endpoint = self.service.pick(&failed).ok_or(status)?;
+        let is_retryable = self.upload.is_none() && request.method().is_idempotent();
+        for attempt in 0..ATTEMPTS_MAX {
+            let endpoint = self.service.pick(&failed_addresses).ok_or(status)?;
             // If one pooled connection was stale, the others may be too.
             let idle = if attempt == 0 { endpoint.take_idle(self.protocol) } else { None };
-            let connected = match idle {
+            let connect_result = match idle {
                 Some(connection) => Ok(connection),
                 None => {
                     endpoint
-                        .connect(self.protocol, until(self.deadline, self.connect_timeout)?)
+                        .connect(
+                            self.protocol,
+                            cap_at_deadline(self.deadline, self.connect_timeout)?,
+                        )
                         .await
                 }
             };
             let has_timed_out =
-                connected.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
+                connect_result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
             status =
                 if has_timed_out { StatusCode::GATEWAY_TIMEOUT } else { StatusCode::BAD_GATEWAY };
-            let Ok(mut connection) = connected else {
-                failed.push(endpoint.address);
+            let Ok(mut connection) = connect_result else {
+                failed_addresses.push(endpoint.address);
                 continue;
             };
             let (head, body) = request.into_parts();
-            let copy = is_repeatable.then(|| Request::from_parts(head.clone(), Upload::default()));
+            let retry_request =
+                is_retryable.then(|| Request::from_parts(head.clone(), Upload::default()));
             let result = tokio::select! {
                 biased;
                 result = connection.send(Request::from_parts(head, body)) => result.map_err(Some),
                 Err(status) = self.enforce_timeouts() => return Err(status),
-                () = endpoint.lost.cancelled(), if is_repeatable => Err(None),
+                () = endpoint.node_unreachable.cancelled(), if is_retryable => Err(None),
             };
             if self.upload.as_ref().is_some_and(|upload| *upload.borrow() == Progress::TooLarge) {
                 return Err(StatusCode::PAYLOAD_TOO_LARGE);
@@ -237,8 +244,10 @@ impl Exchange<'_> {
                         error = ?error.as_ref().map(|error| error.error()),
                         "a request failed",
                     );
-                    request =
-                        error.and_then(|mut error| error.take_message()).or(copy).ok_or(status)?;
+                    request = error
+                        .and_then(|mut error| error.take_message())
+                        .or(retry_request)
+                        .ok_or(status)?;
                 }
             }
         }
@@ -248,24 +257,27 @@ impl Exchange<'_> {
     /// Fails when the upload stalls, or when the read timeout has passed since its end.
     async fn enforce_timeouts(&mut self) -> Result<(), StatusCode> {
         while let Some(upload) = &mut self.upload {
-            let is_client = *upload.borrow_and_update() == Progress::WaitingForClient;
-            let limit = until(
+            let is_waiting_for_client = *upload.borrow_and_update() == Progress::WaitingForClient;
+            let limit = cap_at_deadline(
                 self.deadline,
-                if is_client { self.client_timeout } else { self.send_timeout },
+                if is_waiting_for_client { self.client_timeout } else { self.send_timeout },
             )?;
-            let status =
-                if is_client { StatusCode::REQUEST_TIMEOUT } else { StatusCode::GATEWAY_TIMEOUT };
+            let status = if is_waiting_for_client {
+                StatusCode::REQUEST_TIMEOUT
+            } else {
+                StatusCode::GATEWAY_TIMEOUT
+            };
             if timeout(limit, upload.changed()).await.map_err(|_| status)?.is_err() {
                 break;
             }
         }
-        sleep(until(self.deadline, self.read_timeout)?).await;
+        sleep(cap_at_deadline(self.deadline, self.read_timeout)?).await;
         Err(StatusCode::GATEWAY_TIMEOUT)
     }
 }
 
 /// Shortens a timeout to the request's deadline. Fails if that has passed.
-fn until(deadline: Option<Instant>, limit: Duration) -> Result<Duration, StatusCode> {
+fn cap_at_deadline(deadline: Option<Instant>, limit: Duration) -> Result<Duration, StatusCode> {
     let Some(deadline) = deadline else { return Ok(limit) };
     Ok(deadline
         .checked_duration_since(Instant::now())
@@ -273,32 +285,35 @@ fn until(deadline: Option<Instant>, limit: Duration) -> Result<Duration, StatusC
         .min(limit))
 }
 
-/// Relays an upgraded connection. `_held` keeps it counted, and lets the backend's side complete
+/// Relays an upgraded connection. `_guards` keeps it counted, and lets the backend's side complete
 /// its upgrade.
 async fn tunnel(
-    near: OnUpgrade,
-    far: OnUpgrade,
+    client_upgrade: OnUpgrade,
+    backend_upgrade: OnUpgrade,
     idle_timeout: Duration,
-    _held: (Arc<Client>, Connection),
+    _guards: (Arc<Client>, Connection),
 ) -> hyper::Result<()> {
-    let near = split(TokioIo::new(near.await?));
-    let far = split(TokioIo::new(far.await?));
+    let (client_reader, client_writer) = split(TokioIo::new(client_upgrade.await?));
+    let (backend_reader, backend_writer) = split(TokioIo::new(backend_upgrade.await?));
     let activity = Notify::new();
-    let both = async {
-        tokio::try_join!(relay(near.0, far.1, &activity), relay(far.0, near.1, &activity))
+    let relay_both = async {
+        tokio::try_join!(
+            relay(client_reader, backend_writer, &activity),
+            relay(backend_reader, client_writer, &activity),
+        )
     };
     let idle = async { while timeout(idle_timeout, activity.notified()).await.is_ok() {} };
     tokio::select! {
-        _ = both => Ok(()),
+        _ = relay_both => Ok(()),
         () = idle => Ok(()),
     }
 }
 
 async fn relay(
-    from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
+    reader: impl AsyncRead + Unpin,
+    mut writer: impl AsyncWrite + Unpin,
     activity: &Notify,
 ) -> io::Result<()> {
-    copy(&mut InspectReader::new(from, |_: &[u8]| activity.notify_one()), &mut to).await?;
-    to.shutdown().await
+    copy(&mut InspectReader::new(reader, |_: &[u8]| activity.notify_one()), &mut writer).await?;
+    writer.shutdown().await
 }

@@ -12,20 +12,20 @@ use kontiki_routes::{Action, Redirect};
 
 use crate::{
     body::ResponseBody,
-    connection::{Busy, Client},
+    connection::{BusyGuard, Client},
     forward, headers, path,
     route::Route,
 };
 
 pub async fn handle(request: Request<Incoming>, client: &Arc<Client>) -> Response<ResponseBody> {
-    let _busy = Busy::new(client);
+    let _busy = BusyGuard::new(client);
     let version = request.version();
     let is_head = request.method() == Method::HEAD;
     let is_grpc = headers::is_grpc(request.headers());
     let mut response = match dispatch(request, client).await {
         Ok(response) => response,
-        Err(status) if is_grpc => grpc_error(status),
-        Err(status) => error(status, is_head),
+        Err(status) if is_grpc => grpc_error_response(status),
+        Err(status) => error_response(status, is_head),
     };
     if version != Version::HTTP_2 && client.closing.is_cancelled() {
         response.headers_mut().entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
@@ -93,7 +93,7 @@ fn redirect(
         .ok()
 }
 
-fn error(status: StatusCode, is_head: bool) -> Response<ResponseBody> {
+fn error_response(status: StatusCode, is_head: bool) -> Response<ResponseBody> {
     let mut response =
         Response::new(ResponseBody::Local((!is_head).then(|| format!("{status}\n").into())));
     *response.status_mut() = status;
@@ -101,7 +101,7 @@ fn error(status: StatusCode, is_head: bool) -> Response<ResponseBody> {
     response
 }
 
-fn grpc_error(status: StatusCode) -> Response<ResponseBody> {
+fn grpc_error_response(status: StatusCode) -> Response<ResponseBody> {
     let code: u16 = match status.as_u16() {
         403 => 7,    // PERMISSION_DENIED
         413 => 8,    // RESOURCE_EXHAUSTED

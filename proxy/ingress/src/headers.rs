@@ -49,12 +49,12 @@ fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
 }
 
 fn has_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
-    tokens(headers, name).any(|own| own.eq_ignore_ascii_case(token))
+    tokens(headers, name).any(|candidate| candidate.eq_ignore_ascii_case(token))
 }
 
 /// The protocol that the client requests to switch to. A tunnel for `h2c` would carry requests past
 /// the routes, so it is ignored.
-pub fn upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
+pub fn upgrade_protocol(headers: &HeaderMap) -> Option<HeaderValue> {
     let protocol = headers.get(UPGRADE)?;
     let is_h2c = protocol.to_str().ok()?.to_ascii_lowercase().contains("h2c");
     (!is_h2c && has_token(headers, CONNECTION, "upgrade")).then(|| protocol.clone())
@@ -64,7 +64,7 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
     if headers.remove(TRANSFER_ENCODING).is_some() {
         headers.remove(CONTENT_LENGTH);
     }
-    let is_fixed = |name: &&HeaderName| {
+    let is_hop_by_hop = |name: &&HeaderName| {
         matches!(
             name.as_str(),
             "connection"
@@ -76,8 +76,10 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
                 | "upgrade"
         )
     };
-    let listed = tokens(headers, CONNECTION).filter_map(|token| token.parse::<HeaderName>().ok());
-    let names: Vec<_> = headers.keys().filter(is_fixed).cloned().chain(listed).collect();
+    let connection_options =
+        tokens(headers, CONNECTION).filter_map(|token| token.parse::<HeaderName>().ok());
+    let names: Vec<_> =
+        headers.keys().filter(is_hop_by_hop).cloned().chain(connection_options).collect();
     for name in &names {
         headers.remove(name);
     }
@@ -86,7 +88,7 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
 /// Prepares a request's headers for the backend. Headers that describe the client are replaced,
 /// because any client can set them.
 pub fn prepare(headers: &mut HeaderMap, client: &Client, authority: &Authority) -> Option<()> {
-    static FORWARDING: [HeaderName; 5] = [
+    static FORWARDING_HEADERS: [HeaderName; 5] = [
         HeaderName::from_static("x-forwarded-for"),
         HeaderName::from_static("x-real-ip"),
         HeaderName::from_static("x-forwarded-proto"),
@@ -97,7 +99,7 @@ pub fn prepare(headers: &mut HeaderMap, client: &Client, authority: &Authority) 
     remove_hop_by_hop(headers);
     headers.remove(EXPECT);
     headers.remove(FORWARDED);
-    headers.reserve(FORWARDING.len());
+    headers.reserve(FORWARDING_HEADERS.len());
     if accepts_trailers {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
@@ -122,7 +124,7 @@ pub fn prepare(headers: &mut HeaderMap, client: &Client, authority: &Authority) 
         host,
         port.into(),
     ];
-    for (name, value) in FORWARDING.iter().zip(values) {
+    for (name, value) in FORWARDING_HEADERS.iter().zip(values) {
         headers.insert(name, value);
     }
     Some(())

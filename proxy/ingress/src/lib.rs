@@ -42,7 +42,7 @@ const NOBODY: u32 = 65534;
 ///
 /// The returned future serves until an agent stops the process and its requests have completed.
 pub fn start(socket: &Path) -> Result<LocalBoxFuture<'static, Result<()>>> {
-    let build = control::build().context("identify the executable")?;
+    let build_id = control::build_id().context("identify the executable")?;
     let listener =
         UnixListener::bind(socket).with_context(|| format!("bind {}", socket.display()))?;
     fs::set_permissions(socket, fs::Permissions::from_mode(0o600))?;
@@ -54,7 +54,7 @@ pub fn start(socket: &Path) -> Result<LocalBoxFuture<'static, Result<()>>> {
     // Boxing compiles the proxy in this crate, and not in the caller's, which is optimized for
     // size.
     Ok(Box::pin(async move {
-        server::run(tokio::net::UnixListener::from_std(listener)?, &build, connection::LIMITS)
+        server::run(tokio::net::UnixListener::from_std(listener)?, &build_id, connection::LIMITS)
             .await;
         anyhow::Ok(())
     }))

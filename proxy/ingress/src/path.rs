@@ -6,7 +6,7 @@ use std::borrow::Cow;
 /// Decodes the characters that a path may contain literally, and merges slashes. Returns `None` for
 /// a malformed escape and for a `.` or `..` segment, which only some backends resolve.
 pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
-    let mut normal = Cow::Borrowed(path);
+    let mut normalized = Cow::Borrowed(path);
     if let Some((first, rest)) = path.split_once('%') {
         let mut decoded = first.to_owned();
         for part in rest.split('%') {
@@ -20,14 +20,14 @@ pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
             }
             decoded.push_str(tail);
         }
-        normal = decoded.into();
+        normalized = decoded.into();
     }
-    while normal.contains("//") {
-        normal = normal.replace("//", "/").into();
+    while normalized.contains("//") {
+        normalized = normalized.replace("//", "/").into();
     }
-    let is_valid =
-        normal.starts_with('/') && !normal.split('/').any(|segment| matches!(segment, "." | ".."));
-    is_valid.then_some(normal)
+    let is_valid = normalized.starts_with('/')
+        && !normalized.split('/').any(|segment| matches!(segment, "." | ".."));
+    is_valid.then_some(normalized)
 }
 
 /// Returns the rest of `path` if it starts with the whole segments of `prefix`.

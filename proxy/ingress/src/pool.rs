@@ -48,7 +48,7 @@ pub struct Service {
 pub struct Endpoint {
     pub address: SocketAddr,
     /// Cancelled when the endpoint is removed because its node is unreachable.
-    pub lost: CancellationToken,
+    pub node_unreachable: CancellationToken,
     failed_at: Mutex<Option<Instant>>,
     idle: Mutex<Vec<(Connection, Instant)>>,
     /// The HTTP/2 connections without and with TLS.
@@ -56,15 +56,15 @@ pub struct Endpoint {
 }
 
 pub enum Connection {
-    Http1 { sender: http1::SendRequest<Upload>, protocol: Protocol, _task: Task },
+    Http1 { sender: http1::SendRequest<Upload>, protocol: Protocol, _task: AbortOnDrop },
     Http2(http2::SendRequest<Upload>),
 }
 
 /// Ends a connection's task when dropped. On its own, the task waits forever to flush to a backend
 /// that does not read.
-pub struct Task(tokio::task::AbortHandle);
+pub struct AbortOnDrop(tokio::task::AbortHandle);
 
-impl Drop for Task {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -76,63 +76,73 @@ pub fn is_http2(protocol: Protocol) -> bool {
 
 impl Service {
     /// Endpoints that remain keep their connections.
-    pub fn set_endpoints(&self, addresses: &[SocketAddr], lost: &[IpAddr]) {
+    pub fn set_endpoints(&self, addresses: &[SocketAddr], unreachable_addresses: &[IpAddr]) {
         let mut endpoints = self.endpoints.write();
-        let mut old: HashMap<_, _> =
+        let mut previous: HashMap<_, _> =
             endpoints.drain(..).map(|endpoint| (endpoint.address, endpoint)).collect();
         *endpoints = addresses
             .iter()
-            .map(|address| old.remove(address).unwrap_or_else(|| Arc::new(Endpoint::new(*address))))
+            .map(|address| {
+                previous.remove(address).unwrap_or_else(|| Arc::new(Endpoint::new(*address)))
+            })
             .collect();
-        old.values()
-            .filter(|endpoint| lost.contains(&endpoint.address.ip()))
-            .for_each(|endpoint| endpoint.lost.cancel());
+        previous
+            .values()
+            .filter(|endpoint| unreachable_addresses.contains(&endpoint.address.ip()))
+            .for_each(|endpoint| endpoint.node_unreachable.cancel());
     }
 
     /// Selects an endpoint by round robin, preferring those that have not failed recently.
     pub fn pick(&self, excluded: &[SocketAddr]) -> Option<Arc<Endpoint>> {
         let endpoints = self.endpoints.read();
-        let (last, first) = endpoints
+        let (before_cursor, from_cursor) = endpoints
             .split_at(self.next.fetch_add(1, Ordering::Relaxed).checked_rem(endpoints.len())?);
-        let mut candidates =
-            first.iter().chain(last).filter(|endpoint| !excluded.contains(&endpoint.address));
+        let mut candidates = from_cursor
+            .iter()
+            .chain(before_cursor)
+            .filter(|endpoint| !excluded.contains(&endpoint.address));
         let healthy = candidates.clone().find(|endpoint| !endpoint.is_failing());
         healthy.or_else(|| candidates.next()).cloned()
     }
 
     pub fn close_idle_connections(&self) {
         for endpoint in self.endpoints.read().iter() {
-            endpoint.idle.lock().retain(|(_, since)| since.elapsed() < IDLE_TIMEOUT);
+            endpoint.idle.lock().retain(|(_, idle_since)| idle_since.elapsed() < IDLE_TIMEOUT);
         }
     }
 }
 
 impl Endpoint {
     fn new(address: SocketAddr) -> Self {
-        let lost = CancellationToken::new();
+        let node_unreachable = CancellationToken::new();
         let multiplexed = tokio::sync::Mutex::default();
-        Self { address, lost, failed_at: Mutex::default(), idle: Mutex::default(), multiplexed }
+        Self {
+            address,
+            node_unreachable,
+            failed_at: Mutex::default(),
+            idle: Mutex::default(),
+            multiplexed,
+        }
     }
 
     fn is_failing(&self) -> bool {
-        self.failed_at.lock().is_some_and(|at| at.elapsed() < FAILURE_BACKOFF)
+        self.failed_at.lock().is_some_and(|failed_at| failed_at.elapsed() < FAILURE_BACKOFF)
     }
 
     /// Takes the most recently used HTTP/1.1 connection.
     pub fn take_idle(&self, protocol: Protocol) -> Option<Connection> {
         let mut idle = self.idle.lock();
-        let at = idle.iter().rposition(|(one, _)| {
-            matches!(
-                one,
+        let index = idle.iter().rposition(|(connection, _)| {
+            matches!(connection,
                 Connection::Http1 {
                     sender,
-                    protocol: own,
+                    protocol: idle_protocol,
                     ..
-                } if *own == protocol && sender.is_ready(),
+                } if *idle_protocol == protocol && sender.is_ready(),
             )
         })?;
-        let (connection, since) = idle.remove(at);
-        (since.elapsed() < IDLE_TIMEOUT).then_some(connection)
+        let (connection, idle_since) = idle.remove(index);
+        (idle_since.elapsed() < IDLE_TIMEOUT).then_some(connection)
     }
 
     pub fn release(&self, connection: Connection) {
@@ -149,7 +159,7 @@ impl Endpoint {
     pub async fn connect(&self, protocol: Protocol, timeout: Duration) -> io::Result<Connection> {
         let attempt = tokio::time::timeout(
             timeout,
-            self.lost.run_until_cancelled(Box::pin(self.handshake(protocol))),
+            self.node_unreachable.run_until_cancelled(Box::pin(self.handshake(protocol))),
         )
         .await;
         let result = attempt.ok().flatten().unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()));
@@ -171,7 +181,7 @@ impl Endpoint {
             builder.max_buf_size(BUFFER_BYTES as usize).title_case_headers(true);
             let (sender, connection) =
                 builder.handshake::<_, Upload>(stream).await.map_err(io::Error::other)?;
-            let task = Task(tokio::spawn(connection.with_upgrades()).abort_handle());
+            let task = AbortOnDrop(tokio::spawn(connection.with_upgrades()).abort_handle());
             return Ok(Connection::Http1 { sender, protocol, _task: task });
         }
         let mut senders = self.multiplexed.lock().await;
@@ -196,7 +206,7 @@ impl Endpoint {
 /// Connects with TLS if there is an ALPN protocol.
 async fn dial(address: SocketAddr, alpn: Option<&'static str>) -> io::Result<TokioIo<impl Stream>> {
     let stream = TcpStream::connect(address).await?;
-    connection::configure(&stream)?;
+    connection::configure_socket(&stream)?;
     let Some(alpn) = alpn else { return Ok(TokioIo::new(Either::Left(stream))) };
     let handshake =
         Box::pin(tls::connector(alpn)?.connect(ServerName::IpAddress(address.ip().into()), stream));

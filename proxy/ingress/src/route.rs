@@ -15,7 +15,7 @@ pub struct Route {
     /// One for each backend.
     pub services: Vec<Option<Arc<Service>>>,
     regex: Option<Regex>,
-    allowed: Vec<IpNet>,
+    allowed_networks: Vec<IpNet>,
 }
 
 impl Route {
@@ -43,8 +43,9 @@ impl Route {
                 .map(|backend| backend.service.as_ref().map(&mut resolve))
                 .collect();
         }
-        let allowed = spec.allowed_sources.iter().filter_map(|cidr| cidr.parse().ok()).collect();
-        Self { source, spec, services, regex, allowed }
+        let allowed_networks =
+            spec.allowed_sources.iter().filter_map(|cidr| cidr.parse().ok()).collect();
+        Self { source, spec, services, regex, allowed_networks }
     }
 
     /// `host` and `path` are the request's, normalized.
@@ -56,12 +57,14 @@ impl Route {
             Path::Fallback => true,
         };
         let has_header = |(name, value): &(String, String)| {
-            request.headers.get_all(name).iter().any(|own| own.as_bytes() == value.as_bytes())
+            request.headers.get_all(name).iter().any(|actual| actual.as_bytes() == value.as_bytes())
         };
         let has_parameter = |(name, value): &(String, String)| {
             let mut parameters =
                 url::form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
-            parameters.find(|(own, _)| own == name).is_some_and(|(_, own)| own == *value)
+            parameters
+                .find(|(actual, _)| actual == name)
+                .is_some_and(|(_, actual)| actual == *value)
         };
         self.spec.port == port
             && has_path()
@@ -73,13 +76,13 @@ impl Route {
 
     pub fn allows(&self, client: IpAddr) -> bool {
         self.spec.allowed_sources.is_empty()
-            || self.allowed.iter().any(|cidr| cidr.contains(&client))
+            || self.allowed_networks.iter().any(|cidr| cidr.contains(&client))
     }
 
     /// The path and query of a matching request after `rewrite`. `None` if the result is invalid.
     pub fn target(&self, uri: &Uri, rewrite: Option<&Rewrite>) -> Option<PathAndQuery> {
         let Some(rewrite) = rewrite else { return uri.path_and_query().cloned() };
-        let normal = path::normalize(uri.path())?;
+        let normalized = path::normalize(uri.path())?;
         let mut target = String::new();
         match (rewrite, &self.spec.path, &self.regex) {
             (Rewrite::Prefix(new), Path::Prefix(old), _) => {
@@ -87,12 +90,12 @@ impl Route {
                 target = [
                     new.as_str(),
                     path::strip_prefix(uri.path(), old)
-                        .or_else(|| path::strip_prefix(&normal, old))?,
+                        .or_else(|| path::strip_prefix(&normalized, old))?,
                 ]
                 .concat();
             }
             (Rewrite::Template(template), _, Some(regex)) => {
-                regex.captures(&normal)?.expand(template, &mut target)
+                regex.captures(&normalized)?.expand(template, &mut target)
             }
             (Rewrite::Full(new) | Rewrite::Prefix(new) | Rewrite::Template(new), ..) => {
                 target.push_str(new)

@@ -31,13 +31,18 @@ struct Server {
     table: Arc<Table>,
     limits: Limits,
     permits: Arc<Semaphore>,
-    listeners: BTreeMap<Listener, (Arc<TcpListener>, DropGuard)>,
+    listeners: BTreeMap<Listener, OpenListener>,
+}
+
+struct OpenListener {
+    socket: Arc<TcpListener>,
+    _close_on_drop: DropGuard,
 }
 
 /// Serves until an agent stops the proxy and the connections have drained.
-pub async fn run(agents: UnixListener, build: &str, limits: Limits) {
+pub async fn run(control_listener: UnixListener, build_id: &str, limits: Limits) {
     let table = Arc::<Table>::default();
-    let permits = Arc::new(Semaphore::new(limits.connections as usize));
+    let permits = Arc::new(Semaphore::new(limits.connections_max as usize));
     let mut server =
         Server { table: Arc::clone(&table), limits, permits, listeners: BTreeMap::new() };
     let close_idle = async {
@@ -48,7 +53,7 @@ pub async fn run(agents: UnixListener, build: &str, limits: Limits) {
     };
     let serve_agents = async {
         loop {
-            match server.serve_agent(&agents, build).await {
+            match server.serve_agent(&control_listener, build_id).await {
                 Ok(agent) => return agent,
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
                 Err(error) => {
@@ -63,19 +68,24 @@ pub async fn run(agents: UnixListener, build: &str, limits: Limits) {
         () = close_idle => return,
     };
     server.listeners.clear();
-    drop(agents);
+    drop(control_listener);
     drop(control::send(&mut agent, b"null", &[]).await);
     // A connection that was just accepted may not hold its permit yet.
     sleep(connection::CLOSE_DELAY).await;
-    drop(timeout(DRAIN_TIMEOUT, server.permits.acquire_many(limits.connections)).await);
+    drop(timeout(DRAIN_TIMEOUT, server.permits.acquire_many(limits.connections_max)).await);
 }
 
 impl Server {
     /// Applies the updates of one agent. Returns its connection if it requests a stop.
-    async fn serve_agent(&mut self, agents: &UnixListener, build: &str) -> io::Result<UnixStream> {
-        let (mut agent, _) = agents.accept().await?;
-        let sockets: Vec<_> = self.listeners.values().map(|(socket, _)| socket.as_fd()).collect();
-        control::send(&mut agent, &serde_json::to_vec(build)?, &sockets).await?;
+    async fn serve_agent(
+        &mut self,
+        control_listener: &UnixListener,
+        build_id: &str,
+    ) -> io::Result<UnixStream> {
+        let (mut agent, _) = control_listener.accept().await?;
+        let sockets: Vec<_> =
+            self.listeners.values().map(|listener| listener.socket.as_fd()).collect();
+        control::send(&mut agent, &serde_json::to_vec(build_id)?, &sockets).await?;
         loop {
             let (update, sockets) =
                 control::receive::<Option<Update>>(&mut agent, u32::MAX).await?;
@@ -108,7 +118,7 @@ impl Server {
                 Arc::clone(&self.permits),
                 closing.clone(),
             ));
-            entry.insert((socket, closing.drop_guard()));
+            entry.insert(OpenListener { socket, _close_on_drop: closing.drop_guard() });
         }
         Ok(())
     }

@@ -52,7 +52,7 @@ struct Certificate {
 impl Table {
     /// `host` is the request's, without a port. `path` is normalized.
     pub fn route(&self, port: u16, host: &str, path: &str, request: &Parts) -> Option<Arc<Route>> {
-        let host = &canonical(host);
+        let host = &canonical_host(host);
         let index = self.index.read();
         index.routes.find(host, |route| {
             route.matches(port, host, path, request)
@@ -61,15 +61,15 @@ impl Table {
     }
 
     pub fn certificate(&self, port: u16, name: &str) -> Option<Arc<CertifiedKey>> {
-        let name = &canonical(name);
+        let name = &canonical_host(name);
         let index = self.index.read();
-        let applies = |one: &Certificate| {
-            one.port == port
-                && one.host.matches(name)
-                && index.admits(port, name, &one.host, &one.source)
+        let applies = |candidate: &Certificate| {
+            candidate.port == port
+                && candidate.host.matches(name)
+                && index.admits(port, name, &candidate.host, &candidate.source)
         };
-        let found = index.certificates.find(name, applies)?;
-        Some(Arc::clone(&found.key))
+        let selected = index.certificates.find(name, applies)?;
+        Some(Arc::clone(&selected.key))
     }
 
     pub fn apply(&self, update: &Update) -> serde_json::Result<()> {
@@ -80,7 +80,10 @@ impl Table {
             shards.push((name, shard.map(|shard| compile(shard, &mut services))));
         }
         for (port, addresses) in &update.endpoints {
-            services.entry(port.clone()).or_default().set_endpoints(addresses, &update.lost);
+            services
+                .entry(port.clone())
+                .or_default()
+                .set_endpoints(addresses, &update.unreachable_addresses);
         }
         let mut index = self.index.write();
         if update.is_complete {
@@ -105,7 +108,7 @@ impl Table {
 }
 
 /// No other spelling of a name may evade its owner.
-fn canonical(name: &str) -> String {
+fn canonical_host(name: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
@@ -155,14 +158,14 @@ impl Index {
             return true;
         }
         let applies = |holder: &Holder| holder.host.matches(name) && holder.ports.contains(&port);
-        let Some(nearest) = self.holders.find(name, applies) else { return true };
+        let Some(most_specific) = self.holders.find(name, applies) else { return true };
         let consents = |holder: &Holder| {
             applies(holder)
-                && holder.host.precedence() == nearest.host.precedence()
+                && holder.host.precedence() == most_specific.host.precedence()
                 && (holder.source.namespace == source.namespace
                     || holder.holding.admits(&source.namespace))
         };
-        pattern.precedence() <= nearest.host.precedence()
+        pattern.precedence() <= most_specific.host.precedence()
             || self.holders.find(name, consents).is_some()
     }
 
@@ -226,8 +229,9 @@ impl<T> ByHost<T> {
     }
 
     fn find(&self, name: &str, matches: impl Fn(&T) -> bool) -> Option<Arc<T>> {
-        let keys =
-            once(name).chain(name.match_indices('.').map(|(at, _)| &name[at..])).chain(once(""));
+        let keys = once(name)
+            .chain(name.match_indices('.').map(|(index, _)| &name[index..]))
+            .chain(once(""));
         keys.filter_map(|key| self.0.get(key)).flatten().find(|item| matches(item)).cloned()
     }
 }

@@ -48,7 +48,7 @@ pub fn connector(protocol: &str) -> io::Result<TlsConnector> {
     let builder = builder
         .map_err(io::Error::other)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyCertificate));
+        .with_custom_certificate_verifier(Arc::new(NoCertificateVerification));
     let mut config = builder.with_no_client_auth();
     config.alpn_protocols = vec![protocol.into()];
     config.resumption = rustls::client::Resumption::disabled();
@@ -73,11 +73,11 @@ impl ResolvesServerCert for Resolver {
 }
 
 #[derive(Debug)]
-struct AnyCertificate;
+struct NoCertificateVerification;
 
-type Verified = Result<HandshakeSignatureValid, Error>;
+type SignatureResult = Result<HandshakeSignatureValid, Error>;
 
-impl ServerCertVerifier for AnyCertificate {
+impl ServerCertVerifier for NoCertificateVerification {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -94,7 +94,7 @@ impl ServerCertVerifier for AnyCertificate {
         _: &[u8],
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
-    ) -> Verified {
+    ) -> SignatureResult {
         Ok(HandshakeSignatureValid::assertion())
     }
 
@@ -103,7 +103,7 @@ impl ServerCertVerifier for AnyCertificate {
         _: &[u8],
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
-    ) -> Verified {
+    ) -> SignatureResult {
         Ok(HandshakeSignatureValid::assertion())
     }
 

@@ -8,38 +8,38 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use crate::endpoints::Family;
 
 /// Sizes in bytes of the netlink header and of the family header (`nfgenmsg`) that follows it.
-const HEADER: usize = 16;
-const FAMILY: usize = 4;
+const NLMSG_HEADER_BYTES: usize = 16;
+const NFGENMSG_BYTES: usize = 4;
 /// Standard netlink message types.
-const ERROR: u16 = 2;
-const DONE: u16 = 3;
+const NLMSG_ERROR: u16 = 2;
+const NLMSG_DONE: u16 = 3;
 /// ctnetlink message types.
-const SUBSYSTEM: u16 = 1 << 8;
-const GET: u16 = SUBSYSTEM | 1;
-const DELETE: u16 = SUBSYSTEM | 2;
+const CTNETLINK_SUBSYSTEM: u16 = 1 << 8;
+const IPCTNL_MSG_CT_GET: u16 = CTNETLINK_SUBSYSTEM | 1;
+const IPCTNL_MSG_CT_DELETE: u16 = CTNETLINK_SUBSYSTEM | 2;
 /// Request flags.
-const REQUEST: u16 = 1;
-const ACKNOWLEDGE: u16 = 4;
-const DUMP: u16 = 0x300;
+const NLM_F_REQUEST: u16 = 1;
+const NLM_F_ACK: u16 = 4;
+const NLM_F_DUMP: u16 = 0x300;
 /// ctnetlink attribute types for a flow, a tuple, a tuple's addresses and a tuple's protocol.
-const ORIGINAL: u16 = 1;
-const REPLY: u16 = 2;
-const STATUS: u16 = 3;
-const STATUS_MASK: u16 = 26;
-const ADDRESSES: u16 = 1;
-const PROTOCOL: u16 = 2;
-const V4_SOURCE: u16 = 1;
-const V4_DESTINATION: u16 = 2;
-const V6_SOURCE: u16 = 3;
-const V6_DESTINATION: u16 = 4;
-const NUMBER: u16 = 1;
-const SOURCE_PORT: u16 = 2;
-const DESTINATION_PORT: u16 = 3;
-/// Status bit `IPS_SEEN_REPLY`: the flow has seen traffic in the reply direction.
-const SEEN_REPLY: u32 = 1 << 1;
-/// `NLA_F_NESTED`. The `TYPE` mask removes it and the byte order flag from an attribute's type.
-const NESTED: u16 = 0x8000;
-const TYPE: u16 = 0x3fff;
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
+const CTA_STATUS_MASK: u16 = 26;
+const CTA_TUPLE_IP: u16 = 1;
+const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_IP_V4_SRC: u16 = 1;
+const CTA_IP_V4_DST: u16 = 2;
+const CTA_IP_V6_SRC: u16 = 3;
+const CTA_IP_V6_DST: u16 = 4;
+const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_SRC_PORT: u16 = 2;
+const CTA_PROTO_DST_PORT: u16 = 3;
+/// Status bit: the flow has seen traffic in the reply direction.
+const IPS_SEEN_REPLY: u32 = 1 << 1;
+const NLA_F_NESTED: u16 = 0x8000;
+/// Removes `NLA_F_NESTED` and the byte order flag from an attribute's type.
+const NLA_TYPE_MASK: u16 = 0x3fff;
 
 /// A conntrack entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,8 +50,7 @@ pub struct Flow {
     pub destination: (IpAddr, u16),
     /// Source of the reply direction: the destination after DNAT.
     pub reply_source: (IpAddr, u16),
-    /// Whether a reply has been seen.
-    pub is_answered: bool,
+    pub has_seen_reply: bool,
     /// Raw attributes of the original tuple, used to delete the entry.
     pub tuple: Vec<u8>,
 }
@@ -63,12 +62,13 @@ fn family_byte(family: Family) -> u8 {
     }
 }
 
-fn message(kind: u16, flags: u16, family: Family, attributes: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(HEADER + FAMILY + attributes.len()).unwrap_or(u32::MAX);
-    let mut bytes = Vec::with_capacity(HEADER + FAMILY + attributes.len());
+fn encode_request(message_type: u16, flags: u16, family: Family, attributes: &[u8]) -> Vec<u8> {
+    let length =
+        u32::try_from(NLMSG_HEADER_BYTES + NFGENMSG_BYTES + attributes.len()).unwrap_or(u32::MAX);
+    let mut bytes = Vec::with_capacity(NLMSG_HEADER_BYTES + NFGENMSG_BYTES + attributes.len());
     bytes.extend_from_slice(&length.to_ne_bytes());
-    bytes.extend_from_slice(&kind.to_ne_bytes());
-    bytes.extend_from_slice(&(REQUEST | flags).to_ne_bytes());
+    bytes.extend_from_slice(&message_type.to_ne_bytes());
+    bytes.extend_from_slice(&(NLM_F_REQUEST | flags).to_ne_bytes());
     bytes.extend_from_slice(&[0; 8]);
     bytes.extend_from_slice(&[family_byte(family), 0, 0, 0]);
     bytes.extend_from_slice(attributes);
@@ -77,110 +77,124 @@ fn message(kind: u16, flags: u16, family: Family, attributes: &[u8]) -> Vec<u8> 
 
 /// Builds a dump request for all flows, or only unreplied ones. Kernels before 5.17 ignore the
 /// filter.
-pub fn dump(family: Family, only_unanswered: bool) -> Vec<u8> {
-    if !only_unanswered {
-        return message(GET, DUMP, family, &[]);
+pub fn dump_request(family: Family, only_unreplied: bool) -> Vec<u8> {
+    if !only_unreplied {
+        return encode_request(IPCTNL_MSG_CT_GET, NLM_F_DUMP, family, &[]);
     }
-    let number = |kind: u16, value: u32| {
-        [&8_u16.to_ne_bytes()[..], &kind.to_ne_bytes(), &value.to_be_bytes()].concat()
+    let u32_attribute = |attribute_type: u16, value: u32| {
+        [&8_u16.to_ne_bytes()[..], &attribute_type.to_ne_bytes(), &value.to_be_bytes()].concat()
     };
-    message(GET, DUMP, family, &[number(STATUS, 0), number(STATUS_MASK, SEEN_REPLY)].concat())
+    encode_request(
+        IPCTNL_MSG_CT_GET,
+        NLM_F_DUMP,
+        family,
+        &[u32_attribute(CTA_STATUS, 0), u32_attribute(CTA_STATUS_MASK, IPS_SEEN_REPLY)].concat(),
+    )
 }
 
 /// Builds a request to delete a flow.
-pub fn delete(family: Family, flow: &Flow) -> Vec<u8> {
+pub fn delete_request(family: Family, flow: &Flow) -> Vec<u8> {
     let length = u16::try_from(4 + flow.tuple.len()).unwrap_or(u16::MAX);
     let mut attribute = Vec::with_capacity(4 + flow.tuple.len());
     attribute.extend_from_slice(&length.to_ne_bytes());
-    attribute.extend_from_slice(&(ORIGINAL | NESTED).to_ne_bytes());
+    attribute.extend_from_slice(&(CTA_TUPLE_ORIG | NLA_F_NESTED).to_ne_bytes());
     attribute.extend_from_slice(&flow.tuple);
     attribute.resize(attribute.len().next_multiple_of(4), 0);
-    message(DELETE, ACKNOWLEDGE, family, &attribute)
+    encode_request(IPCTNL_MSG_CT_DELETE, NLM_F_ACK, family, &attribute)
 }
 
 /// A netlink response message.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum Response {
     Flow(Flow),
     /// An irrelevant or unparsable message.
     Other,
     /// End of the response, with a negative errno or 0.
-    End(i32),
+    Done(i32),
 }
 
-fn two(bytes: &[u8]) -> Option<u16> {
+fn read_u16(bytes: &[u8]) -> Option<u16> {
     Some(u16::from_ne_bytes(bytes.get(..2)?.try_into().ok()?))
 }
 
-fn four(bytes: &[u8]) -> Option<[u8; 4]> {
+fn first_four_bytes(bytes: &[u8]) -> Option<[u8; 4]> {
     bytes.get(..4)?.try_into().ok()
 }
 
 /// Parses the messages in a received buffer.
-pub fn parse(mut bytes: &[u8]) -> Vec<Answer> {
-    let mut answers = Vec::new();
-    while let Some(length) = four(bytes).map(|length| u32::from_ne_bytes(length) as usize) {
-        if length < HEADER || length > bytes.len() {
+pub fn parse(mut bytes: &[u8]) -> Vec<Response> {
+    let mut responses = Vec::new();
+    while let Some(length) =
+        first_four_bytes(bytes).map(|length| u32::from_ne_bytes(length) as usize)
+    {
+        if length < NLMSG_HEADER_BYTES || length > bytes.len() {
             break;
         }
-        let (whole, rest) = bytes.split_at(length);
+        let (message, rest) = bytes.split_at(length);
         bytes = rest.get(length.next_multiple_of(4) - length..).unwrap_or(&[]);
-        answers.push(answer(whole));
+        responses.push(parse_message(message));
     }
-    answers
+    responses
 }
 
-fn answer(message: &[u8]) -> Answer {
-    match two(&message[4..]) {
-        Some(DONE) => Answer::End(0),
-        Some(ERROR) => Answer::End(four(&message[HEADER..]).map_or(0, i32::from_ne_bytes)),
-        _ => message.get(HEADER + FAMILY..).and_then(flow).map_or(Answer::Other, Answer::Flow),
+fn parse_message(message: &[u8]) -> Response {
+    match read_u16(&message[4..]) {
+        Some(NLMSG_DONE) => Response::Done(0),
+        Some(NLMSG_ERROR) => Response::Done(
+            first_four_bytes(&message[NLMSG_HEADER_BYTES..]).map_or(0, i32::from_ne_bytes),
+        ),
+        _ => message
+            .get(NLMSG_HEADER_BYTES + NFGENMSG_BYTES..)
+            .and_then(parse_flow)
+            .map_or(Response::Other, Response::Flow),
     }
 }
 
 /// Iterates over netlink attributes as (type, value) pairs.
 fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
-        let length = usize::from(two(bytes)?);
-        let kind = two(bytes.get(2..)?)?;
+        let length = usize::from(read_u16(bytes)?);
+        let attribute_type = read_u16(bytes.get(2..)?)?;
         let value = bytes.get(4..length)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or(&[]);
-        Some((kind & TYPE, value))
+        Some((attribute_type & NLA_TYPE_MASK, value))
     })
 }
 
-fn inside(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
-    attributes(bytes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value)
+fn find_attribute(bytes: &[u8], attribute_type: u16) -> Option<&[u8]> {
+    attributes(bytes).find(|(kind, _)| *kind == attribute_type).map(|(_, value)| value)
 }
 
-fn address(addresses: &[u8], v4: u16, v6: u16) -> Option<IpAddr> {
-    if let Some(value) = inside(addresses, v4) {
-        return Some(Ipv4Addr::from(four(value)?).into());
+fn parse_address(addresses: &[u8], v4: u16, v6: u16) -> Option<IpAddr> {
+    if let Some(value) = find_attribute(addresses, v4) {
+        return Some(Ipv4Addr::from(first_four_bytes(value)?).into());
     }
-    let value: [u8; 16] = inside(addresses, v6)?.get(..16)?.try_into().ok()?;
+    let value: [u8; 16] = find_attribute(addresses, v6)?.get(..16)?.try_into().ok()?;
     Some(Ipv6Addr::from(value).into())
 }
 
-fn flow(bytes: &[u8]) -> Option<Flow> {
-    let original = inside(bytes, ORIGINAL)?;
-    let reply = inside(bytes, REPLY)?;
-    let protocol = inside(original, PROTOCOL)?;
-    let port = |protocol, which| {
-        Some(u16::from_be_bytes(inside(protocol, which)?.get(..2)?.try_into().ok()?))
+fn parse_flow(bytes: &[u8]) -> Option<Flow> {
+    let original = find_attribute(bytes, CTA_TUPLE_ORIG)?;
+    let reply = find_attribute(bytes, CTA_TUPLE_REPLY)?;
+    let protocol = find_attribute(original, CTA_TUPLE_PROTO)?;
+    let port = |protocol, attribute_type| {
+        Some(u16::from_be_bytes(
+            find_attribute(protocol, attribute_type)?.get(..2)?.try_into().ok()?,
+        ))
     };
     Some(Flow {
-        protocol: *inside(protocol, NUMBER)?.first()?,
+        protocol: *find_attribute(protocol, CTA_PROTO_NUM)?.first()?,
         destination: (
-            address(inside(original, ADDRESSES)?, V4_DESTINATION, V6_DESTINATION)?,
-            port(protocol, DESTINATION_PORT)?,
+            parse_address(find_attribute(original, CTA_TUPLE_IP)?, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
+            port(protocol, CTA_PROTO_DST_PORT)?,
         ),
         reply_source: (
-            address(inside(reply, ADDRESSES)?, V4_SOURCE, V6_SOURCE)?,
-            port(inside(reply, PROTOCOL)?, SOURCE_PORT)?,
+            parse_address(find_attribute(reply, CTA_TUPLE_IP)?, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+            port(find_attribute(reply, CTA_TUPLE_PROTO)?, CTA_PROTO_SRC_PORT)?,
         ),
-        is_answered: inside(bytes, STATUS)
-            .and_then(four)
-            .is_some_and(|status| u32::from_be_bytes(status) & SEEN_REPLY != 0),
+        has_seen_reply: find_attribute(bytes, CTA_STATUS)
+            .and_then(first_four_bytes)
+            .is_some_and(|status| u32::from_be_bytes(status) & IPS_SEEN_REPLY != 0),
         tuple: original.to_vec(),
     })
 }
@@ -192,43 +206,56 @@ mod tests {
 
     use super::*;
 
-    fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+    fn attribute(attribute_type: u16, value: &[u8]) -> Vec<u8> {
         let mut bytes = u16::try_from(4 + value.len()).unwrap().to_ne_bytes().to_vec();
-        bytes.extend_from_slice(&kind.to_ne_bytes());
+        bytes.extend_from_slice(&attribute_type.to_ne_bytes());
         bytes.extend_from_slice(value);
         bytes.resize(bytes.len().next_multiple_of(4), 0);
         bytes
     }
 
-    fn tuple((source, from): ([u8; 4], u16), (destination, to): ([u8; 4], u16)) -> Vec<u8> {
+    fn tuple(
+        (source, source_port): ([u8; 4], u16),
+        (destination, destination_port): ([u8; 4], u16),
+    ) -> Vec<u8> {
         let addresses =
-            [attribute(V4_SOURCE, &source), attribute(V4_DESTINATION, &destination)].concat();
+            [attribute(CTA_IP_V4_SRC, &source), attribute(CTA_IP_V4_DST, &destination)].concat();
         let protocol = [
-            (NUMBER, &[17][..]),
-            (SOURCE_PORT, &from.to_be_bytes()),
-            (DESTINATION_PORT, &to.to_be_bytes()),
+            (CTA_PROTO_NUM, &[17][..]),
+            (CTA_PROTO_SRC_PORT, &source_port.to_be_bytes()),
+            (CTA_PROTO_DST_PORT, &destination_port.to_be_bytes()),
         ];
         let protocol = protocol.map(|(kind, value)| attribute(kind, value)).concat();
-        [attribute(ADDRESSES | NESTED, &addresses), attribute(PROTOCOL | NESTED, &protocol)]
-            .concat()
+        [
+            attribute(CTA_TUPLE_IP | NLA_F_NESTED, &addresses),
+            attribute(CTA_TUPLE_PROTO | NLA_F_NESTED, &protocol),
+        ]
+        .concat()
     }
 
     #[test]
     fn parsed_flow_is_deleted_by_its_original_tuple() {
         let original = tuple(([10, 244, 0, 9], 4000), ([10, 96, 0, 7], 53));
         let reply = tuple(([10, 244, 0, 2], 5353), ([10, 244, 0, 9], 4000));
-        let body =
-            [attribute(ORIGINAL | NESTED, &original), attribute(REPLY | NESTED, &reply)].concat();
-        let mut bytes = message(SUBSYSTEM, 0, Family::V4, &body);
-        bytes.extend(message(DONE, 0, Family::V4, &[]));
-        let answers = parse(&bytes);
-        let [Answer::Flow(flow), Answer::End(0)] = answers.as_slice() else {
-            panic!("{answers:?}")
+        let body = [
+            attribute(CTA_TUPLE_ORIG | NLA_F_NESTED, &original),
+            attribute(CTA_TUPLE_REPLY | NLA_F_NESTED, &reply),
+        ]
+        .concat();
+        let mut bytes = encode_request(CTNETLINK_SUBSYSTEM, 0, Family::V4, &body);
+        bytes.extend(encode_request(NLMSG_DONE, 0, Family::V4, &[]));
+        let responses = parse(&bytes);
+        let [Response::Flow(flow), Response::Done(0)] = responses.as_slice() else {
+            panic!("{responses:?}")
         };
         assert_eq!(flow.destination, ("10.96.0.7".parse().unwrap(), 53));
         assert_eq!(flow.reply_source, ("10.244.0.2".parse().unwrap(), 5353));
-        let request = delete(Family::V4, flow);
-        assert_eq!(inside(&request[HEADER + FAMILY..], ORIGINAL).unwrap(), original);
+        let request = delete_request(Family::V4, flow);
+        assert_eq!(
+            find_attribute(&request[NLMSG_HEADER_BYTES + NFGENMSG_BYTES..], CTA_TUPLE_ORIG)
+                .unwrap(),
+            original
+        );
     }
 
     proptest! {

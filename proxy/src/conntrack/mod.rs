@@ -29,7 +29,7 @@ const UDP: u8 = 17;
 /// Maps a Service protocol to its IP protocol number. Returns `None` if its flows are not cleaned
 /// up.
 #[must_use]
-pub fn number(protocol: &str) -> Option<u8> {
+pub fn protocol_number(protocol: &str) -> Option<u8> {
     match protocol {
         "TCP" => Some(TCP),
         "UDP" => Some(UDP),
@@ -39,17 +39,19 @@ pub fn number(protocol: &str) -> Option<u8> {
 
 /// Returns the frontends whose change may have left stale flows, including removed TCP frontends.
 #[must_use]
-pub fn changed(before: &Frontends, after: &Frontends) -> Frontends {
-    let gone = before.keys().filter(|frontend| frontend.0 == TCP && !after.contains_key(*frontend));
-    let gone = gone.map(|frontend| (*frontend, BTreeSet::new()));
-    let other = after.iter().filter(|(frontend, endpoints)| match before.get(*frontend) {
+pub fn changed_frontends(before: &Frontends, after: &Frontends) -> Frontends {
+    let is_tcp = |(protocol, ..): &Frontend| *protocol == TCP;
+    let removed =
+        before.keys().filter(|frontend| is_tcp(frontend) && !after.contains_key(*frontend));
+    let removed = removed.map(|frontend| (*frontend, BTreeSet::new()));
+    let modified = after.iter().filter(|(frontend, endpoints)| match before.get(*frontend) {
         // Only removed endpoints matter for TCP: a connection to a frontend without endpoints is
         // rejected and leaves no entry.
-        before if frontend.0 == TCP => before.is_some_and(|before| !before.is_subset(endpoints)),
+        before if is_tcp(frontend) => before.is_some_and(|before| !before.is_subset(endpoints)),
         before => before != Some(*endpoints) && !endpoints.is_empty(),
     });
     // A new UDP frontend is included, because earlier packets may have created flows without DNAT.
-    other.map(|(frontend, endpoints)| (*frontend, endpoints.clone())).chain(gone).collect()
+    modified.map(|(frontend, endpoints)| (*frontend, endpoints.clone())).chain(removed).collect()
 }
 
 /// Whether a flow points to an invalid endpoint. A UDP flow to an unready endpoint is kept while
@@ -58,29 +60,32 @@ pub fn changed(before: &Frontends, after: &Frontends) -> Frontends {
 #[must_use]
 pub fn is_stale(flow: &Flow, frontends: &Frontends) -> bool {
     let (address, port) = flow.destination;
-    let of = |address| frontends.get(&(flow.protocol, address, port));
-    let is_settled = flow.protocol == TCP && flow.is_answered;
-    let Some(endpoints) = of(Some(address)).or_else(|| of(None)).filter(|_| !is_settled) else {
+    let endpoints_at = |address| frontends.get(&(flow.protocol, address, port));
+    let is_established = flow.protocol == TCP && flow.has_seen_reply;
+    let Some(endpoints) =
+        endpoints_at(Some(address)).or_else(|| endpoints_at(None)).filter(|_| !is_established)
+    else {
         return false;
     };
-    let is_lost = flow.protocol == TCP && flow.reply_source != flow.destination;
+    let is_translated_tcp = flow.protocol == TCP && flow.reply_source != flow.destination;
     // A flow without DNAT becomes stale as soon as there is an endpoint.
-    !endpoints.contains(&flow.reply_source) && (is_lost || !endpoints.is_empty())
+    !endpoints.contains(&flow.reply_source) && (is_translated_tcp || !endpoints.is_empty())
 }
 
 /// A host port mapping: host IP (`None` for all addresses), host port, and the pod's address and
 /// port.
 pub type HostPort = (Option<IpAddr>, u16, (IpAddr, u16));
 
-/// Converts UDP host ports to frontends. `own` holds the node's addresses.
+/// Converts UDP host ports to frontends.
 #[must_use]
-pub fn of_host_ports(own: &[IpAddr], ports: &[HostPort]) -> Frontends {
+#[deprecated(note = "of_host_ports=>host_port_frontends")]
+pub fn of_host_ports(node_addresses: &[IpAddr], ports: &[HostPort]) -> Frontends {
     let mut frontends = Frontends::new();
-    for (address, number, target) in ports {
-        let one = address.filter(|address| !address.is_unspecified());
-        let all = if one.is_some() { one.as_slice() } else { own };
-        for address in all.iter().filter(|address| address.is_ipv4() == target.0.is_ipv4()) {
-            frontends.entry((UDP, Some(*address), *number)).or_default().insert(*target);
+    for (address, host_port, target) in ports {
+        let host_ip = address.filter(|address| !address.is_unspecified());
+        let addresses = if host_ip.is_some() { host_ip.as_slice() } else { node_addresses };
+        for address in addresses.iter().filter(|address| address.is_ipv4() == target.0.is_ipv4()) {
+            frontends.entry((UDP, Some(*address), *host_port)).or_default().insert(*target);
         }
     }
     frontends
@@ -89,8 +94,8 @@ pub fn of_host_ports(own: &[IpAddr], ports: &[HostPort]) -> Frontends {
 /// Deletes stale flows and returns their number. Performs blocking netlink I/O.
 pub fn delete_stale(family: Family, frontends: &Frontends) -> std::io::Result<usize> {
     let mut socket = socket::Socket::open()?;
-    let only_unanswered = frontends.keys().all(|(protocol, ..)| *protocol == TCP);
-    let flows = socket.flows(family, only_unanswered)?;
+    let only_unreplied = frontends.keys().all(|(protocol, ..)| *protocol == TCP);
+    let flows = socket.dump_flows(family, only_unreplied)?;
     let stale: Vec<Flow> = flows.into_iter().filter(|flow| is_stale(flow, frontends)).collect();
     for flow in &stale {
         socket.delete(family, flow)?;
@@ -104,32 +109,32 @@ mod tests {
     use super::*;
 
     /// Parses `ADDRESS[:PORT]`. The port defaults to 53.
-    fn place(text: &str) -> (IpAddr, u16) {
+    fn socket_address(text: &str) -> (IpAddr, u16) {
         let (address, port) = text.split_once(':').unwrap_or((text, "53"));
         (address.parse().unwrap(), port.parse().unwrap())
     }
 
-    fn flow(to: &str, answered_by: &str) -> Flow {
+    fn flow(to: &str, reply_source: &str) -> Flow {
         Flow {
             protocol: UDP,
-            destination: place(to),
-            reply_source: place(answered_by),
-            is_answered: true,
+            destination: socket_address(to),
+            reply_source: socket_address(reply_source),
+            has_seen_reply: true,
             tuple: Vec::new(),
         }
     }
 
     fn frontends(list: &[(Option<&str>, u16, &[&str])]) -> Frontends {
-        let one = |(address, port, endpoints): &(Option<&str>, u16, &[&str])| {
-            let endpoints = endpoints.iter().map(|endpoint| place(endpoint)).collect();
+        let parse_frontend = |(address, port, endpoints): &(Option<&str>, u16, &[&str])| {
+            let endpoints = endpoints.iter().map(|endpoint| socket_address(endpoint)).collect();
             ((UDP, address.map(|address| address.parse().unwrap()), *port), endpoints)
         };
-        list.iter().map(one).collect()
+        list.iter().map(parse_frontend).collect()
     }
 
     #[test]
     fn flows_to_removed_endpoints_are_stale() {
-        let now = frontends(&[
+        let current = frontends(&[
             (Some("10.96.0.7"), 53, &["10.244.0.2"]),
             (Some("10.96.0.8"), 53, &[]),
             (None, 30053, &["10.244.0.2"]),
@@ -146,7 +151,7 @@ mod tests {
             (flow("8.8.8.8", "8.8.8.8"), false),
             (Flow { protocol: TCP, ..flow("10.96.0.7", "10.244.0.3") }, false),
         ] {
-            assert_eq!(is_stale(&flow, &now), stale, "{flow:?}");
+            assert_eq!(is_stale(&flow, &current), stale, "{flow:?}");
         }
     }
 
@@ -161,32 +166,37 @@ mod tests {
             (Some("10.96.0.9"), 53, &["10.244.0.2"]),
         ]);
         assert_eq!(
-            changed(&before, &after),
+            changed_frontends(&before, &after),
             frontends(&[(Some("10.96.0.9"), 53, &["10.244.0.2"])])
         );
-        assert!(changed(&after, &after).is_empty());
-        let connections = |endpoints: &[&str]| -> Frontends {
-            let all = frontends(&[(Some("10.96.0.7"), 80, endpoints)]).into_iter();
-            all.map(|((_, address, port), endpoints)| ((TCP, address, port), endpoints)).collect()
+        assert!(changed_frontends(&after, &after).is_empty());
+        let tcp_frontends = |endpoints: &[&str]| -> Frontends {
+            let udp_frontends = frontends(&[(Some("10.96.0.7"), 80, endpoints)]).into_iter();
+            udp_frontends
+                .map(|((_, address, port), endpoints)| ((TCP, address, port), endpoints))
+                .collect()
         };
         assert!(
-            changed(&connections(&["10.244.0.2"]), &connections(&["10.244.0.2", "10.244.0.3"]))
-                .is_empty()
+            changed_frontends(
+                &tcp_frontends(&["10.244.0.2"]),
+                &tcp_frontends(&["10.244.0.2", "10.244.0.3"])
+            )
+            .is_empty()
         );
         assert_eq!(
-            changed(&connections(&["10.244.0.2"]), &connections(&["10.244.0.3"])),
-            connections(&["10.244.0.3"])
+            changed_frontends(&tcp_frontends(&["10.244.0.2"]), &tcp_frontends(&["10.244.0.3"])),
+            tcp_frontends(&["10.244.0.3"])
         );
     }
 
     #[test]
     fn udp_flows_are_stale_when_a_host_port_moves_to_another_pod() {
-        let own = ["192.168.7.1", "fd00::1"].map(|address| address.parse().unwrap());
+        let node_addresses = ["192.168.7.1", "fd00::1"].map(|address| address.parse().unwrap());
         let ports = [
-            (None, 8125, place("10.244.0.3:8125")),
-            (Some("0.0.0.0".parse().unwrap()), 514, place("10.244.0.4:514")),
+            (None, 8125, socket_address("10.244.0.3:8125")),
+            (Some("0.0.0.0".parse().unwrap()), 514, socket_address("10.244.0.4:514")),
         ];
-        let now = of_host_ports(&own, &ports);
+        let current = of_host_ports(&node_addresses, &ports);
         for (flow, stale) in [
             (flow("192.168.7.1:8125", "10.244.0.2:8125"), true),
             (flow("192.168.7.1:8125", "10.244.0.3:8125"), false),
@@ -195,19 +205,19 @@ mod tests {
             // The same port on another host.
             (flow("192.168.7.9:8125", "192.168.7.9:8125"), false),
         ] {
-            assert_eq!(is_stale(&flow, &now), stale, "{flow:?}");
+            assert_eq!(is_stale(&flow, &current), stale, "{flow:?}");
         }
     }
 
-    /// Sets up an unresponsive endpoint and its replacement. `ASK` connects from a fixed source
-    /// port.
-    const PLACE: &str = "
+    /// Sets up an unresponsive endpoint and its replacement. `CONNECT_SCRIPT` connects from a fixed
+    /// source port.
+    const SETUP_SCRIPT: &str = "
         ip link set lo up; ip address add 10.244.0.2/32 dev lo; ip route add 10.96.0.0/16 dev lo
         ip link add near type veth peer name far; ip link set near up; ip link set far up
         ip address add 172.16.0.1/24 dev near; ip route add 10.244.9.0/24 dev near
         ip neighbour add 10.244.9.9 lladdr 02:00:00:00:00:09 dev near
         printf 'table ip t {\n map m { type ipv4_addr : ipv4_addr; }\n chain o {\n type nat hook output priority -100\n dnat to ip daddr map @m\n }\n}\n' | nft -f -";
-    const ASK: &str = "
+    const CONNECT_SCRIPT: &str = "
 import socket
 listener = socket.socket(); listener.bind(('10.244.0.2', 8080)); listener.listen()
 client = socket.socket(); client.settimeout(0.3); client.bind(('0.0.0.0', 40001))
@@ -227,25 +237,25 @@ except TimeoutError: print('silence')";
             String::from_utf8(output.stdout).unwrap().trim().to_owned()
         };
         // Use a separate thread, so that the network namespace is destroyed when it exits.
-        let tried = std::thread::spawn(move || {
+        let test_thread = std::thread::spawn(move || {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
-            run("bash", &["-ec", PLACE]);
-            let lead = |to: &str| {
+            run("bash", &["-ec", SETUP_SCRIPT]);
+            let dnat_to = |to: &str| {
                 run("nft", &["add", "element", "ip", "t", "m", &format!("{{ 10.96.0.7 : {to} }}")])
             };
-            lead("10.244.9.9");
-            assert_eq!(run("python3", &["-c", ASK]), "silence");
+            dnat_to("10.244.9.9");
+            assert_eq!(run("python3", &["-c", CONNECT_SCRIPT]), "silence");
             run("nft", &["flush", "map", "ip", "t", "m"]);
-            lead("10.244.0.2");
-            let now = frontends(&[(Some("10.96.0.7"), 8080, &["10.244.0.2:8080"])]);
-            let now = now
+            dnat_to("10.244.0.2");
+            let current = frontends(&[(Some("10.96.0.7"), 8080, &["10.244.0.2:8080"])]);
+            let current = current
                 .into_iter()
                 .map(|((_, address, port), endpoints)| ((TCP, address, port), endpoints))
                 .collect();
-            assert_eq!(delete_stale(Family::V4, &now).unwrap(), 1);
-            assert_eq!(run("python3", &["-c", ASK]), "answered");
-            assert_eq!(delete_stale(Family::V4, &now).unwrap(), 0);
+            assert_eq!(delete_stale(Family::V4, &current).unwrap(), 1);
+            assert_eq!(run("python3", &["-c", CONNECT_SCRIPT]), "answered");
+            assert_eq!(delete_stale(Family::V4, &current).unwrap(), 0);
         });
-        tried.join().unwrap();
+        test_thread.join().unwrap();
     }
 }

@@ -16,11 +16,11 @@ use nix::{
     },
 };
 
-use super::message::{self, Answer, Flow};
+use super::message::{self, Flow, Response};
 use crate::endpoints::Family;
 
 /// Receive timeout. The kernel normally responds immediately.
-const DEADLINE_SECONDS: i64 = 5;
+const RECEIVE_TIMEOUT_SECONDS: i64 = 5;
 /// Receive buffer size. The kernel sends at most 32 KiB per datagram.
 const BUFFER_BYTES: usize = 64 << 10;
 /// `-ENOENT`: the flow has already been deleted.
@@ -37,11 +37,11 @@ impl Socket {
         let socket =
             socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
         bind(socket.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
-        setsockopt(&socket, ReceiveTimeout, &TimeVal::new(DEADLINE_SECONDS, 0))?;
+        setsockopt(&socket, ReceiveTimeout, &TimeVal::new(RECEIVE_TIMEOUT_SECONDS, 0))?;
         Ok(Self { socket, buffer: vec![0; BUFFER_BYTES] })
     }
 
-    fn receive(&mut self) -> io::Result<Vec<Answer>> {
+    fn receive(&mut self) -> io::Result<Vec<Response>> {
         loop {
             match recv(self.socket.as_raw_fd(), &mut self.buffer, MsgFlags::empty()) {
                 // With a receive timeout, any signal (such as `SIGCHLD`) interrupts the call.
@@ -51,34 +51,36 @@ impl Socket {
         }
     }
 
-    fn request(&mut self, request: &[u8], mut each: impl FnMut(Flow)) -> io::Result<i32> {
+    fn request(&mut self, request: &[u8], mut on_flow: impl FnMut(Flow)) -> io::Result<i32> {
         send(self.socket.as_raw_fd(), request, MsgFlags::empty())?;
         loop {
-            for answer in self.receive()? {
-                match answer {
-                    Answer::Flow(flow) => each(flow),
-                    Answer::Other => {}
-                    Answer::End(error) => return Ok(error),
+            for response in self.receive()? {
+                match response {
+                    Response::Flow(flow) => on_flow(flow),
+                    Response::Other => {}
+                    Response::Done(errno) => return Ok(errno),
                 }
             }
         }
     }
 
-    /// Lists the flows of an IP family. Older kernels ignore `only_unanswered` and return all
+    /// Lists the flows of an IP family. Older kernels ignore `only_unreplied` and return all
     /// flows.
-    pub fn flows(&mut self, family: Family, only_unanswered: bool) -> io::Result<Vec<Flow>> {
+    pub fn dump_flows(&mut self, family: Family, only_unreplied: bool) -> io::Result<Vec<Flow>> {
         let mut flows = Vec::new();
-        match self.request(&message::dump(family, only_unanswered), |flow| flows.push(flow))? {
+        match self
+            .request(&message::dump_request(family, only_unreplied), |flow| flows.push(flow))?
+        {
             0 => Ok(flows),
-            error => Err(io::Error::from_raw_os_error(-error)),
+            errno => Err(io::Error::from_raw_os_error(-errno)),
         }
     }
 
     /// Deletes a flow. Succeeds if it does not exist.
     pub fn delete(&mut self, family: Family, flow: &Flow) -> io::Result<()> {
-        match self.request(&message::delete(family, flow), |_| {})? {
+        match self.request(&message::delete_request(family, flow), |_| {})? {
             0 | NO_SUCH_ENTRY => Ok(()),
-            error => Err(io::Error::from_raw_os_error(-error)),
+            errno => Err(io::Error::from_raw_os_error(-errno)),
         }
     }
 }

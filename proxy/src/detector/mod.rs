@@ -1,14 +1,14 @@
 //! Detects unreachable nodes without the control plane, and checks that full-size packets cross the
 //! pod network.
 //!
-//! `machine` makes all decisions and is pure. [`run`] connects it to the network.
+//! `state_machine` makes all decisions and is pure. [`run`] connects it to the network.
 
-mod machine;
+mod persisted;
 mod ring;
-mod saved;
 #[cfg(test)]
 mod simulation;
 mod sockets;
+mod state_machine;
 mod thread;
 
 use std::{
@@ -18,7 +18,7 @@ use std::{
 };
 
 pub use self::{
-    saved::Saved,
+    persisted::Saved,
     sockets::PORT,
     thread::{Options, run},
 };
@@ -28,6 +28,7 @@ use crate::model::Endpoint;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Members {
     /// This node's address.
+    #[deprecated(note = "own=>self_address")]
     pub own: Ipv4Addr,
     /// The other nodes' addresses.
     pub peers: Vec<Ipv4Addr>,
@@ -40,6 +41,7 @@ pub struct Members {
 pub struct Verdicts {
     /// Whether this node responds to its own ICMP probes. If a sysctl or a firewall blocks them,
     /// all other fields are empty.
+    #[deprecated(note = "echo=>is_icmp_working")]
     pub echo: bool,
     /// The peers that get no new connections from this node.
     pub unreachable: BTreeSet<Ipv4Addr>,
@@ -54,6 +56,7 @@ pub struct Verdicts {
 
 /// The nodes whose endpoints get no new connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[deprecated(note = "Unreachable=>UnreachableNodes")]
 pub struct Unreachable {
     pub names: BTreeSet<String>,
     /// Node IPs, for endpoints without a `nodeName`, such as the API servers.

@@ -39,11 +39,11 @@ impl Ring {
     /// Up to `count` random members that are not `excluded`.
     pub fn sample(
         &self,
-        random: &mut impl Rng,
+        rng: &mut impl Rng,
         count: usize,
         excluded: [Ipv4Addr; 2],
     ) -> Vec<Ipv4Addr> {
-        let drawn = self.0.choose_multiple(random, count + excluded.len()).copied();
-        drawn.filter(|member| !excluded.contains(member)).take(count).collect()
+        let sampled = self.0.choose_multiple(rng, count + excluded.len()).copied();
+        sampled.filter(|member| !excluded.contains(member)).take(count).collect()
     }
 }

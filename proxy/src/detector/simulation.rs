@@ -10,31 +10,31 @@ use std::{
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 use super::{
-    machine::{Detector, Packet},
     ring::Ring,
+    state_machine::{Detector, Packet},
 };
 
 /// Length of a simulation step in milliseconds. Delivering a packet takes one or two steps.
-const STEP: u64 = 10;
-const FIRST: u32 = 0x0a00_0000;
+const STEP_MILLIS: u64 = 10;
+const FIRST_ADDRESS: u32 = 0x0a00_0000;
 
 fn address(node: usize) -> Ipv4Addr {
-    Ipv4Addr::from_bits(FIRST + 256 * node as u32)
+    Ipv4Addr::from_bits(FIRST_ADDRESS + 256 * node as u32)
 }
 
 fn index(address: Ipv4Addr) -> usize {
-    (address.to_bits() - FIRST) as usize / 256
+    (address.to_bits() - FIRST_ADDRESS) as usize / 256
 }
 
 struct Node {
     detector: Detector,
-    is_on: bool,
+    is_running: bool,
     /// The time at which the paused agent resumes. During the pause, the node's kernel still
     /// responds to probes and queues packets.
-    resumes: u64,
+    resumes_at: u64,
     next_tick: u64,
     inbox: Vec<(usize, Packet)>,
-    sent: usize,
+    packets_sent: usize,
 }
 
 struct Cluster {
@@ -42,10 +42,10 @@ struct Cluster {
     /// The packets to deliver in each upcoming step, as (sender, receiver, packet).
     in_flight: VecDeque<Vec<(usize, usize, Packet)>>,
     now: u64,
-    loss: f64,
+    loss_probability: f64,
     /// The probability that an agent pauses after a tick, for up to three seconds.
-    pauses: f64,
-    drops: fn(usize, usize, Packet) -> bool,
+    pause_probability: f64,
+    should_drop: fn(usize, usize, Packet) -> bool,
     /// Every (observer, subject) pair in which the observer has declared the subject unreachable so
     /// far. `lost` holds every node that was reported as lost.
     verdicts: BTreeSet<(usize, usize)>,
@@ -57,41 +57,42 @@ impl Cluster {
     fn new(size: usize, seed: u64) -> Self {
         println!("{size} nodes, seed {seed}");
         let ring: Ring = (0..size).map(address).collect();
-        let mut random: _ = SmallRng::seed_from_u64(seed);
+        let mut random = SmallRng::seed_from_u64(seed);
         let node = |node| Node {
             detector: Detector::new(address(node), ring.clone(), &BTreeSet::new(), random.random()),
-            is_on: true,
-            resumes: 0,
+            is_running: true,
+            resumes_at: 0,
             next_tick: random.random_range(0..200),
             inbox: Vec::new(),
-            sent: 0,
+            packets_sent: 0,
         };
         let nodes = (0..size).map(node).collect();
         let in_flight = vec![Vec::new(); 2].into();
-        let (verdicts, lost) = Default::default();
+        let verdicts = BTreeSet::new();
+        let lost = BTreeSet::new();
         Self {
             nodes,
             in_flight,
             now: 0,
-            loss: 0.05,
-            pauses: 0.0,
-            drops: |_, _, _| false,
+            loss_probability: 0.05,
+            pause_probability: 0.0,
+            should_drop: |_, _, _| false,
             verdicts,
             lost,
             random,
         }
     }
 
-    fn passes(&mut self, from: usize, to: usize, packet: Packet) -> bool {
+    fn is_delivered(&mut self, from: usize, to: usize, packet: Packet) -> bool {
         from == to
-            || (self.nodes[to].is_on
-                && !(self.drops)(from, to, packet)
-                && !self.random.random_bool(self.loss))
+            || (self.nodes[to].is_running
+                && !(self.should_drop)(from, to, packet)
+                && !self.random.random_bool(self.loss_probability))
     }
 
     fn run(&mut self, milliseconds: u64) {
-        for _ in 0..milliseconds / STEP {
-            self.now += STEP;
+        for _ in 0..milliseconds / STEP_MILLIS {
+            self.now += STEP_MILLIS;
             self.in_flight.push_back(Vec::new());
             for (from, to, packet) in self.in_flight.pop_front().unwrap() {
                 self.nodes[to].inbox.push((from, packet));
@@ -100,10 +101,10 @@ impl Cluster {
         }
     }
 
-    fn step(&mut self, own: usize) {
-        let node = &mut self.nodes[own];
-        if !node.is_on
-            || self.now < node.resumes
+    fn step(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
+        if !node.is_running
+            || self.now < node.resumes_at
             || (self.now < node.next_tick && node.inbox.is_empty())
         {
             return;
@@ -115,37 +116,40 @@ impl Cluster {
             node.detector.tick(Duration::from_millis(self.now));
             node.next_tick = self.now + 100;
             let verdicts = node.detector.verdicts();
-            self.verdicts.extend(verdicts.unreachable.into_iter().map(|peer| (own, index(peer))));
+            self.verdicts
+                .extend(verdicts.unreachable.into_iter().map(|peer| (node_index, index(peer))));
             self.lost.extend(
                 verdicts
                     .lost
                     .into_iter()
-                    .filter_map(|(peer, silence)| silence.map(|_| index(peer))),
+                    .filter_map(|(peer, unresponsive_for)| unresponsive_for.map(|_| index(peer))),
             );
-            if self.random.random_bool(self.pauses) {
-                node.resumes = self.now + self.random.random_range(0..3000);
+            if self.random.random_bool(self.pause_probability) {
+                node.resumes_at = self.now + self.random.random_range(0..3000);
             }
         }
-        node.sent += node.detector.outbox.len();
+        node.packets_sent += node.detector.outbox.len();
         for (to, packet) in std::mem::take(&mut node.detector.outbox) {
             let to = index(to);
             let is_echo = matches!(packet, Packet::Probe | Packet::FullSizeProbe);
-            if self.passes(own, to, packet) && (!is_echo || self.passes(to, own, packet)) {
+            if self.is_delivered(node_index, to, packet)
+                && (!is_echo || self.is_delivered(to, node_index, packet))
+            {
                 self.in_flight[self.random.random_range(0..2)].push(if is_echo {
-                    (to, own, packet)
+                    (to, node_index, packet)
                 } else {
-                    (own, to, packet)
+                    (node_index, to, packet)
                 });
             }
         }
     }
 
     /// The number of running nodes that send no traffic to `subject`.
-    fn avoiding(&self, subject: usize) -> usize {
+    fn count_avoiding(&self, subject: usize) -> usize {
         self.nodes
             .iter()
             .filter(|node| {
-                node.is_on && node.detector.verdicts().unreachable.contains(&address(subject))
+                node.is_running && node.detector.verdicts().unreachable.contains(&address(subject))
             })
             .count()
     }
@@ -167,12 +171,12 @@ fn clusters(size_max: usize) -> impl Iterator<Item = (usize, Cluster)> {
 fn dead_node_is_unreachable_within_two_seconds_and_reachable_after_recovery() {
     for (size, mut cluster) in clusters(5000) {
         cluster.run(500);
-        cluster.nodes[1].is_on = false;
+        cluster.nodes[1].is_running = false;
         cluster.run(2000);
-        assert_eq!((cluster.avoiding(1), &cluster.lost), (size - 1, &[1].into()));
-        cluster.nodes[1].is_on = true;
+        assert_eq!((cluster.count_avoiding(1), &cluster.lost), (size - 1, &[1].into()));
+        cluster.nodes[1].is_running = true;
         cluster.run(4500);
-        assert_eq!((cluster.avoiding(1), cluster.subjects()), (0, [1].into()));
+        assert_eq!((cluster.count_avoiding(1), cluster.subjects()), (0, [1].into()));
     }
 }
 
@@ -180,32 +184,29 @@ fn dead_node_is_unreachable_within_two_seconds_and_reachable_after_recovery() {
 fn packet_loss_and_pauses_cause_no_false_positives_and_bounded_traffic_per_node() {
     for (size, mut cluster) in clusters(5000) {
         let seconds = (2500 / size).clamp(4, 60);
-        cluster.pauses = 0.02;
+        cluster.pause_probability = 0.02;
         cluster.run(1000 * seconds as u64);
         assert_eq!(cluster.verdicts, [].into());
-        assert!(cluster.nodes.iter().all(|node| node.sent < 55 * seconds));
+        assert!(cluster.nodes.iter().all(|node| node.packets_sent < 55 * seconds));
     }
 }
 
 #[test]
 fn a_one_way_partition_affects_only_the_nodes_on_that_path() {
     for (size, mut cluster) in clusters(5000) {
-        cluster.drops = |from, to, _| to == 0 && from % 2 == 1;
+        cluster.should_drop = |from, to, _| to == 0 && from % 2 == 1;
         cluster.run(3000);
-        assert!(
-            cluster
-                .verdicts
-                .iter()
-                .all(|(one, other)| one.min(other) == &0 && one.max(other) % 2 == 1)
-        );
-        assert_eq!((cluster.avoiding(0), cluster.lost), (size / 2, [].into()));
+        assert!(cluster.verdicts.iter().all(
+            |(observer, subject)| observer.min(subject) == &0 && observer.max(subject) % 2 == 1
+        ));
+        assert_eq!((cluster.count_avoiding(0), cluster.lost), (size / 2, [].into()));
     }
 }
 
 #[test]
 fn sweep_detects_a_broken_path_to_an_unmonitored_peer() {
     for (_, mut cluster) in clusters(50) {
-        cluster.drops = |from, to, _| (from, to) == (0, 1);
+        cluster.should_drop = |from, to, _| (from, to) == (0, 1);
         cluster.run(27_000);
         assert_eq!((cluster.verdicts, cluster.lost), ([(0, 1), (1, 0)].into(), [].into()));
     }
@@ -214,10 +215,10 @@ fn sweep_detects_a_broken_path_to_an_unmonitored_peer() {
 #[test]
 fn node_that_receives_no_packets_does_not_report_its_peers_as_lost() {
     for (size, mut cluster) in clusters(50) {
-        cluster.drops = |_, to, _| to == 0;
+        cluster.should_drop = |_, to, _| to == 0;
         cluster.run(5000);
         assert!(cluster.verdicts.iter().all(|(observer, subject)| *observer == 0 || *subject == 0));
-        assert_eq!((cluster.avoiding(0), cluster.lost), (size - 1, [0].into()));
+        assert_eq!((cluster.count_avoiding(0), cluster.lost), (size - 1, [0].into()));
     }
 }
 
@@ -226,9 +227,9 @@ fn nodes_that_die_together_with_their_monitors_are_detected() {
     for (size, mut cluster) in clusters(50) {
         let ring: Ring = (0..size).map(address).collect();
         let dead: BTreeSet<_> = ring.after(address(0)).take(10.min(size - 1)).map(index).collect();
-        dead.iter().for_each(|node| cluster.nodes[*node].is_on = false);
+        dead.iter().for_each(|node| cluster.nodes[*node].is_running = false);
         cluster.run(5000);
-        assert!(dead.iter().all(|node| cluster.avoiding(*node) == size - dead.len()));
+        assert!(dead.iter().all(|node| cluster.count_avoiding(*node) == size - dead.len()));
         assert_eq!(cluster.subjects(), dead);
     }
 }
@@ -236,7 +237,7 @@ fn nodes_that_die_together_with_their_monitors_are_detected() {
 #[test]
 fn false_reports_do_not_mark_a_node_with_a_stopped_agent_unreachable() {
     for (size, mut cluster) in clusters(50) {
-        cluster.nodes[1].resumes = u64::MAX;
+        cluster.nodes[1].resumes_at = u64::MAX;
         for _ in 0..30 {
             cluster.nodes[0]
                 .detector
@@ -255,19 +256,20 @@ fn peer_that_has_never_responded_is_not_marked_unreachable() {
             node.detector.set_members(Ring::default());
             node.detector.set_members((0..size).map(address).collect());
         }
-        cluster.nodes[1].is_on = false;
+        cluster.nodes[1].is_running = false;
         cluster.run(5000);
-        cluster.nodes[2].is_on = false;
+        cluster.nodes[2].is_running = false;
         cluster.run(3000);
-        assert_eq!((cluster.subjects(), cluster.avoiding(2)), ([2].into(), size - 2));
+        assert_eq!((cluster.subjects(), cluster.count_avoiding(2)), ([2].into(), size - 2));
     }
 }
 
 #[test]
 fn node_whose_firewall_starts_dropping_icmp_is_not_marked_unreachable() {
     let mut cluster = Cluster::new(5, 0);
-    (cluster.loss, cluster.drops) =
-        (0.0, |_, to, packet| to == 1 && matches!(packet, Packet::Probe | Packet::FullSizeProbe));
+    cluster.loss_probability = 0.0;
+    cluster.should_drop =
+        |_, to, packet| to == 1 && matches!(packet, Packet::Probe | Packet::FullSizeProbe);
     cluster.run(20_000);
     assert_eq!(cluster.verdicts, [].into());
 }
@@ -276,11 +278,11 @@ fn node_whose_firewall_starts_dropping_icmp_is_not_marked_unreachable() {
 fn flapping_node_has_an_increasing_hold_down_time() {
     let mut cluster = Cluster::new(5, 0);
     let mut flap = |uptime| {
-        cluster.nodes[1].is_on = false;
+        cluster.nodes[1].is_running = false;
         cluster.run(2000);
-        cluster.nodes[1].is_on = true;
+        cluster.nodes[1].is_running = true;
         cluster.run(uptime);
-        cluster.avoiding(1)
+        cluster.count_avoiding(1)
     };
     assert_eq!([6000, 6000, 6000, 6000, 60_000, 6000].map(&mut flap), [0, 0, 4, 4, 0, 0]);
 }
@@ -288,9 +290,11 @@ fn flapping_node_has_an_increasing_hold_down_time() {
 #[test]
 fn a_rebooted_node_gets_no_traffic_until_it_runs_its_pods() {
     let mut cluster = Cluster::new(5, 0);
-    for (is_on, is_booting, avoiding) in [(false, true, 4), (true, true, 4), (true, false, 0)] {
-        (cluster.nodes[1].is_on, cluster.nodes[1].detector.is_booting) = (is_on, is_booting);
+    for (is_running, is_booting, avoiding) in [(false, true, 4), (true, true, 4), (true, false, 0)]
+    {
+        cluster.nodes[1].is_running = is_running;
+        cluster.nodes[1].detector.is_booting = is_booting;
         cluster.run(10_000);
-        assert_eq!(cluster.avoiding(1), avoiding);
+        assert_eq!(cluster.count_avoiding(1), avoiding);
     }
 }

@@ -14,14 +14,14 @@ use nix::{
 };
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto};
 
-use super::machine::Packet;
+use super::state_machine::Packet;
 
 /// The UDP port of reports and indirect probes, on the probed address.
 pub const PORT: u16 = 10247;
 const VERSION: u8 = 1;
-const IP_HEADER: usize = 20;
+const IP_HEADER_BYTES: usize = 20;
 /// The size of a packet with only an IP and an ICMP header.
-const SMALL: usize = IP_HEADER + 8;
+const SMALL_PROBE_BYTES: usize = IP_HEADER_BYTES + 8;
 const ECHO_REQUEST: u8 = 8;
 const ECHO_REPLY: u8 = 0;
 /// Socket buffer size. Packets that wait for a dead neighbour's ARP reply count against the send
@@ -59,24 +59,27 @@ impl Sockets {
     }
 
     /// Sends a packet. A send error, such as a missing route, is treated as packet loss.
-    pub fn send(&self, to: Ipv4Addr, packet: Packet, mtu: usize) {
-        let echo = |size: usize| {
+    pub fn send(&self, destination: Ipv4Addr, packet: Packet, mtu: usize) {
+        let send_echo = |size: usize| {
             // All other bytes of the message are zero, so the checksum depends only on the ICMP
             // type.
             let mut request = vec![ECHO_REQUEST, 0, !ECHO_REQUEST, !0];
-            request.resize(size - IP_HEADER, 0);
-            self.icmp.send_to(&request, (to, 0))
+            request.resize(size - IP_HEADER_BYTES, 0);
+            self.icmp.send_to(&request, (destination, 0))
         };
-        let message = |kind, hops, subject: Ipv4Addr| {
-            self.udp.send_to(&[&[VERSION, kind, hops][..], &subject.octets()].concat(), (to, PORT))
+        let send_message = |kind, hops, subject: Ipv4Addr| {
+            self.udp.send_to(
+                &[&[VERSION, kind, hops][..], &subject.octets()].concat(),
+                (destination, PORT),
+            )
         };
         drop(match packet {
-            Packet::Probe => echo(SMALL),
-            Packet::FullSizeProbe => echo(mtu),
-            Packet::Report(subject, hops) => message(1, hops, subject),
-            Packet::Check(subject) => message(2, 0, subject),
-            Packet::Reached(subject) => message(3, 0, subject),
-            Packet::Booting => message(4, 0, Ipv4Addr::UNSPECIFIED),
+            Packet::Probe => send_echo(SMALL_PROBE_BYTES),
+            Packet::FullSizeProbe => send_echo(mtu),
+            Packet::Report(subject, hops) => send_message(1, hops, subject),
+            Packet::IndirectProbe(subject) => send_message(2, 0, subject),
+            Packet::IndirectAck(subject) => send_message(3, 0, subject),
+            Packet::Booting => send_message(4, 0, Ipv4Addr::UNSPECIFIED),
         });
     }
 
@@ -89,7 +92,7 @@ impl Sockets {
             &mut sockets,
             PollTimeout::try_from(timeout.as_micros().div_ceil(1000)).unwrap_or(PollTimeout::MAX),
         );
-        let mut bytes = [0; SMALL];
+        let mut bytes = [0; SMALL_PROBE_BYTES];
         for (socket, decode) in
             [(&self.icmp, decode_echo as fn(&[u8]) -> _), (&self.udp, decode_message)]
         {
@@ -106,8 +109,8 @@ impl Sockets {
 
 fn decode_echo(headers: &[u8]) -> Option<Packet> {
     // The identifier and the sequence number distinguish a probe from another program's ping.
-    let [ECHO_REPLY, _, _, _, 0, 0, 0, 0] = headers.get(IP_HEADER..)? else { return None };
-    let is_small = usize::from(u16::from_be_bytes([headers[2], headers[3]])) == SMALL;
+    let [ECHO_REPLY, _, _, _, 0, 0, 0, 0] = headers.get(IP_HEADER_BYTES..)? else { return None };
+    let is_small = usize::from(u16::from_be_bytes([headers[2], headers[3]])) == SMALL_PROBE_BYTES;
     Some(if is_small { Packet::Probe } else { Packet::FullSizeProbe })
 }
 
@@ -115,8 +118,8 @@ fn decode_message(bytes: &[u8]) -> Option<Packet> {
     let [VERSION, kind, hops, subject @ ..] = *bytes.first_chunk::<7>()? else { return None };
     match kind {
         1 => Some(Packet::Report(subject.into(), hops)),
-        2 => Some(Packet::Check(subject.into())),
-        3 => Some(Packet::Reached(subject.into())),
+        2 => Some(Packet::IndirectProbe(subject.into())),
+        3 => Some(Packet::IndirectAck(subject.into())),
         4 => Some(Packet::Booting),
         _ => None,
     }

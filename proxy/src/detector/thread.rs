@@ -13,8 +13,8 @@ use tokio::sync::watch;
 
 use super::{
     Members, Saved, Verdicts,
-    machine::{Detector, TICK},
     sockets::{PORT, Sockets},
+    state_machine::{Detector, TICK_INTERVAL},
 };
 use crate::failures::{Failures, Part};
 
@@ -48,43 +48,44 @@ struct State {
 pub fn run(mut options: Options) -> io::Result<()> {
     let mut state = Saved::read(&options.state_file);
     let mut verified = Saved::read(&options.peers_file);
-    let work = move || {
+    let thread_main = move || {
         while options.members.has_changed().is_ok() {
-            let own = options.members.borrow().as_ref().map(|members| members.own);
-            match own.map(|own| (own, Sockets::bind(own))) {
-                Some((own, Ok(sockets))) => {
-                    options.detect(own, &sockets, &mut state, &mut verified)
+            let self_address = options.members.borrow().as_ref().map(|members| members.own);
+            match self_address.map(|self_address| (self_address, Sockets::bind(self_address))) {
+                Some((self_address, Ok(sockets))) => {
+                    options.run_detector(self_address, &sockets, &mut state, &mut verified)
                 }
-                Some((own, Err(error))) => {
+                Some((self_address, Err(error))) => {
                     // A missing address is not recorded here, because the pod network already
                     // reports it.
                     if error.kind() != io::ErrorKind::AddrNotAvailable {
-                        let failure =
-                            format!("cannot open ICMP and UDP port {PORT} on {own}: {error}");
-                        drop(options.failures.record(Part::Detector, Err::<(), _>(failure)));
+                        let failure = format!(
+                            "cannot open ICMP and UDP port {PORT} on {self_address}: {error}"
+                        );
+                        options.failures.set(Part::Detector, failure);
                     }
                     options.publish(Verdicts::default());
                     std::thread::sleep(SAVE_INTERVAL);
                 }
-                None => std::thread::sleep(TICK / 4),
+                None => std::thread::sleep(TICK_INTERVAL / 4),
             }
         }
     };
-    std::thread::Builder::new().name("detector".to_owned()).spawn(work).map(drop)
+    std::thread::Builder::new().name("detector".to_owned()).spawn(thread_main).map(drop)
 }
 
 impl Options {
     /// Runs the detector until the node's address changes or the agent stops.
-    fn detect(
+    fn run_detector(
         &mut self,
-        own: Ipv4Addr,
+        self_address: Ipv4Addr,
         sockets: &Sockets,
         state: &mut Saved<State>,
         verified: &mut Saved<Vec<Ipv4Addr>>,
     ) {
         self.failures.clear(Part::Detector);
         let mut detector = Detector::new(
-            own,
+            self_address,
             verified.iter().copied().collect(),
             &state.unreachable,
             rand::random(),
@@ -96,8 +97,11 @@ impl Options {
         self.members.mark_changed();
         while let Ok(has_changed) = self.members.has_changed() {
             if has_changed {
-                let Some(members) =
-                    self.members.borrow_and_update().clone().filter(|members| members.own == own)
+                let Some(members) = self
+                    .members
+                    .borrow_and_update()
+                    .clone()
+                    .filter(|members| members.own == self_address)
                 else {
                     return;
                 };
@@ -111,7 +115,7 @@ impl Options {
             let now = start.elapsed();
             if now >= next_tick {
                 detector.tick(now);
-                next_tick = now + TICK;
+                next_tick = now + TICK_INTERVAL;
                 let verdicts = detector.verdicts();
                 if self.publish(verdicts.clone()) || now >= next_save {
                     next_save = now + SAVE_INTERVAL;

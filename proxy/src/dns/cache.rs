@@ -9,7 +9,7 @@ use hickory_proto::op::Message;
 
 /// Cache capacity. When the cache is full, expired entries are evicted. If no entry has expired,
 /// the cache is cleared.
-const ANSWERS_MAX: usize = 2048;
+const ENTRIES_MAX: usize = 2048;
 /// Maximum lifetime of a cached response. `NEGATIVE_TTL` is the lifetime of a negative response.
 const TTL_MAX: Duration = Duration::from_secs(30);
 const NEGATIVE_TTL: Duration = Duration::from_secs(5);
@@ -19,18 +19,24 @@ pub type Question = (String, u16);
 
 #[derive(Default)]
 pub struct Cache {
-    answers: HashMap<Question, (Message, Instant, Instant)>,
+    entries: HashMap<Question, Entry>,
+}
+
+struct Entry {
+    message: Message,
+    stored_at: Instant,
+    expires_at: Instant,
 }
 
 impl Cache {
     /// Returns an unexpired response, with its TTLs reduced by its age.
     pub fn get(&self, question: &Question, now: Instant) -> Option<Message> {
-        let (message, since, until) = self.answers.get(question)?;
-        if now >= *until {
+        let Entry { message, stored_at, expires_at } = self.entries.get(question)?;
+        if now >= *expires_at {
             return None;
         }
         let age =
-            u32::try_from(now.saturating_duration_since(*since).as_secs()).unwrap_or(u32::MAX);
+            u32::try_from(now.saturating_duration_since(*stored_at).as_secs()).unwrap_or(u32::MAX);
         let mut message = message.clone();
         for record in message.answers.iter_mut().chain(&mut message.authorities) {
             record.ttl = record.ttl.saturating_sub(age);
@@ -40,19 +46,20 @@ impl Cache {
 
     /// Caches a response, unless it is truncated or has a zero TTL.
     pub fn put(&mut self, question: Question, message: &Message, now: Instant) {
-        let shortest = message.answers.iter().map(|record| record.ttl).min();
-        let life = shortest
+        let min_ttl = message.answers.iter().map(|record| record.ttl).min();
+        let lifetime = min_ttl
             .map_or(NEGATIVE_TTL, |seconds| Duration::from_secs(seconds.into()).min(TTL_MAX));
-        if life.is_zero() || message.metadata.truncation {
+        if lifetime.is_zero() || message.metadata.truncation {
             return;
         }
-        if self.answers.len() >= ANSWERS_MAX {
-            self.answers.retain(|_, (_, _, until)| *until > now);
+        if self.entries.len() >= ENTRIES_MAX {
+            self.entries.retain(|_, entry| entry.expires_at > now);
         }
-        if self.answers.len() >= ANSWERS_MAX {
-            self.answers.clear();
+        if self.entries.len() >= ENTRIES_MAX {
+            self.entries.clear();
         }
-        self.answers.insert(question, (message.clone(), now, now + life));
+        let entry = Entry { message: message.clone(), stored_at: now, expires_at: now + lifetime };
+        self.entries.insert(question, entry);
     }
 }
 

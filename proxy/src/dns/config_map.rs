@@ -11,6 +11,7 @@ use std::{
     sync::Arc,
 };
 
+use anyhow::bail;
 use kontiki_api::resources::CONFIG_MAPS;
 use kontiki_client::{
     events::{EventType, ObjectReference, Recorder},
@@ -22,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     routing::Router,
-    settings::{ClusterDns, Data, Settings},
+    settings::{ClusterDns, ConfigMapData, Settings},
 };
 use crate::{Options, failures::Part};
 
@@ -33,8 +34,8 @@ const NAME: &str = "kube-dns";
 #[serde(default, rename_all = "camelCase")]
 struct ConfigMap {
     metadata: Metadata,
-    data: Data,
-    binary_data: Data,
+    data: ConfigMapData,
+    binary_data: ConfigMapData,
 }
 
 #[derive(Default, Deserialize)]
@@ -49,20 +50,20 @@ pub struct Loader<'a> {
     cluster: ClusterDns,
     /// Copy of `applied` on disk, as JSON.
     file: PathBuf,
-    applied: Data,
+    applied: ConfigMapData,
 }
 
 impl<'a> Loader<'a> {
     /// Applies the data that `file` holds, if it exists.
     pub fn restore(router: &'a Router, cluster: ClusterDns, file: PathBuf) -> Self {
-        let mut loader = Self { router, cluster, file, applied: Data::new() };
-        if let Err(error) = read(&loader.file)
-            .map_err(|error| error.to_string())
+        let mut loader = Self { router, cluster, file, applied: ConfigMapData::new() };
+        if let Err(error) = load_saved(&loader.file)
+            .map_err(anyhow::Error::from)
             .and_then(|data| loader.apply(&data))
         {
             tracing::warn!(
                 path = %loader.file.display(),
-                error,
+                error = format!("{error:#}"),
                 "cannot restore the DNS configuration",
             );
         }
@@ -99,18 +100,16 @@ impl<'a> Loader<'a> {
                 && let Err(error) =
                     options.failures.record(Part::DnsConfiguration, self.update(&config_map).await)
             {
-                report(&recorder, &config_map, &error);
+                report_invalid(&recorder, &config_map, &format!("{error:#}"));
                 rejected = Some(config_map);
             }
             changed.notified().await;
         }
     }
 
-    async fn update(&mut self, config_map: &ConfigMap) -> Result<(), String> {
+    async fn update(&mut self, config_map: &ConfigMap) -> anyhow::Result<()> {
         if let Some(key) = config_map.binary_data.keys().next() {
-            return Err(format!(
-                "{key}: binaryData is not supported; save the value as UTF-8 text"
-            ));
+            bail!("{key}: binaryData is not supported; save the value as UTF-8 text");
         }
         if config_map.data == self.applied {
             return Ok(());
@@ -122,7 +121,7 @@ impl<'a> Loader<'a> {
         );
         let file = self.file.clone();
         let data = self.applied.clone();
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || write(&file, &data)).await {
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || save(&file, &data)).await {
             tracing::warn!(
                 path = %self.file.display(),
                 %error,
@@ -132,14 +131,14 @@ impl<'a> Loader<'a> {
         Ok(())
     }
 
-    fn apply(&mut self, data: &Data) -> Result<(), String> {
+    fn apply(&mut self, data: &ConfigMapData) -> anyhow::Result<()> {
         self.router.configure(Settings::parse(data, &self.cluster)?);
         self.applied.clone_from(data);
         Ok(())
     }
 }
 
-fn report(recorder: &Recorder, config_map: &ConfigMap, error: &str) {
+fn report_invalid(recorder: &Recorder, config_map: &ConfigMap, error: &str) {
     tracing::warn!(
         error,
         "ConfigMap {NAMESPACE}/{NAME} is invalid; the DNS server keeps its last valid configuration"
@@ -156,15 +155,15 @@ fn report(recorder: &Recorder, config_map: &ConfigMap, error: &str) {
     recorder.event(&reference, EventType::Warning, "InvalidConfiguration", message);
 }
 
-fn read(file: &Path) -> io::Result<Data> {
+fn load_saved(file: &Path) -> io::Result<ConfigMapData> {
     match fs::read(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Data::new()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(ConfigMapData::new()),
         bytes => Ok(serde_json::from_slice(&bytes?)?),
     }
 }
 
 /// Replaces the file atomically. Performs blocking I/O.
-fn write(file: &Path, data: &Data) -> io::Result<()> {
+fn save(file: &Path, data: &ConfigMapData) -> io::Result<()> {
     let staged = file.with_extension("tmp");
     let mut output = File::create(&staged)?;
     output.write_all(&serde_json::to_vec(data)?)?;
@@ -175,14 +174,14 @@ fn write(file: &Path, data: &Data) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dns::{answer::Kind, settings::tests::cluster};
+    use crate::dns::{settings::tests::cluster, zone::QueryType};
 
     fn with_hosts(text: &str) -> ConfigMap {
         ConfigMap { data: [("hosts".to_owned(), text.to_owned())].into(), ..ConfigMap::default() }
     }
 
     fn resolves_db(router: &Router) -> bool {
-        router.current().hosts.records("db", Kind::A).is_some()
+        router.current().hosts.records("db", QueryType::A).is_some()
     }
 
     #[tokio::test]
@@ -194,7 +193,9 @@ mod tests {
         loader.update(&with_hosts("192.0.2.1 db")).await.unwrap();
         loader.update(&with_hosts("db")).await.unwrap_err();
         let binary = ConfigMap { binary_data: with_hosts("AA==").data, ..ConfigMap::default() };
-        assert!(loader.update(&binary).await.unwrap_err().starts_with("hosts: binaryData"));
+        assert!(
+            loader.update(&binary).await.unwrap_err().to_string().starts_with("hosts: binaryData")
+        );
         assert!(resolves_db(&first));
 
         let mut restarted = Loader::restore(&second, cluster(), file.clone());

@@ -20,7 +20,7 @@ use tokio::{
 use super::PORT;
 
 /// Timeout per upstream server.
-const DEADLINE: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a UDP response.
 const DATAGRAM_BYTES_MAX: usize = 4096;
 
@@ -30,16 +30,16 @@ const ID_BYTES: usize = 2;
 /// Returns the nameservers in a node's `resolv.conf`, excluding this server to avoid a forwarding
 /// loop. A link-local address may have a zone, as in `fe80::1%eth0`.
 #[must_use]
-pub fn resolvers(resolv_conf: &str, own: Ipv4Addr) -> Vec<SocketAddr> {
-    let named = resolv_conf
+pub fn resolvers(resolv_conf: &str, local_address: Ipv4Addr) -> Vec<SocketAddr> {
+    let nameservers = resolv_conf
         .lines()
         .filter_map(|line| line.trim().strip_prefix("nameserver")?.split_whitespace().next());
     // Keep only IP literals, so that `to_socket_addrs` does no DNS lookup.
-    let addresses = named.filter(|text| {
+    let addresses = nameservers.filter(|text| {
         text.split('%').next().is_some_and(|address| address.parse::<IpAddr>().is_ok())
     });
     let servers = addresses.filter_map(|address| (address, PORT).to_socket_addrs().ok()?.next());
-    servers.filter(|server| server.ip() != own).collect()
+    servers.filter(|server| server.ip() != local_address).collect()
 }
 
 /// Maximum number of queries in flight. Each holds a socket, for seconds if the upstream servers
@@ -52,7 +52,7 @@ pub struct Upstream {
     resolvers: Vec<SocketAddr>,
     /// Index of the server that responded last. Queries start there, because a dead server costs a
     /// full timeout.
-    first: AtomicUsize,
+    preferred_index: AtomicUsize,
     /// Limits the number of queries in flight.
     in_flight: Arc<Semaphore>,
 }
@@ -61,7 +61,7 @@ impl Upstream {
     pub fn new(resolvers: Vec<SocketAddr>) -> Self {
         Self {
             resolvers,
-            first: AtomicUsize::new(0),
+            preferred_index: AtomicUsize::new(0),
             in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
         }
     }
@@ -69,7 +69,11 @@ impl Upstream {
     /// Creates an `Upstream` for different servers that shares the in-flight query limit with
     /// `self`.
     pub fn with_servers(&self, resolvers: Vec<SocketAddr>) -> Self {
-        Self { resolvers, first: AtomicUsize::new(0), in_flight: Arc::clone(&self.in_flight) }
+        Self {
+            resolvers,
+            preferred_index: AtomicUsize::new(0),
+            in_flight: Arc::clone(&self.in_flight),
+        }
     }
 
     /// The servers, in their configured order.
@@ -81,59 +85,64 @@ impl Upstream {
     /// queries are in flight. The query gets a random ID, so that a pod cannot spoof the response
     /// and poison the shared cache.
     pub async fn forward(&self, query: &[u8]) -> io::Result<Vec<u8>> {
-        let Some((own, rest)) = query.split_at_checked(ID_BYTES) else {
+        let Some((original_id, rest)) = query.split_at_checked(ID_BYTES) else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
-        let number: [u8; ID_BYTES] = rand::random();
-        let mut answer = self.query_in_turn(&[&number, rest].concat()).await?;
-        answer[..ID_BYTES].copy_from_slice(own);
-        Ok(answer)
+        let query_id: [u8; ID_BYTES] = rand::random();
+        let mut response = self.query_with_failover(&[&query_id, rest].concat()).await?;
+        response[..ID_BYTES].copy_from_slice(original_id);
+        Ok(response)
     }
 
-    async fn query_in_turn(&self, query: &[u8]) -> io::Result<Vec<u8>> {
-        let too_many = |_| {
+    async fn query_with_failover(&self, query: &[u8]) -> io::Result<Vec<u8>> {
+        let busy_error = |_| {
             io::Error::new(
                 io::ErrorKind::ResourceBusy,
                 "too many queries to upstream resolvers are pending",
             )
         };
-        let _room = self.in_flight.try_acquire().map_err(too_many)?;
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "the node has no resolver");
-        let first = self.first.load(Ordering::Relaxed);
-        for (place, server) in
-            self.resolvers.iter().enumerate().cycle().skip(first).take(self.resolvers.len())
+        let _permit = self.in_flight.try_acquire().map_err(busy_error)?;
+        let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the node has no resolver");
+        let preferred_index = self.preferred_index.load(Ordering::Relaxed);
+        for (index, server) in self
+            .resolvers
+            .iter()
+            .enumerate()
+            .cycle()
+            .skip(preferred_index)
+            .take(self.resolvers.len())
         {
-            match tokio::time::timeout(DEADLINE, query_udp(*server, query)).await {
-                Ok(Ok(answer)) => {
-                    self.first.store(place, Ordering::Relaxed);
-                    return Ok(answer);
+            match tokio::time::timeout(QUERY_TIMEOUT, query_udp(*server, query)).await {
+                Ok(Ok(response)) => {
+                    self.preferred_index.store(index, Ordering::Relaxed);
+                    return Ok(response);
                 }
-                Ok(Err(error)) => last = error,
-                Err(_) => last = io::ErrorKind::TimedOut.into(),
+                Ok(Err(error)) => last_error = error,
+                Err(_) => last_error = io::ErrorKind::TimedOut.into(),
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }
 
 async fn query_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let own: IpAddr =
+    let local_address: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((own, 0)).await?;
+    let socket = UdpSocket::bind((local_address, 0)).await?;
     socket.connect(server).await?;
     socket.send(query).await?;
-    let mut answer = vec![0; DATAGRAM_BYTES_MAX];
+    let mut response = vec![0; DATAGRAM_BYTES_MAX];
     loop {
-        let length = socket.recv(&mut answer).await?;
+        let length = socket.recv(&mut response).await?;
         // Ignore responses with a different ID.
-        if length > 3 && answer[..ID_BYTES] == query[..ID_BYTES] {
+        if length > 3 && response[..ID_BYTES] == query[..ID_BYTES] {
             // Retry over TCP if the TC (truncated) bit is set.
-            if answer[2] & 0x02 != 0 {
+            if response[2] & 0x02 != 0 {
                 drop(socket);
                 return query_tcp(server, query).await;
             }
-            answer.truncate(length);
-            return Ok(answer);
+            response.truncate(length);
+            return Ok(response);
         }
     }
 }
@@ -143,9 +152,9 @@ async fn query_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let length = u16::try_from(query.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     stream.write_all(&[&length.to_be_bytes(), query].concat()).await?;
     let length = stream.read_u16().await?;
-    let mut answer = vec![0; length.into()];
-    stream.read_exact(&mut answer).await?;
-    if answer.len() < ID_BYTES { Err(io::ErrorKind::InvalidData.into()) } else { Ok(answer) }
+    let mut response = vec![0; length.into()];
+    stream.read_exact(&mut response).await?;
+    if response.len() < ID_BYTES { Err(io::ErrorKind::InvalidData.into()) } else { Ok(response) }
 }
 
 #[cfg(test)]
@@ -174,21 +183,21 @@ mod tests {
 
     #[test]
     fn resolv_conf_parsing_skips_own_and_invalid_addresses() {
-        let own = Ipv4Addr::new(10, 96, 0, 10);
-        let found = resolvers(
+        let local_address = Ipv4Addr::new(10, 96, 0, 10);
+        let servers = resolvers(
             "search x\n\
              nameserver 10.96.0.10\n\
              nameserver 10.0.0.2 # one\n nameserver\tfe80::1%lo\n\
              nameserver x\n",
-            own,
+            local_address,
         );
-        assert_eq!(found, ["10.0.0.2:53".parse().unwrap(), "[fe80::1%1]:53".parse().unwrap()]);
+        assert_eq!(servers, ["10.0.0.2:53".parse().unwrap(), "[fe80::1%1]:53".parse().unwrap()]);
     }
 
     #[tokio::test]
     async fn queries_over_the_in_flight_limit_fail_immediately() {
-        let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let upstream = Upstream::new(vec![silent.local_addr().unwrap()]);
+        let unresponsive = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let upstream = Upstream::new(vec![unresponsive.local_addr().unwrap()]);
         let mut requests: FuturesUnordered<_> =
             (0..IN_FLIGHT_MAX + 50).map(|_| upstream.forward(QUERY)).collect();
         for _ in 0..50 {
@@ -213,16 +222,16 @@ mod tests {
 
     #[tokio::test]
     async fn unresponsive_server_delays_only_the_first_query() {
-        let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let unresponsive = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let upstream =
-            Upstream::new(vec![silent.local_addr().unwrap(), resolver("127.0.0.1:0").await]);
+            Upstream::new(vec![unresponsive.local_addr().unwrap(), resolver("127.0.0.1:0").await]);
         for _ in 0..2 {
             assert_eq!(upstream.forward(QUERY).await.unwrap(), QUERY);
         }
         let mut bytes = [0; 512];
-        assert_eq!(silent.try_recv(&mut bytes).unwrap(), QUERY.len());
+        assert_eq!(unresponsive.try_recv(&mut bytes).unwrap(), QUERY.len());
         assert!(
-            silent.try_recv(&mut bytes).is_err(),
+            unresponsive.try_recv(&mut bytes).is_err(),
             "the second query is sent first to the server that responded"
         );
     }
@@ -231,23 +240,23 @@ mod tests {
     async fn upstream_query_ids_are_random() {
         let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let upstream = Upstream::new(vec![server.local_addr().unwrap()]);
-        let mut numbers = BTreeSet::new();
+        let mut query_ids = BTreeSet::new();
         for _ in 0..4 {
-            let answered = async {
+            let respond = async {
                 let mut bytes = [0; 512];
                 let (length, from) = server.recv_from(&mut bytes).await.unwrap();
                 assert_eq!(bytes[2..length], QUERY[2..]);
                 server.send_to(&bytes[..length], from).await.unwrap();
                 bytes[..2].to_vec()
             };
-            let (answer, number) = tokio::join!(upstream.forward(QUERY), answered);
+            let (response, query_id) = tokio::join!(upstream.forward(QUERY), respond);
             assert_eq!(
-                answer.unwrap(),
+                response.unwrap(),
                 QUERY,
                 "the response carries the client's original query ID"
             );
-            numbers.insert(number);
+            query_ids.insert(query_id);
         }
-        assert!(numbers.len() > 1, "{numbers:?}");
+        assert!(query_ids.len() > 1, "{query_ids:?}");
     }
 }

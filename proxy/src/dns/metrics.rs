@@ -14,9 +14,8 @@ pub const PORT: u16 = 9153;
 /// The `server` label, as CoreDNS sets it.
 const SERVER: &str = "dns://:53";
 
-/// Labels of requests.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Request {
+struct RequestLabels {
     server: &'static str,
     zone: String,
     proto: &'static str,
@@ -24,17 +23,16 @@ struct Request {
     r#type: &'static str,
 }
 
-/// Labels of responses.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Response {
+struct ResponseLabels {
     server: &'static str,
     zone: String,
     rcode: String,
 }
 
-static REQUESTS: LazyLock<Family<Request, Counter>> = LazyLock::new(Family::default);
-static RESPONSES: LazyLock<Family<Response, Counter>> = LazyLock::new(Family::default);
-static SECONDS: LazyLock<Histogram> = LazyLock::new(|| doubling(0.000_25, 16));
+static REQUESTS: LazyLock<Family<RequestLabels, Counter>> = LazyLock::new(Family::default);
+static RESPONSES: LazyLock<Family<ResponseLabels, Counter>> = LazyLock::new(Family::default);
+static REQUEST_DURATION: LazyLock<Histogram> = LazyLock::new(|| doubling(0.000_25, 16));
 static CACHE_HITS: LazyLock<Counter> = LazyLock::new(Counter::default);
 static CACHE_MISSES: LazyLock<Counter> = LazyLock::new(Counter::default);
 static FORWARDED: LazyLock<Counter> = LazyLock::new(Counter::default);
@@ -52,7 +50,7 @@ pub fn registry() -> Registry {
     registry.register(
         "coredns_dns_request_duration_seconds",
         "Query latency in seconds",
-        SECONDS.clone(),
+        REQUEST_DURATION.clone(),
     );
     registry.register("coredns_cache_hits", "Number of cache hits", CACHE_HITS.clone());
     registry.register("coredns_cache_misses", "Number of cache misses", CACHE_MISSES.clone());
@@ -71,43 +69,42 @@ const TYPES: [&str; 16] = [
     "RRSIG", "SOA", "SRV", "TXT",
 ];
 
-fn type_of(record_type: &str) -> &'static str {
-    TYPES.into_iter().find(|known| *known == record_type).unwrap_or("other")
+fn type_label(record_type: &str) -> &'static str {
+    TYPES.into_iter().find(|label| *label == record_type).unwrap_or("other")
 }
 
 /// Metric labels of a query and its response.
 pub struct QueryLabels {
     /// The cluster domain, or `.` for external names.
     pub zone: String,
-    /// True for UDP, false for TCP.
-    pub datagram: bool,
+    pub is_udp: bool,
     /// Whether the client used IPv4.
-    pub v4: bool,
-    /// Record type, such as `AAAA`.
-    pub kind: String,
-    /// Response code, such as `NXDOMAIN`.
-    pub code: String,
+    pub is_ipv4: bool,
+    /// For example, `AAAA`.
+    pub record_type: String,
+    /// For example, `NXDOMAIN`.
+    pub rcode: String,
 }
 
-pub(super) fn count(labels: QueryLabels, took: Duration) {
-    let proto = if labels.datagram { "udp" } else { "tcp" };
-    let family = if labels.v4 { "1" } else { "2" };
+pub(super) fn record_query(labels: QueryLabels, duration: Duration) {
+    let proto = if labels.is_udp { "udp" } else { "tcp" };
+    let family = if labels.is_ipv4 { "1" } else { "2" };
     let zone = labels.zone;
     REQUESTS
-        .get_or_create(&Request {
+        .get_or_create(&RequestLabels {
             server: SERVER,
             zone: zone.clone(),
             proto,
             family,
-            r#type: type_of(&labels.kind),
+            r#type: type_label(&labels.record_type),
         })
         .inc();
-    RESPONSES.get_or_create(&Response { server: SERVER, zone, rcode: labels.code }).inc();
-    SECONDS.observe(took.as_secs_f64());
+    RESPONSES.get_or_create(&ResponseLabels { server: SERVER, zone, rcode: labels.rcode }).inc();
+    REQUEST_DURATION.observe(duration.as_secs_f64());
 }
 
-pub(super) fn count_cache(hit: bool) {
-    if hit {
+pub(super) fn count_cache(is_hit: bool) {
+    if is_hit {
         CACHE_HITS.inc()
     } else {
         CACHE_MISSES.inc()
@@ -127,7 +124,7 @@ mod tests {
         for (record_type, counted) in
             [("A", "A"), ("HTTPS", "HTTPS"), ("TYPE4711", "other"), ("UNKNOWN(4711)", "other")]
         {
-            assert_eq!(type_of(record_type), counted);
+            assert_eq!(type_label(record_type), counted);
         }
     }
 }

@@ -1,10 +1,9 @@
 //! The cluster DNS server, which runs on every node.
 //!
-//! Queries for cluster names are answered from memory ([`answer`], pure); other names are forwarded
+//! Queries for cluster names are answered from memory ([`zone`], pure); other names are forwarded
 //! and cached briefly. The ConfigMap `kube-system/kube-dns` sets static hosts and the servers to
 //! forward to. <https://github.com/kubernetes/dns/blob/master/docs/specification.md>, version 1.1.
 
-pub mod answer;
 mod cache;
 mod config_map;
 mod forward;
@@ -19,6 +18,7 @@ mod settings;
 mod socket_holder;
 mod tcp;
 mod udp;
+pub mod zone;
 
 pub use self::{
     forward::resolvers,

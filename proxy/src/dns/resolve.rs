@@ -17,18 +17,18 @@ use parking_lot::RwLock;
 use rand::seq::SliceRandom;
 
 use super::{
-    answer::{Answer, Kind, Record, Zone},
     forward::Upstream,
     metrics,
     name::is_within,
     routing::Router,
+    zone::{Lookup, QueryType, Record, Zone},
 };
 use crate::index::Index;
 
 /// TTL of local records in seconds. It is short because endpoints change often.
 const TTL: u32 = 5;
 /// Maximum length of a CNAME chain.
-const CHASE_MAX: usize = 8;
+const CNAME_CHAIN_MAX: usize = 8;
 
 /// The response code and record sections of a DNS response.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub struct Reply {
 impl Reply {
     /// Creates an error response with no records.
     #[must_use]
-    pub fn refusal(code: ResponseCode) -> Self {
+    pub fn error(code: ResponseCode) -> Self {
         Self {
             code,
             authoritative: false,
@@ -66,20 +66,20 @@ pub struct Resolver {
     pub router: Router,
 }
 
-fn kind_of(kind: RecordType) -> Kind {
-    match kind {
-        RecordType::A => Kind::A,
-        RecordType::AAAA => Kind::Aaaa,
-        RecordType::SRV => Kind::Srv,
-        RecordType::PTR => Kind::Ptr,
-        RecordType::TXT => Kind::Txt,
-        RecordType::SOA => Kind::Soa,
-        RecordType::NS => Kind::Ns,
-        _ => Kind::Other,
+fn query_type(record_type: RecordType) -> QueryType {
+    match record_type {
+        RecordType::A => QueryType::A,
+        RecordType::AAAA => QueryType::Aaaa,
+        RecordType::SRV => QueryType::Srv,
+        RecordType::PTR => QueryType::Ptr,
+        RecordType::TXT => QueryType::Txt,
+        RecordType::SOA => QueryType::Soa,
+        RecordType::NS => QueryType::Ns,
+        _ => QueryType::Other,
     }
 }
 
-fn plain(name: &Name) -> String {
+fn normalized_name(name: &Name) -> String {
     name.to_ascii().to_lowercase().trim_end_matches('.').to_owned()
 }
 
@@ -94,11 +94,11 @@ fn is_cacheable(query: &[u8]) -> bool {
     let Ok(message) = Message::from_vec(query) else { return false };
     // Many clients send an EDNS cookie, which does not affect the answer.
     let is_cookie = |(code, _): &(EdnsCode, EdnsOption)| *code == EdnsCode::Cookie;
-    let is_plain =
+    let is_cacheable_edns =
         |edns: &Edns| !edns.flags().dnssec_ok && edns.options().options.iter().all(is_cookie);
     message.metadata.recursion_desired
         && !message.metadata.checking_disabled
-        && message.edns.as_ref().is_none_or(is_plain)
+        && message.edns.as_ref().is_none_or(is_cacheable_edns)
         && message.queries.iter().all(|query| query.query_class() == DNSClass::IN)
 }
 
@@ -113,41 +113,47 @@ fn shuffle_addresses(records: &mut Vec<WireRecord>) {
 }
 
 impl Resolver {
-    fn resolve_locally(&self, name: &str, kind: Kind) -> (Answer, BTreeSet<(String, IpAddr)>) {
+    fn resolve_locally(
+        &self,
+        name: &str,
+        query_type: QueryType,
+    ) -> (Lookup, BTreeSet<(String, IpAddr)>) {
         let routes = self.router.current();
-        if let Some(records) = routes.hosts.records(name, kind) {
-            return (Answer::Found(records), BTreeSet::new());
+        if let Some(records) = routes.hosts.records(name, query_type) {
+            return (Lookup::Found(records), BTreeSet::new());
         }
         let index = self.index.read();
         let zone = Zone { domain: &self.domain, server: self.server, index: &index };
-        let answer = match zone.answer(name, kind) {
-            Answer::Elsewhere => {
-                routes.hosts.reverse_records(name, kind).map_or(Answer::Elsewhere, Answer::Found)
-            }
-            answer => answer,
+        let lookup = match zone.lookup(name, query_type) {
+            Lookup::OutOfZone => routes
+                .hosts
+                .reverse_records(name, query_type)
+                .map_or(Lookup::OutOfZone, Lookup::Found),
+            lookup => lookup,
         };
-        let beside = if let Answer::Found(records) = &answer {
+        let additional_addresses = if let Lookup::Found(records) = &lookup {
             zone.additional_addresses(records)
         } else {
             BTreeSet::new()
         };
-        (answer, beside)
+        (lookup, additional_addresses)
     }
 
     /// Whether a name is in the cluster domain.
-    pub fn is_own(&self, name: &Name) -> bool {
-        is_within(&plain(name), &self.domain)
+    pub fn is_cluster_name(&self, name: &Name) -> bool {
+        is_within(&normalized_name(name), &self.domain)
     }
 
     /// Resolves a name. `query` is the raw message, which is forwarded for external names.
-    pub async fn reply(&self, query_name: &Name, kind: RecordType, query: &[u8]) -> Reply {
-        let mut reply = self.look_up(query_name, kind, query).await;
+    pub async fn reply(&self, query_name: &Name, record_type: RecordType, query: &[u8]) -> Reply {
+        let mut reply = self.build_reply(query_name, record_type, query).await;
         shuffle_addresses(&mut reply.answers);
         reply
     }
 
-    async fn look_up(&self, query_name: &Name, kind: RecordType, query: &[u8]) -> Reply {
-        let (answer, beside) = self.resolve_locally(&plain(query_name), kind_of(kind));
+    async fn build_reply(&self, query_name: &Name, record_type: RecordType, query: &[u8]) -> Reply {
+        let (lookup, additional_addresses) =
+            self.resolve_locally(&normalized_name(query_name), query_type(record_type));
         let mut reply = Reply {
             code: ResponseCode::NoError,
             authoritative: true,
@@ -155,35 +161,39 @@ impl Resolver {
             authorities: vec![],
             additionals: vec![],
         };
-        match answer {
-            Answer::Elsewhere => return self.resolve_upstream(query_name, kind, query).await,
-            Answer::NoSuchName => {
+        match lookup {
+            Lookup::OutOfZone => {
+                return self.resolve_upstream(query_name, record_type, query).await;
+            }
+            Lookup::NxDomain => {
                 reply.code = ResponseCode::NXDomain;
-                reply.authorities.extend(self.authority());
+                reply.authorities.extend(self.soa_record());
             }
             // Clients retry after SERVFAIL, but would treat NXDOMAIN as final.
-            Answer::NotYetKnown => {
-                (reply.code, reply.authoritative) = (ResponseCode::ServFail, false)
+            Lookup::NotSynced => {
+                reply.code = ResponseCode::ServFail;
+                reply.authoritative = false;
             }
-            Answer::Found(records) => {
+            Lookup::Found(records) => {
                 for record in &records {
-                    reply.answers.extend(self.wire(query_name, record));
+                    reply.answers.extend(self.to_wire(query_name, record));
                 }
                 if let Some(Record::Cname(target)) =
-                    records.first().filter(|_| kind != RecordType::CNAME)
+                    records.first().filter(|_| record_type != RecordType::CNAME)
                 {
-                    let (code, followed) = self.chase(target.clone(), kind).await;
-                    reply.answers.extend(followed);
+                    let (code, target_records) =
+                        self.follow_cnames(target.clone(), record_type).await;
+                    reply.answers.extend(target_records);
                     reply.code = code;
                 }
                 // Add the SOA record only for names in the cluster domain, because resolvers
                 // discard a response whose SOA record belongs to an unrelated zone.
-                if reply.answers.is_empty() && self.is_own(query_name) {
-                    reply.authorities.extend(self.authority());
+                if reply.answers.is_empty() && self.is_cluster_name(query_name) {
+                    reply.authorities.extend(self.soa_record());
                 }
-                for (name, address) in beside {
+                for (name, address) in additional_addresses {
                     reply.additionals.extend(
-                        fqdn(&name).and_then(|name| self.wire(&name, &Record::Address(address))),
+                        fqdn(&name).and_then(|name| self.to_wire(&name, &Record::Address(address))),
                     );
                 }
             }
@@ -194,44 +204,54 @@ impl Resolver {
     /// Follows a CNAME chain, locally or upstream. Returns the response code of the last lookup: if
     /// a failure were reported as NOERROR, the client would conclude that there are no addresses
     /// and not retry.
-    async fn chase(&self, mut target: String, kind: RecordType) -> (ResponseCode, Vec<WireRecord>) {
-        let mut found = Vec::new();
-        for _ in 0..CHASE_MAX {
+    async fn follow_cnames(
+        &self,
+        mut target: String,
+        record_type: RecordType,
+    ) -> (ResponseCode, Vec<WireRecord>) {
+        let mut answers = Vec::new();
+        for _ in 0..CNAME_CHAIN_MAX {
             let Some(name) = fqdn(&target) else { break };
-            match self.resolve_locally(&target, kind_of(kind)).0 {
-                Answer::NoSuchName => return (ResponseCode::NXDomain, found),
-                Answer::NotYetKnown => return (ResponseCode::ServFail, found),
-                Answer::Found(records) => {
-                    found.extend(records.iter().filter_map(|record| self.wire(&name, record)));
+            let (lookup, _) = self.resolve_locally(&target, query_type(record_type));
+            match lookup {
+                Lookup::NxDomain => return (ResponseCode::NXDomain, answers),
+                Lookup::NotSynced => return (ResponseCode::ServFail, answers),
+                Lookup::Found(records) => {
+                    answers.extend(records.iter().filter_map(|record| self.to_wire(&name, record)));
                     match records.into_iter().next() {
                         Some(Record::Cname(next)) => target = next,
                         _ => break,
                     }
                 }
-                Answer::Elsewhere => {
+                Lookup::OutOfZone => {
                     let mut message = Message::query();
                     message.metadata.id = rand::random();
                     message.metadata.recursion_desired = true;
-                    message.add_query(Query::query(name.clone(), kind));
+                    message.add_query(Query::query(name.clone(), record_type));
                     let Ok(query) = message.to_vec() else { break };
-                    let reply = self.resolve_upstream(&name, kind, &query).await;
-                    found.extend(reply.answers);
-                    return (reply.code, found);
+                    let reply = self.resolve_upstream(&name, record_type, &query).await;
+                    answers.extend(reply.answers);
+                    return (reply.code, answers);
                 }
             }
         }
-        (ResponseCode::NoError, found)
+        (ResponseCode::NoError, answers)
     }
 
-    async fn resolve_upstream(&self, query_name: &Name, kind: RecordType, query: &[u8]) -> Reply {
-        let question = (plain(query_name), u16::from(kind));
-        let is_common = is_cacheable(query);
+    async fn resolve_upstream(
+        &self,
+        query_name: &Name,
+        record_type: RecordType,
+        query: &[u8],
+    ) -> Reply {
+        let question = (normalized_name(query_name), u16::from(record_type));
+        let may_use_cache = is_cacheable(query);
         let routes = self.router.current();
-        let known =
-            if is_common { routes.cache.lock().get(&question, Instant::now()) } else { None };
-        let is_cached = known.is_some();
+        let cached =
+            if may_use_cache { routes.cache.lock().get(&question, Instant::now()) } else { None };
+        let is_cached = cached.is_some();
         metrics::count_cache(is_cached);
-        let message = match known {
+        let message = match cached {
             Some(message) => Ok(message),
             None => Self::forward(routes.servers_for(&question.0), query).await,
         };
@@ -245,7 +265,7 @@ impl Resolver {
                     additionals: Vec::new(),
                 };
                 // Storing a cached response again would extend its lifetime with every query.
-                if is_common
+                if may_use_cache
                     && !is_cached
                     && matches!(reply.code, ResponseCode::NoError | ResponseCode::NXDomain)
                 {
@@ -254,24 +274,24 @@ impl Resolver {
                 reply
             }
             Err(error) => {
-                tracing::debug!(error, "no upstream resolver responded");
-                Reply::refusal(ResponseCode::ServFail)
+                tracing::debug!(error = error.to_string(), "no upstream resolver responded");
+                Reply::error(ResponseCode::ServFail)
             }
         }
     }
 
-    async fn forward(servers: &Upstream, query: &[u8]) -> Result<Message, String> {
+    async fn forward(servers: &Upstream, query: &[u8]) -> std::io::Result<Message> {
         metrics::count_forward();
-        let answer = servers.forward(query).await.map_err(|error| error.to_string())?;
-        Message::from_vec(&answer).map_err(|error| error.to_string())
+        let response = servers.forward(query).await?;
+        Message::from_vec(&response).map_err(std::io::Error::other)
     }
 
     /// Returns the zone's SOA record, which sets the negative caching TTL.
-    fn authority(&self) -> Option<WireRecord> {
-        self.wire(&fqdn(&self.domain)?, &Record::Soa)
+    fn soa_record(&self) -> Option<WireRecord> {
+        self.to_wire(&fqdn(&self.domain)?, &Record::Soa)
     }
 
-    fn wire(&self, name: &Name, record: &Record) -> Option<WireRecord> {
+    fn to_wire(&self, name: &Name, record: &Record) -> Option<WireRecord> {
         let data = match record {
             Record::Address(IpAddr::V4(address)) => RData::A(A(*address)),
             Record::Address(IpAddr::V6(address)) => RData::AAAA(AAAA(*address)),
@@ -282,8 +302,8 @@ impl Resolver {
             Record::Ns(target) => RData::NS(NS(fqdn(target)?)),
             Record::Soa => {
                 let server = fqdn(&format!("ns.dns.{}", self.domain))?;
-                let mail = fqdn(&format!("hostmaster.{}", self.domain))?;
-                RData::SOA(SOA::new(server, mail, 1, 7200, 1800, 86_400, TTL))
+                let mailbox = fqdn(&format!("hostmaster.{}", self.domain))?;
+                RData::SOA(SOA::new(server, mailbox, 1, 7200, 1800, 86_400, TTL))
             }
         };
         Some(WireRecord::from_rdata(name.clone(), TTL, data))

@@ -13,12 +13,12 @@ use parking_lot::Mutex;
 
 /// A response handler that encodes into a shared buffer.
 #[derive(Clone)]
-pub struct Response {
+pub struct ResponseBuffer {
     bytes: Arc<Mutex<Vec<u8>>>,
     bytes_max: u16,
 }
 
-impl Response {
+impl ResponseBuffer {
     /// A response longer than `bytes_max` is truncated and gets the TC flag.
     #[must_use]
     pub fn new(bytes_max: u16) -> Self {
@@ -33,7 +33,7 @@ impl Response {
 }
 
 #[async_trait]
-impl ResponseHandler for Response {
+impl ResponseHandler for ResponseBuffer {
     async fn send_response<'a>(
         &mut self,
         response: MessageResponse<

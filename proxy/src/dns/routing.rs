@@ -46,7 +46,7 @@ impl Router {
         let node = Upstream::new(node_resolvers);
         let stub_limit = Upstream::new(Vec::new());
         Self {
-            current: RwLock::new(routes(Settings::default(), &node, &stub_limit)),
+            current: RwLock::new(build_routes(Settings::default(), &node, &stub_limit)),
             node,
             stub_limit,
         }
@@ -59,11 +59,11 @@ impl Router {
 
     /// Replaces the settings and discards all cached responses.
     pub fn configure(&self, settings: Settings) {
-        *self.current.write() = routes(settings, &self.node, &self.stub_limit);
+        *self.current.write() = build_routes(settings, &self.node, &self.stub_limit);
     }
 }
 
-fn routes(settings: Settings, node: &Upstream, stub_limit: &Upstream) -> Arc<Routes> {
+fn build_routes(settings: Settings, node: &Upstream, stub_limit: &Upstream) -> Arc<Routes> {
     let Settings { stub_domains, upstream, hosts } = settings;
     let stub_domains = stub_domains
         .into_iter()

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use hickory_proto::op::{Edns, Header, HeaderCounts, Metadata, OpCode, ResponseCode};
 use hickory_server::{
@@ -36,13 +37,13 @@ use crate::{
 };
 
 /// Delay before retrying a failed bind, such as when the port is in use.
-const RETRY: Duration = Duration::from_secs(2);
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Interval for checking that the server's address is still assigned.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum time that queries stay queued at startup while the Services are loading. `LOAD_INTERVAL`
-/// is the polling interval.
-const LOAD_TIMEOUT: Duration = Duration::from_secs(4);
-const LOAD_INTERVAL: Duration = Duration::from_millis(5);
+/// Maximum time that queries stay queued at startup while the Services are loading.
+/// `SYNC_POLL_INTERVAL` is the polling interval.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(4);
+const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Serves DNS on this node until `cancel` fires. A failure to bind is retried rather than fatal: a
 /// `hostNetwork` pod may hold the port, and only the kubelet in this process can stop that pod.
@@ -65,7 +66,7 @@ pub async fn run(options: &Options, index: Arc<RwLock<Index>>, cancel: &Cancella
     });
     let loader = Loader::restore(&resolver.router, cluster, options.dns_state_file.clone());
     tokio::join!(
-        answer(
+        bind_and_serve(
             address,
             Handler { resolver: Arc::clone(&resolver) },
             &options.dns_sockets,
@@ -76,30 +77,30 @@ pub async fn run(options: &Options, index: Arc<RwLock<Index>>, cancel: &Cancella
     );
 }
 
-async fn answer(
+async fn bind_and_serve(
     address: Ipv4Addr,
     handler: Handler,
     holder: &SocketHolder,
     failures: &Failures,
     cancel: &CancellationToken,
 ) {
-    let mut reported = String::new();
+    let mut last_logged_error = String::new();
     loop {
         match failures.record(Part::DnsServer, Server::bind(address, handler.clone(), holder).await)
         {
             Ok(server) => return server.serve(holder, failures, cancel.clone()).await,
-            Err(error) if error.to_string() == reported => {}
+            Err(error) if error.to_string() == last_logged_error => {}
             Err(error) => {
                 tracing::warn!(
                     %error,
                     "cannot start the DNS server, so this node's pods cannot resolve names; \
                      retrying",
                 );
-                reported = error.to_string();
+                last_logged_error = error.to_string();
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(RETRY) => {}
+            () = tokio::time::sleep(BIND_RETRY_DELAY) => {}
             () = cancel.cancelled() => return,
         }
     }
@@ -107,8 +108,8 @@ async fn answer(
 
 /// A server with bound sockets.
 struct Server {
-    datagrams: UdpSocket,
-    streams: TcpListener,
+    udp_socket: UdpSocket,
+    tcp_listener: TcpListener,
     handler: Arc<Handler>,
     metrics: Option<TcpListener>,
     address: Ipv4Addr,
@@ -126,12 +127,13 @@ impl Server {
         handler: Handler,
         holder: &SocketHolder,
     ) -> Result<Self, Error> {
-        let failed = |message: String| Error::Dns { address, message };
-        set_address("replace", address).await.map_err(failed)?;
+        let dns_error =
+            |error: anyhow::Error| Error::Dns { address, message: format!("{error:#}") };
+        set_address("replace", address).await.map_err(dns_error)?;
         let has_address =
             |socket: &UdpSocket| socket.local_addr().is_ok_and(|bound| bound.ip() == address);
-        let (datagrams, streams) =
-            match holder.inherit().await.ok().filter(|(datagrams, _)| has_address(datagrams)) {
+        let (udp_socket, tcp_listener) =
+            match holder.inherit().await.ok().filter(|(udp_socket, _)| has_address(udp_socket)) {
                 Some(inherited) => inherited,
                 None => {
                     release_sockets(&holder.directory).await;
@@ -139,7 +141,7 @@ impl Server {
                         UdpSocket::bind((address, PORT)),
                         TcpListener::bind((address, PORT))
                     );
-                    bound.map_err(|error| failed(error.to_string()))?
+                    bound.map_err(|error| dns_error(error.into()))?
                 }
             };
         let metrics = match TcpListener::bind((address, metrics::PORT)).await {
@@ -149,7 +151,7 @@ impl Server {
                 None
             }
         };
-        Ok(Self { datagrams, streams, handler: Arc::new(handler), metrics, address })
+        Ok(Self { udp_socket, tcp_listener, handler: Arc::new(handler), metrics, address })
     }
 
     /// Serves until `cancel` fires. Afterwards the address stays assigned and the sockets stay open
@@ -163,19 +165,20 @@ impl Server {
                 cancel.clone(),
             ));
         }
-        let loaded = async {
+        let synced = async {
             while !self.handler.resolver.index.read().is_complete() {
-                tokio::time::sleep(LOAD_INTERVAL).await;
+                tokio::time::sleep(SYNC_POLL_INTERVAL).await;
             }
         };
-        cancel.run_until_cancelled(tokio::time::timeout(LOAD_TIMEOUT, loaded)).await;
-        let held =
-            futures::future::OptionFuture::from(holder.hold(&self.datagrams, &self.streams).ok());
+        cancel.run_until_cancelled(tokio::time::timeout(SYNC_TIMEOUT, synced)).await;
+        let hold_sockets = futures::future::OptionFuture::from(
+            holder.hold(&self.udp_socket, &self.tcp_listener).ok(),
+        );
         tokio::join!(
-            cancel.run_until_cancelled(held),
-            udp::serve(self.datagrams, Arc::clone(&self.handler), cancel.clone()),
-            tcp::serve(self.streams, self.handler, cancel.clone()),
-            cancel.run_until_cancelled(keep_address(
+            cancel.run_until_cancelled(hold_sockets),
+            udp::serve(self.udp_socket, Arc::clone(&self.handler), cancel.clone()),
+            tcp::serve(self.tcp_listener, self.handler, cancel.clone()),
+            cancel.run_until_cancelled(maintain_address(
                 self.address,
                 ADDRESS_CHECK_INTERVAL,
                 failures.clone()
@@ -186,33 +189,28 @@ impl Server {
 
 /// Adds or deletes the DNS address on `lo`. All nodes have the same address, so each pod reaches
 /// its own node.
-async fn set_address(verb: &str, address: Ipv4Addr) -> Result<(), String> {
+async fn set_address(verb: &str, address: Ipv4Addr) -> anyhow::Result<()> {
     let output = kontiki_host::environment::async_command("ip")
         .args(["address", verb, &format!("{address}/32"), "dev", "lo"])
         .output()
-        .await;
-    let output = output.map_err(|error| {
-        format!("start ip (Debian and Ubuntu: apt-get install iproute2): {error}")
-    })?;
-    if output.status.success() {
-        Ok(())
-    } else {
-        Err(String::from_utf8_lossy(&output.stderr).trim().to_owned())
-    }
+        .await
+        .context("start ip (Debian and Ubuntu: apt-get install iproute2)")?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
 }
 
 /// Restores the DNS address if a network manager removes it. Without the address, the sockets stay
 /// open but receive nothing.
-async fn keep_address(address: Ipv4Addr, period: Duration, failures: Failures) {
+async fn maintain_address(address: Ipv4Addr, interval: Duration, failures: Failures) {
     loop {
-        tokio::time::sleep(period).await;
-        let is_lost = UdpSocket::bind((address, 0))
+        tokio::time::sleep(interval).await;
+        let is_missing = UdpSocket::bind((address, 0))
             .await
             .is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
-        let restored = if is_lost { set_address("replace", address).await } else { Ok(()) };
+        let restored = if is_missing { set_address("replace", address).await } else { Ok(()) };
         if let Err(error) = failures.record(Part::DnsServer, restored) {
             tracing::warn!(
-                error,
+                error = format!("{error:#}"),
                 "the DNS server's address is missing, so this node's pods cannot resolve names"
             );
         }
@@ -226,7 +224,7 @@ impl RequestHandler for Handler {
         request: &Request,
         mut response_handle: R,
     ) -> ResponseInfo {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut metadata = Metadata::response_from_request(&request.metadata);
         metadata.recursion_available = true;
         let reply = self.reply(request).await;
@@ -236,13 +234,13 @@ impl RequestHandler for Handler {
         let mut edns = Edns::new();
         let mut builder = MessageResponseBuilder::from_message_request(request);
         if request.edns.is_some() {
-            edns.set_max_payload(udp::answer_bytes_max(request));
+            edns.set_max_payload(udp::response_bytes_max(request));
             builder.edns(&edns);
         }
         let soa: [&hickory_proto::rr::Record; 0] = [];
         let response =
             builder.build(metadata, &reply.answers, &reply.authorities, soa, &reply.additionals);
-        self.count(request, reply.code, began.elapsed());
+        self.record_metrics(request, reply.code, started_at.elapsed());
         match response_handle.send_response(response).await {
             Ok(info) => info,
             Err(error) => {
@@ -259,29 +257,33 @@ impl Handler {
         // Never forward other opcodes, such as UPDATE: an authoritative server may trust the node's
         // address and would apply a pod's request.
         if request.metadata.op_code != OpCode::Query {
-            return Reply::refusal(ResponseCode::NotImp);
+            return Reply::error(ResponseCode::NotImp);
         }
-        let Ok(info) = request.request_info() else { return Reply::refusal(ResponseCode::FormErr) };
+        let Ok(info) = request.request_info() else { return Reply::error(ResponseCode::FormErr) };
         let query_name = info.query.original().name().clone();
         self.resolver.reply(&query_name, info.query.query_type(), request.as_slice()).await
     }
 
-    fn count(&self, request: &Request, code: ResponseCode, took: Duration) {
+    fn record_metrics(&self, request: &Request, code: ResponseCode, duration: Duration) {
         let Ok(info) = request.request_info() else { return };
-        let own = self.resolver.is_own(info.query.original().name());
+        let is_cluster_name = self.resolver.is_cluster_name(info.query.original().name());
         let labels = QueryLabels {
-            zone: if own { format!("{}.", self.resolver.domain) } else { ".".to_owned() },
-            datagram: request.protocol() == Protocol::Udp,
-            v4: request.src().is_ipv4(),
-            kind: info.query.query_type().to_string(),
-            code: name_of(code),
+            zone: if is_cluster_name {
+                format!("{}.", self.resolver.domain)
+            } else {
+                ".".to_owned()
+            },
+            is_udp: request.protocol() == Protocol::Udp,
+            is_ipv4: request.src().is_ipv4(),
+            record_type: info.query.query_type().to_string(),
+            rcode: rcode_label(code),
         };
-        metrics::count(labels, took);
+        metrics::record_query(labels, duration);
     }
 }
 
 /// Returns the `rcode` label that CoreDNS uses.
-fn name_of(code: ResponseCode) -> String {
+fn rcode_label(code: ResponseCode) -> String {
     match code {
         ResponseCode::NoError => "NOERROR".to_owned(),
         ResponseCode::NXDomain => "NXDOMAIN".to_owned(),
@@ -306,7 +308,7 @@ mod tests {
     use tokio::process::Command;
 
     use super::*;
-    use crate::{index::tests::index, nft::tests::in_a_namespace};
+    use crate::{index::tests::index, nft::tests::in_network_namespace};
 
     fn handler(index: Index) -> Handler {
         let resolver = Resolver {
@@ -325,20 +327,20 @@ mod tests {
     }
 
     /// Sends one query over UDP and returns the response.
-    async fn ask(handler: Handler, question: &[u8]) -> Vec<u8> {
+    async fn exchange(handler: Handler, question: &[u8]) -> Vec<u8> {
         let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         client.connect(server.local_addr().unwrap()).await.unwrap();
         let request = async {
             client.send(question).await.unwrap();
-            let mut answer = vec![0; 4096];
-            let length = client.recv(&mut answer).await.unwrap();
-            answer.truncate(length);
-            answer
+            let mut response = vec![0; 4096];
+            let length = client.recv(&mut response).await.unwrap();
+            response.truncate(length);
+            response
         };
         tokio::select! {
             () = udp::serve(server, Arc::new(handler), CancellationToken::new()) => panic!("it ended"),
-            answer = tokio::time::timeout(Duration::from_secs(30), request) => answer.unwrap(),
+            response = tokio::time::timeout(Duration::from_secs(30), request) => response.unwrap(),
         }
     }
 
@@ -346,8 +348,9 @@ mod tests {
     async fn truncated_response_ends_with_a_complete_record() {
         let service =
             json!({"metadata": {"name": "db", "namespace": "n"}, "spec": {"clusterIP": "None"}});
-        let endpoints: Vec<_> =
-            (1..=99).map(|number| json!({"addresses": [format!("10.244.0.{number}")]})).collect();
+        let endpoints: Vec<_> = (1..=99)
+            .map(|last_octet| json!({"addresses": [format!("10.244.0.{last_octet}")]}))
+            .collect();
         for bytes_max in [None, Some(512), Some(1232), Some(4096)] {
             let index =
                 index(std::slice::from_ref(&service), &[("db", json!({"endpoints": endpoints}))]);
@@ -357,8 +360,8 @@ mod tests {
                 edns.set_max_payload(bytes_max);
                 question.set_edns(edns);
             }
-            let answer = ask(handler(index), &question.to_vec().unwrap()).await;
-            let mut decoder = BinDecoder::new(&answer);
+            let response = exchange(handler(index), &question.to_vec().unwrap()).await;
+            let mut decoder = BinDecoder::new(&response);
             let message = Message::read(&mut decoder).unwrap();
             assert!(
                 decoder.is_empty(),
@@ -370,7 +373,7 @@ mod tests {
                 "{bytes_max:?}: {}",
                 message.answers.len()
             );
-            assert!(answer.len() <= usize::from(bytes_max.unwrap_or(512).min(1232)));
+            assert!(response.len() <= usize::from(bytes_max.unwrap_or(512).min(1232)));
         }
     }
 
@@ -378,16 +381,16 @@ mod tests {
     async fn updates_and_malformed_queries_are_rejected_without_forwarding() {
         let mut update = question("example.org.", RecordType::SOA);
         update.metadata.op_code = OpCode::Update;
-        let answer = ask(handler(Index::default()), &update.to_vec().unwrap()).await;
+        let response = exchange(handler(Index::default()), &update.to_vec().unwrap()).await;
         assert_eq!(
-            Message::from_vec(&answer).unwrap().metadata.response_code,
+            Message::from_vec(&response).unwrap().metadata.response_code,
             ResponseCode::NotImp
         );
-        let broken =
+        let malformed =
             [&question("example.org.", RecordType::A).to_vec().unwrap()[..12], b"\xff\xff"]
                 .concat();
-        let answer = ask(handler(Index::default()), &broken).await;
-        assert_eq!((&answer[..2], answer[3] & 0xf, answer.len()), (&broken[..2], 1, 12));
+        let response = exchange(handler(Index::default()), &malformed).await;
+        assert_eq!((&response[..2], response[3] & 0xf, response.len()), (&malformed[..2], 1, 12));
     }
 
     async fn is_answered(address: Ipv4Addr) -> bool {
@@ -406,7 +409,7 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn removed_dns_address_is_restored() {
-        in_a_namespace(|| async {
+        in_network_namespace(|| async {
             Command::new("ip").args(["link", "set", "lo", "up"]).status().await.unwrap();
             let address = Ipv4Addr::new(10, 96, 0, 10);
             let removed = async {
@@ -417,8 +420,8 @@ mod tests {
                 }
             };
             tokio::select! {
-                () = keep_address(address, Duration::from_millis(5), Failures::default()) => {}
-                back = tokio::time::timeout(Duration::from_secs(30), removed) => back.unwrap(),
+                () = maintain_address(address, Duration::from_millis(5), Failures::default()) => {}
+                restored = tokio::time::timeout(Duration::from_secs(30), removed) => restored.unwrap(),
             }
         });
     }
@@ -426,25 +429,25 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn server_starts_once_its_port_is_free() {
-        in_a_namespace(|| async {
+        in_network_namespace(|| async {
             Command::new("ip").args(["link", "set", "lo", "up"]).status().await.unwrap();
             let address = Ipv4Addr::new(10, 96, 0, 10);
             let cancel = CancellationToken::new();
             // The client needs a route to the address.
             set_address("replace", address).await.unwrap();
-            let somebody = UdpSocket::bind(("0.0.0.0", PORT)).await.unwrap();
+            let conflicting_socket = UdpSocket::bind(("0.0.0.0", PORT)).await.unwrap();
             let check = async {
                 assert!(!is_answered(address).await);
-                drop(somebody);
+                drop(conflicting_socket);
                 while !is_answered(address).await {}
                 cancel.cancel();
             };
             let failures = Failures::default();
             let directory = tempfile::tempdir().unwrap();
             let holder = SocketHolder { directory: directory.path().to_owned(), program: &[] };
-            let both = async {
+            let server_and_check = async {
                 tokio::join!(
-                    answer(
+                    bind_and_serve(
                         address,
                         handler(crate::index::tests::index(&[], &[])),
                         &holder,
@@ -454,7 +457,7 @@ mod tests {
                     check
                 )
             };
-            tokio::time::timeout(Duration::from_secs(30), both).await.unwrap();
+            tokio::time::timeout(Duration::from_secs(30), server_and_check).await.unwrap();
         });
     }
 }

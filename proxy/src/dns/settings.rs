@@ -8,6 +8,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use anyhow::{Context, Result, anyhow, bail};
 use serde::Deserialize;
 use serde_norway::Value;
 
@@ -18,7 +19,7 @@ use super::{
 };
 
 /// The `data` of a ConfigMap.
-pub type Data = BTreeMap<String, String>;
+pub type ConfigMapData = BTreeMap<String, String>;
 
 /// The domain and address of the cluster DNS server. Settings may neither forward to this address
 /// nor define a stub domain within this domain.
@@ -44,90 +45,91 @@ pub struct Settings {
 
 impl Settings {
     /// Parses all keys. The error names the first invalid key and its value.
-    pub fn parse(data: &Data, cluster: &ClusterDns) -> Result<Self, String> {
+    pub fn parse(data: &ConfigMapData, cluster: &ClusterDns) -> Result<Self> {
         let mut settings = Self::default();
         for (key, text) in data {
             let text = text.trim_start_matches('\u{feff}');
             let parsed = match key.as_str() {
                 "stubDomains" => {
-                    stub_domains(text, cluster).map(|domains| settings.stub_domains = domains)
+                    parse_stub_domains(text, cluster).map(|domains| settings.stub_domains = domains)
                 }
-                "upstreamNameservers" => document(text)
-                    .and_then(|list| servers(&list, cluster))
+                "upstreamNameservers" => parse_document(text)
+                    .and_then(|list| parse_servers(&list, cluster))
                     .map(|servers| settings.upstream = servers),
                 "hosts" => Hosts::parse(text).map(|hosts| settings.hosts = hosts),
-                _ => Err("unknown key; the keys are stubDomains, upstreamNameservers and hosts"
-                    .to_owned()),
+                _ => Err(anyhow!(
+                    "unknown key; the keys are stubDomains, upstreamNameservers and hosts"
+                )),
             };
-            parsed.map_err(|error| format!("{key}: {error}"))?;
+            parsed.with_context(|| key.clone())?;
         }
         Ok(settings)
     }
 }
 
 /// Parses JSON or one YAML document. Empty or comment-only text yields null.
-fn document(text: &str) -> Result<Value, String> {
+fn parse_document(text: &str) -> Result<Value> {
     // JSON may be surrounded by tabs, which YAML rejects outside brackets.
     let text = if text.trim_start().starts_with(['{', '[']) { text.trim() } else { text };
-    let mut found = Value::Null;
+    let mut result = Value::Null;
     for document in serde_norway::Deserializer::from_str(text) {
-        match Value::deserialize(document)
-            .map_err(|error| format!("invalid JSON or YAML: {error}"))?
-        {
+        match Value::deserialize(document).context("invalid JSON or YAML")? {
             Value::Null => {}
-            value if found.is_null() => found = value,
-            _ => return Err("more than one YAML document".to_owned()),
+            value if result.is_null() => result = value,
+            _ => bail!("more than one YAML document"),
         }
     }
-    Ok(found)
+    Ok(result)
 }
 
-fn stub_domains(
+fn parse_stub_domains(
     text: &str,
     cluster: &ClusterDns,
-) -> Result<BTreeMap<String, Vec<SocketAddr>>, String> {
+) -> Result<BTreeMap<String, Vec<SocketAddr>>> {
     let mut domains = BTreeMap::new();
-    let entries = match document(text)? {
+    let entries = match parse_document(text)? {
         Value::Null => return Ok(domains),
         Value::Mapping(entries) => entries,
         other => {
-            return Err(format!(
+            bail!(
                 r#"expected a map such as {{"corp.example": ["192.0.2.53"]}}, found {}"#,
                 quote(&other)
-            ));
+            );
         }
     };
     for (key, list) in &entries {
         let domain = key
             .as_str()
             .and_then(normalize)
-            .ok_or_else(|| format!("{} is not a domain name", quote(key)))?;
+            .with_context(|| format!("{} is not a domain name", quote(key)))?;
         if is_within(&domain, &cluster.domain) {
-            return Err(format!("{domain} is part of the cluster domain {}", cluster.domain));
+            bail!("{domain} is part of the cluster domain {}", cluster.domain);
         }
-        let servers = servers(list, cluster).map_err(|error| format!("{domain}: {error}"))?;
+        let servers = parse_servers(list, cluster).with_context(|| domain.clone())?;
         if servers.is_empty() {
-            return Err(format!("{domain} has no servers"));
+            bail!("{domain} has no servers");
         }
         if domains.insert(domain.clone(), servers).is_some() {
-            return Err(format!("{domain} is listed twice"));
+            bail!("{domain} is listed twice");
         }
     }
     Ok(domains)
 }
 
-fn servers(list: &Value, cluster: &ClusterDns) -> Result<Vec<SocketAddr>, String> {
+fn parse_servers(list: &Value, cluster: &ClusterDns) -> Result<Vec<SocketAddr>> {
     match list {
         Value::Null => Ok(Vec::new()),
-        Value::Sequence(entries) => entries.iter().map(|entry| server(entry, cluster)).collect(),
-        other => Err(format!(
+        Value::Sequence(entries) => {
+            entries.iter().map(|entry| parse_server(entry, cluster)).collect()
+        }
+        other => Err(anyhow!(
             r#"expected a list such as ["192.0.2.53", "192.0.2.54:5353"], found {}"#,
             quote(other)
         )),
     }
 }
 
-fn server(entry: &Value, cluster: &ClusterDns) -> Result<SocketAddr, String> {
+fn parse_server(entry: &Value, cluster: &ClusterDns) -> Result<SocketAddr> {
     let text = entry.as_str().unwrap_or_default().trim();
     // An IPv6 address without a port may also be enclosed in brackets.
     let parsed = text.parse().map(|address: IpAddr| (address, PORT).into());
@@ -137,10 +139,10 @@ fn server(entry: &Value, cluster: &ClusterDns) -> Result<SocketAddr, String> {
     let Some(server) =
         parsed.ok().filter(|server| server.port() != 0 && !server.ip().is_unspecified())
     else {
-        return Err(format!("{} is not a server's IP address with an optional port", quote(entry)));
+        bail!("{} is not a server's IP address with an optional port", quote(entry));
     };
     if server.ip().to_canonical() == cluster.address && server.port() == PORT {
-        return Err(format!("{} is the cluster DNS itself, so queries would loop", quote(entry)));
+        bail!("{} is the cluster DNS itself, so queries would loop", quote(entry));
     }
     Ok(server)
 }
@@ -163,6 +165,7 @@ pub(super) mod tests {
             &data.iter().map(|(key, text)| ((*key).to_owned(), (*text).to_owned())).collect(),
             &cluster(),
         )
+        .map_err(|error| format!("{error:#}"))
     }
 
     #[test]

@@ -23,8 +23,8 @@ use tokio::{
     net::{TcpListener, UdpSocket, UnixStream},
 };
 
-const SOCKET: &str = "dns.sock";
-const TIMEOUT: Duration = Duration::from_secs(2);
+const SOCKET_NAME: &str = "dns.sock";
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(2);
 const RESTART_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The run directory and the executable of the socket holder process.
@@ -40,12 +40,12 @@ pub struct SocketHolder {
 /// connected to the holder.
 pub async fn release_sockets(directory: &Path) {
     let stop = async {
-        let mut holder = UnixStream::connect(directory.join(SOCKET)).await?;
+        let mut holder = UnixStream::connect(directory.join(SOCKET_NAME)).await?;
         holder.write_all(&[0]).await?;
         wait_for_exit(holder).await
     };
-    drop(tokio::time::timeout(TIMEOUT, stop).await);
-    drop(fs::remove_file(directory.join(SOCKET)));
+    drop(tokio::time::timeout(HOLDER_TIMEOUT, stop).await);
+    drop(fs::remove_file(directory.join(SOCKET_NAME)));
 }
 
 async fn wait_for_exit(mut holder: UnixStream) -> io::Result<()> {
@@ -55,7 +55,7 @@ async fn wait_for_exit(mut holder: UnixStream) -> io::Result<()> {
 impl SocketHolder {
     /// Receives the previous agent's DNS sockets from the socket holder.
     pub(super) async fn inherit(&self) -> io::Result<(UdpSocket, TcpListener)> {
-        let holder = UnixStream::connect(self.directory.join(SOCKET)).await?;
+        let holder = UnixStream::connect(self.directory.join(SOCKET_NAME)).await?;
         let receive = || {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
             let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -71,20 +71,21 @@ impl SocketHolder {
             Ok(sockets.next().zip(sockets.next()))
         };
         let received =
-            tokio::time::timeout(TIMEOUT, holder.async_io(Interest::READABLE, receive)).await??;
-        let (datagrams, streams) = received.ok_or(io::ErrorKind::UnexpectedEof)?;
-        Ok((UdpSocket::from_std(datagrams.into())?, TcpListener::from_std(streams.into())?))
+            tokio::time::timeout(HOLDER_TIMEOUT, holder.async_io(Interest::READABLE, receive))
+                .await??;
+        let (udp_socket, tcp_listener) = received.ok_or(io::ErrorKind::UnexpectedEof)?;
+        Ok((UdpSocket::from_std(udp_socket.into())?, TcpListener::from_std(tcp_listener.into())?))
     }
 
     /// Returns a future that keeps a socket holder running with these sockets. The future never
     /// completes.
     pub(super) fn hold(
         &self,
-        datagrams: &UdpSocket,
-        streams: &TcpListener,
+        udp_socket: &UdpSocket,
+        tcp_listener: &TcpListener,
     ) -> io::Result<impl Future<Output = ()> + use<'_>> {
         let sockets =
-            [datagrams.as_fd().try_clone_to_owned()?, streams.as_fd().try_clone_to_owned()?];
+            [udp_socket.as_fd().try_clone_to_owned()?, tcp_listener.as_fd().try_clone_to_owned()?];
         Ok(async move {
             loop {
                 let error = self
@@ -104,8 +105,8 @@ impl SocketHolder {
 
     /// Starts the socket holder unless it is already running, and stays connected to it until it
     /// exits.
-    async fn attach(&self, [datagrams, streams]: &[OwnedFd; 2]) -> io::Result<()> {
-        let path = self.directory.join(SOCKET);
+    async fn attach(&self, [udp_socket, tcp_listener]: &[OwnedFd; 2]) -> io::Result<()> {
+        let path = self.directory.join(SOCKET_NAME);
         if let Ok(holder) = UnixStream::connect(&path).await {
             return wait_for_exit(holder).await;
         }
@@ -124,8 +125,8 @@ impl SocketHolder {
         .current_dir("/")
         .process_group(0)
         .stdin(OwnedFd::from(listener))
-        .stdout(datagrams.try_clone()?)
-        .stderr(streams.try_clone()?)
+        .stdout(udp_socket.try_clone()?)
+        .stderr(tcp_listener.try_clone()?)
         .spawn()?;
         wait_for_exit(UnixStream::connect(&path).await?).await?;
         child.wait().await.map(drop)

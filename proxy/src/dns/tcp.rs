@@ -14,11 +14,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::response::Response;
+use super::response::ResponseBuffer;
 use crate::connections::{self, Limits};
 
 /// Limits on concurrent connections.
-const CONNECTIONS_MAX: Limits = Limits { all: 512, each: 32 };
+const CONNECTIONS_MAX: Limits = Limits { total: 512, per_client: 32 };
 /// Timeout for reading a query, and for writing its response.
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -28,41 +28,46 @@ pub async fn serve(
     handler: Arc<impl RequestHandler>,
     cancel: CancellationToken,
 ) {
-    let converse = move |stream, from| {
+    let handle_connection = move |stream, client_address| {
         let handler = Arc::clone(&handler);
         async move {
-            let ended = serve_connection(stream, from, &*handler).await;
-            tracing::debug!(%from, ?ended, "DNS connection over TCP ended");
+            let result = serve_connection(stream, client_address, &*handler).await;
+            tracing::debug!(
+                from = %client_address,
+                ended = ?result,
+                "DNS connection over TCP ended",
+            );
         }
     };
-    connections::serve(listener, CONNECTIONS_MAX, converse, super::DRAIN_TIMEOUT, cancel).await;
+    connections::serve(listener, CONNECTIONS_MAX, handle_connection, super::DRAIN_TIMEOUT, cancel)
+        .await;
 }
 
 async fn serve_connection(
     mut stream: TcpStream,
-    from: SocketAddr,
+    client_address: SocketAddr,
     handler: &impl RequestHandler,
 ) -> io::Result<()> {
     loop {
-        let question = timeout(IO_TIMEOUT, read(&mut stream)).await??;
+        let query = timeout(IO_TIMEOUT, read_query(&mut stream)).await??;
         let request =
-            Request::from_bytes(question, from, Protocol::Tcp).map_err(io::Error::other)?;
+            Request::from_bytes(query, client_address, Protocol::Tcp).map_err(io::Error::other)?;
         if request.metadata.message_type == MessageType::Response {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let response = Response::new(u16::MAX);
+        let response = ResponseBuffer::new(u16::MAX);
         handler.handle_request::<_, TokioTime>(&request, response.clone()).await;
-        let answer = response.take();
-        let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
-        timeout(IO_TIMEOUT, stream.write_all(&[&length.to_be_bytes(), answer.as_slice()].concat()))
+        let bytes = response.take();
+        let length = u16::try_from(bytes.len()).map_err(io::Error::other)?;
+        timeout(IO_TIMEOUT, stream.write_all(&[&length.to_be_bytes(), bytes.as_slice()].concat()))
             .await??;
     }
 }
 
-async fn read(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
-    let mut question = vec![0; stream.read_u16().await?.into()];
-    stream.read_exact(&mut question).await?;
-    Ok(question)
+async fn read_query(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let mut query = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut query).await?;
+    Ok(query)
 }
 
 #[cfg(test)]
@@ -75,18 +80,19 @@ mod tests {
 
     #[test]
     fn connections_are_limited_per_client_and_in_total() {
-        let guests = ConnectionLimiter::new(CONNECTIONS_MAX);
-        let client = |number: u8| IpAddr::from([10, 244, 0, number]);
-        let own: Vec<Permit> = std::iter::from_fn(|| guests.acquire(client(0))).collect();
-        assert_eq!(own.len(), CONNECTIONS_MAX.each);
-        let all: Vec<Permit> = (1..=u8::MAX)
-            .flat_map(|number| [client(number); 32])
-            .filter_map(|client| guests.acquire(client))
+        let limiter = ConnectionLimiter::new(CONNECTIONS_MAX);
+        let client = |last_octet: u8| IpAddr::from([10, 244, 0, last_octet]);
+        let first_client_permits: Vec<Permit> =
+            std::iter::from_fn(|| limiter.acquire(client(0))).collect();
+        assert_eq!(first_client_permits.len(), CONNECTIONS_MAX.per_client);
+        let other_permits: Vec<Permit> = (1..=u8::MAX)
+            .flat_map(|last_octet| [client(last_octet); 32])
+            .filter_map(|client| limiter.acquire(client))
             .collect();
-        assert_eq!(own.len() + all.len(), CONNECTIONS_MAX.all);
-        drop(own);
-        assert!(guests.acquire(client(0)).is_some());
-        drop(all);
-        assert!(guests.is_empty());
+        assert_eq!(first_client_permits.len() + other_permits.len(), CONNECTIONS_MAX.total);
+        drop(first_client_permits);
+        assert!(limiter.acquire(client(0)).is_some());
+        drop(other_permits);
+        assert!(limiter.is_empty());
     }
 }

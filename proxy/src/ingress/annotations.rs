@@ -10,14 +10,14 @@ use tokio::sync::watch;
 
 use crate::{Options, model::Node};
 
-/// `served` is `None` while it is unknown. Never returns.
+/// `served_ports` is `None` while it is unknown. Never returns.
 pub async fn publish(
     options: &Options,
     nodes: &Reflector<Node>,
-    mut served: watch::Receiver<Option<BTreeSet<u16>>>,
+    mut served_ports: watch::Receiver<Option<BTreeSet<u16>>>,
 ) {
     loop {
-        let ports = served
+        let ports = served_ports
             .borrow_and_update()
             .as_ref()
             .map(|ports| Vec::from_iter(ports.iter().map(u16::to_string)).join(","));
@@ -37,6 +37,9 @@ pub async fn publish(
                 tracing::warn!(%error, "cannot publish the ingress ports; retrying");
             }
         }
-        drop(tokio::time::timeout(super::jittered(super::INTERVAL), served.changed()).await);
+        drop(
+            tokio::time::timeout(super::jittered(super::RETRY_INTERVAL), served_ports.changed())
+                .await,
+        );
     }
 }

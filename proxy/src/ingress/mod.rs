@@ -11,6 +11,7 @@ mod update;
 
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 
+use anyhow::{Context, anyhow};
 use kontiki_api::{
     records,
     resources::{ENDPOINT_SLICES, SECRETS},
@@ -21,7 +22,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 pub use self::process::stop;
-pub(crate) use self::update::Record;
+pub(crate) use self::update::ShardRecord;
 use self::{process::Process, update::Dirty};
 use crate::{
     Options,
@@ -32,7 +33,7 @@ use crate::{
 };
 
 /// Interval of retries and of the proxy's liveness check.
-const INTERVAL: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Changes that reflector callbacks have queued.
 #[derive(Default)]
@@ -43,14 +44,14 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
-    pub fn of_service(&self, key: &Key) {
+    pub fn service_changed(&self, key: &Key) {
         if let Some(dirty) = &mut *self.dirty.lock() {
             dirty.services.insert(key.clone());
             self.notify.notify_one();
         }
     }
 
-    fn of_shard(&self, name: &str) {
+    fn shard_changed(&self, name: &str) {
         if let Some(dirty) = &mut *self.dirty.lock() {
             dirty.shards.insert(name.to_owned());
         }
@@ -69,8 +70,8 @@ pub(crate) struct Caches {
 pub(crate) struct Ingress<'a> {
     options: &'a Options,
     caches: Caches,
-    records: Reflector<Record>,
-    served: watch::Sender<Option<BTreeSet<u16>>>,
+    records: Reflector<ShardRecord>,
+    served_ports: watch::Sender<Option<BTreeSet<u16>>>,
 }
 
 fn jittered(interval: Duration) -> Duration {
@@ -87,8 +88,8 @@ impl<'a> Ingress<'a> {
         };
         let changes = Arc::clone(&caches.changes);
         let ports = Arc::clone(&options.ports);
-        let on_record = move |change: &Change<Record>| {
-            changes.of_shard(&change.key.name);
+        let on_record = move |change: &Change<ShardRecord>| {
+            changes.shard_changed(&change.key.name);
             if change.old.as_ref().map(|old| &old.ports)
                 != change.new.as_ref().map(|new| &new.ports)
             {
@@ -97,16 +98,16 @@ impl<'a> Ingress<'a> {
         };
         let records =
             Reflector::start(options.client.clone(), SECRETS, table, on_record, cancel.clone());
-        Self { options, caches, records, served: watch::Sender::new(None) }
+        Self { options, caches, records, served_ports: watch::Sender::new(None) }
     }
 
-    pub fn table(&self) -> Reflector<Record> {
+    pub fn table(&self) -> Reflector<ShardRecord> {
         self.records.clone()
     }
 
     /// The ports on which the proxy listens. `None` while that is unknown.
-    pub fn served(&self) -> watch::Receiver<Option<BTreeSet<u16>>> {
-        self.served.subscribe()
+    pub fn served_ports(&self) -> watch::Receiver<Option<BTreeSet<u16>>> {
+        self.served_ports.subscribe()
     }
 
     /// Runs until `cancel` fires, which leaves the proxy running.
@@ -114,14 +115,14 @@ impl<'a> Ingress<'a> {
         tokio::select! {
             () = cancel.cancelled() => {}
             () = Box::pin(self.supervise(cancel)) => {}
-            () = Box::pin(annotations::publish(self.options, &self.caches.node, self.served())) => {}
+            () = Box::pin(annotations::publish(self.options, &self.caches.node, self.served_ports())) => {}
         }
     }
 
     async fn supervise(&self, cancel: &CancellationToken) {
         self.records.synced().await;
-        let mut ledgers = self.options.ports.subscribe();
-        drop(ledgers.wait_for(Option::is_some).await);
+        let mut ledger_updates = self.options.ports.subscribe();
+        drop(ledger_updates.wait_for(Option::is_some).await);
         let mut slices = (self.options.proxies_services || self.options.serves_dns)
             .then(|| self.caches.slices.clone());
         // A cancelled reflector ends the wait without a list, and its empty cache must not reach
@@ -138,15 +139,15 @@ impl<'a> Ingress<'a> {
             let mut process = Process::new(&self.options.dns_sockets.directory);
             while !cancel.is_cancelled() && self.is_needed() {
                 if let Err(error) = self.sync(&mut process).await {
-                    self.report(BTreeSet::new(), Err(format!("cannot run its process: {error}")));
-                    tokio::time::sleep(jittered(INTERVAL)).await;
+                    self.report(BTreeSet::new(), Err(error).context("cannot run its process"));
+                    tokio::time::sleep(jittered(RETRY_INTERVAL)).await;
                     continue;
                 }
                 tokio::select! {
                     () = self.caches.changes.notify.notified() => {}
-                    Ok(()) = ledgers.changed() => {}
-                    () = tokio::time::sleep(jittered(INTERVAL)) => {}
-                    () = process.exited() => tokio::time::sleep(jittered(INTERVAL / 20)).await,
+                    Ok(()) = ledger_updates.changed() => {}
+                    () = tokio::time::sleep(jittered(RETRY_INTERVAL)) => {}
+                    () = process.exited() => tokio::time::sleep(jittered(RETRY_INTERVAL / 20)).await,
                 }
             }
         }
@@ -166,7 +167,7 @@ impl<'a> Ingress<'a> {
                 change.old.as_deref(),
                 change.new.clone(),
             );
-            keys.iter().for_each(|key| changes.of_service(key));
+            keys.iter().for_each(|key| changes.service_changed(key));
         };
         Reflector::start(
             self.options.client.clone(),
@@ -180,9 +181,9 @@ impl<'a> Ingress<'a> {
     async fn sync(&self, process: &mut Process) -> io::Result<()> {
         let options = self.options;
         let index = &self.caches.index;
-        let is_current = process.is_attached();
+        let is_attached = process.is_attached();
         let dirty =
-            self.caches.changes.dirty.lock().replace(Dirty::default()).filter(|_| is_current);
+            self.caches.changes.dirty.lock().replace(Dirty::default()).filter(|_| is_attached);
         let node = self.caches.node.get("", &options.node_name).unwrap_or_default();
         let ledger = options.ports.current().unwrap_or_default();
         let (mut listeners, mut problems) =
@@ -191,16 +192,19 @@ impl<'a> Ingress<'a> {
         problems.extend(
             process.listen(http::wildcard_address(&options.node_addresses), &mut listeners),
         );
-        let served = listeners.iter().map(|listener| listener.port).collect();
+        let served_ports = listeners.iter().map(|listener| listener.port).collect();
         let update = (!listeners.is_empty())
             .then(|| update::build(&self.records, dirty.as_ref(), index, &node, listeners));
         process.apply(update).await?;
-        self.report(served, if problems.is_empty() { Ok(()) } else { Err(problems.join(", ")) });
+        self.report(
+            served_ports,
+            if problems.is_empty() { Ok(()) } else { Err(anyhow!(problems.join(", "))) },
+        );
         Ok(())
     }
 
-    fn report(&self, served: BTreeSet<u16>, result: Result<(), String>) {
-        self.served.send_if_modified(|before| before.replace(served) != *before);
+    fn report(&self, served_ports: BTreeSet<u16>, result: anyhow::Result<()>) {
+        self.served_ports.send_if_modified(|before| before.replace(served_ports) != *before);
         drop(self.options.failures.record(Part::Ingress, result));
     }
 }

@@ -6,9 +6,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use kontiki_ingress::control::PORTS_MAX;
 use kontiki_routes::Listener;
 
-use super::update::Record;
+use super::update::ShardRecord;
 use crate::{
-    ports::{Conflict, Ledger, claims::Kind},
+    ports::{Conflict, Ledger, claims::ClaimKind},
     reserved::Reserved,
 };
 
@@ -17,24 +17,24 @@ const DNS_PORT: u16 = 53;
 /// Returns the listeners to serve, and a message for each one that cannot be. A port that is not
 /// decided yet is in neither list.
 pub fn select(
-    records: &[Arc<Record>],
+    records: &[Arc<ShardRecord>],
     ledger: &Ledger,
     reserved: &Reserved,
 ) -> (Vec<Listener>, Vec<String>) {
-    let mut wanted = BTreeMap::<u16, bool>::new();
+    let mut tls_by_port = BTreeMap::<u16, bool>::new();
     for listener in records.iter().flat_map(|record| &record.listeners) {
-        *wanted.entry(listener.port).or_default() |= listener.tls;
+        *tls_by_port.entry(listener.port).or_default() |= listener.tls;
     }
     let mut listeners = Vec::new();
     let mut problems = Vec::new();
-    for (port, tls) in wanted {
-        let is_lost = |conflict: &&Conflict| {
-            conflict.loser.kind == Kind::Ingress && conflict.loser.port.number == port
+    for (port, tls) in tls_by_port {
+        let is_ingress_conflict = |conflict: &&Conflict| {
+            conflict.loser.kind == ClaimKind::Ingress && conflict.loser.port.number == port
         };
         if port == DNS_PORT || reserved.includes(None, "TCP", port) {
             problems.push(format!("port {port} is reserved for Kontiki"));
-        } else if let Some(conflict) = ledger.conflicts.iter().find(is_lost) {
-            problems.push(format!("port {port} is used by {}", conflict.holder.user()));
+        } else if let Some(conflict) = ledger.conflicts.iter().find(is_ingress_conflict) {
+            problems.push(format!("port {port} is used by {}", conflict.holder.claimant()));
         } else if listeners.len() == PORTS_MAX {
             problems.push(format!("port {port} exceeds the limit of {PORTS_MAX} ports"));
         } else if ledger.is_held_by_ingress(port) {

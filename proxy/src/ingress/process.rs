@@ -25,10 +25,10 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-const SOCKET: &str = "ingress.sock";
+const SOCKET_NAME: &str = "ingress.sock";
 /// A proxy that does not respond within this time is killed.
-const TIMEOUT: Duration = Duration::from_secs(20);
-const START_POLL: Duration = Duration::from_millis(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const BACKLOG: u32 = 4096;
 
 /// Stops the proxy that uses this run directory, if one is running. No agent may be connected to
@@ -49,7 +49,7 @@ pub(super) struct Process {
 
 impl Process {
     pub fn new(directory: &Path) -> Self {
-        Self { path: directory.join(SOCKET), control: None, sockets: BTreeMap::new() }
+        Self { path: directory.join(SOCKET_NAME), control: None, sockets: BTreeMap::new() }
     }
 
     pub fn is_attached(&self) -> bool {
@@ -73,12 +73,12 @@ impl Process {
             }
             stream => stream?,
         };
-        let greeting = timeout(TIMEOUT, control::greeting(&mut stream)).await;
-        let (build, sockets) = greeting.map_err(|_| kill_unresponsive(&stream))??;
+        let greeting = timeout(RESPONSE_TIMEOUT, control::receive_greeting(&mut stream)).await;
+        let (build_id, sockets) = greeting.map_err(|_| kill_unresponsive(&stream))??;
         for socket in sockets.into_iter().map(TcpListener::from) {
             self.sockets.insert(socket.local_addr()?.port(), socket);
         }
-        let is_current = build == control::build()?;
+        let is_current = build_id == control::build_id()?;
         self.control = Some(stream);
         if is_current { Ok(()) } else { self.request(None).await }
     }
@@ -114,7 +114,8 @@ impl Process {
                 .filter_map(|listener| self.sockets.get(&listener.port))
                 .map(AsFd::as_fd)
                 .collect();
-            let response = timeout(TIMEOUT, control::request(&mut stream, update, &sockets)).await;
+            let response =
+                timeout(RESPONSE_TIMEOUT, control::request(&mut stream, update, &sockets)).await;
             response.map_err(|_| kill_unresponsive(&stream))??;
             self.control = update.is_some().then_some(stream);
         }
@@ -138,7 +139,7 @@ impl Process {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .spawn()?;
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         while !self.is_attached() {
             if Instant::now() > deadline {
                 child.start_kill()?;
@@ -146,7 +147,7 @@ impl Process {
             if let Some(status) = child.try_wait()? {
                 return Err(io::Error::other(format!("it did not start ({status})")));
             }
-            sleep(START_POLL).await;
+            sleep(START_POLL_INTERVAL).await;
             self.adopt().await?;
         }
         tokio::spawn(async move { child.wait().await });

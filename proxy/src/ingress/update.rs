@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
+use anyhow::Context;
 use kontiki_api::records;
 use kontiki_client::reflector::Reflector;
 use kontiki_ingress::control::Update;
@@ -19,7 +20,7 @@ use crate::{
 /// A shard of the routing table, decoded from its Secret.
 #[derive(Deserialize)]
 #[serde(try_from = "Value")]
-pub struct Record {
+pub struct ShardRecord {
     pub namespace: String,
     pub listeners: Vec<Listener>,
     /// See [`Shard::ports`].
@@ -28,13 +29,13 @@ pub struct Record {
     json: Box<RawValue>,
 }
 
-impl TryFrom<Value> for Record {
-    type Error = String;
+impl TryFrom<Value> for ShardRecord {
+    type Error = anyhow::Error;
 
-    fn try_from(secret: Value) -> Result<Self, String> {
+    fn try_from(secret: Value) -> anyhow::Result<Self> {
         let json: Box<RawValue> =
-            records::decode(RECORD_KIND, &secret).ok_or("the record is damaged")?;
-        let shard: Shard = serde_json::from_str(json.get()).map_err(|error| error.to_string())?;
+            records::decode(RECORD_KIND, &secret).context("the record is damaged")?;
+        let shard: Shard = serde_json::from_str(json.get())?;
         let ports = shard.ports().into_iter().collect();
         let mut services = BTreeSet::new();
         for route in shard.routes {
@@ -65,7 +66,7 @@ pub struct Dirty {
 
 /// The update is complete if `dirty` is `None`.
 pub fn build(
-    table: &Reflector<Record>,
+    table: &Reflector<ShardRecord>,
     dirty: Option<&Dirty>,
     index: &RwLock<Index>,
     node: &Node,
@@ -79,45 +80,47 @@ pub fn build(
             .collect(),
         None => table.entries().into_iter().map(|(key, record)| (key.name, Some(record))).collect(),
     };
-    let all = table.list();
-    let of_changed = changed
+    let all_records = table.list();
+    let changed_shard_services = changed
         .iter()
         .filter_map(|(_, record)| record.as_ref())
         .flat_map(|record| record.services.iter());
-    let used = all.iter().flat_map(|record| record.services.iter());
-    let services: BTreeSet<_> = used
+    let referenced_services = all_records.iter().flat_map(|record| record.services.iter());
+    let services: BTreeSet<_> = referenced_services
         .filter(|(key, _)| dirty.is_some_and(|dirty| dirty.services.contains(key)))
-        .chain(of_changed)
+        .chain(changed_shard_services)
         .collect();
     let mut update = Update { is_complete: dirty.is_none(), listeners, ..Update::default() };
     let index = index.read();
     for (key, port) in services {
-        let named = model::ServicePort {
+        let service_port = model::ServicePort {
             name: port.port_name.clone(),
             protocol: "TCP".to_owned(),
             port: port.port,
             node_port: 0,
         };
-        let of_family = |family| {
-            endpoints::including_headless(
-                index.slices_of(key),
-                &named,
+        let targets_for_family = |family| {
+            endpoints::select_including_headless(
+                index.service_slices(key),
+                &service_port,
                 family,
                 node,
                 index.unreachable(),
             )
             .cluster
         };
-        let targets =
-            [Family::V4, Family::V6].into_iter().map(of_family).find(|targets| !targets.is_empty());
+        let targets = [Family::V4, Family::V6]
+            .into_iter()
+            .map(targets_for_family)
+            .find(|targets| !targets.is_empty());
         update
             .endpoints
             .push((port.clone(), targets.into_iter().flatten().map(SocketAddr::from).collect()));
-        let lost = index
-            .slices_of(key)
+        let unreachable = index
+            .service_slices(key)
             .flat_map(|slice| &slice.endpoints)
             .filter(|endpoint| index.unreachable().includes(endpoint));
-        update.lost.extend(lost.filter_map(Endpoint::address));
+        update.unreachable_addresses.extend(unreachable.filter_map(Endpoint::address));
     }
     update.shards = changed
         .iter()
@@ -137,7 +140,7 @@ pub mod tests {
     use super::*;
     use crate::{detector::Unreachable, index::tests::slice};
 
-    pub fn record(shard: &Value) -> Record {
+    pub fn record(shard: &Value) -> ShardRecord {
         records::encode(RECORD_KIND, "a", shard).unwrap().try_into().unwrap()
     }
 
@@ -160,23 +163,26 @@ pub mod tests {
             slice("web", json!({ "endpoints": endpoints, "ports": [{ "port": 8080 }] }));
         slice.metadata.labels.insert("service.kubernetes.io/headless".into(), String::new());
         index.write().set_slice("web", None, Some(Arc::new(slice)));
-        let sent = |dirty: Option<Dirty>| {
+        let describe_update = |dirty: Option<Dirty>| {
             let update = build(&table, dirty.as_ref(), &index, &Node::default(), Vec::new());
             format!(
                 "{} {:?} {:?}",
                 update.shards.len(),
                 update.endpoints.first().map(|(_, addresses)| addresses),
-                update.lost
+                update.unreachable_addresses
             )
         };
-        assert_eq!(sent(None), "1 Some([10.0.0.1:8080, 10.0.0.2:8080]) []");
-        assert_eq!(sent(Some(Dirty::default())), "0 None []");
+        assert_eq!(describe_update(None), "1 Some([10.0.0.1:8080, 10.0.0.2:8080]) []");
+        assert_eq!(describe_update(Some(Dirty::default())), "0 None []");
         let affected = index.write().set_unreachable(Arc::new(Unreachable {
             names: ["b".to_owned()].into(),
             ..Unreachable::default()
         }));
         assert_eq!(
-            sent(Some(Dirty { services: affected.into_iter().collect(), ..Dirty::default() })),
+            describe_update(Some(Dirty {
+                services: affected.into_iter().collect(),
+                ..Dirty::default()
+            })),
             "0 Some([10.0.0.1:8080]) [10.0.0.2]"
         );
     }

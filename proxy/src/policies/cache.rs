@@ -7,11 +7,11 @@ use std::{
     sync::Arc,
 };
 
-use super::model::{Namespace, Pod, Policy};
+use super::model::{Namespace, NetworkPolicy, Pod};
 use crate::index::Key;
 
 /// Pods with their addresses.
-pub type Covered = BTreeSet<(Key, IpAddr)>;
+pub type EnforcedAddresses = BTreeSet<(Key, IpAddr)>;
 
 /// The cached state of one namespace.
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ pub struct NamespaceState {
     pub name: String,
     /// The Namespace object, if it has been observed.
     pub namespace: Option<Arc<Namespace>>,
-    pub policies: Vec<Arc<Policy>>,
+    pub policies: Vec<Arc<NetworkPolicy>>,
     /// Pods by name. A pod that just got its IP has two versions: first the version from the API,
     /// then the locally announced version.
     pub pods: BTreeMap<String, Vec<Arc<Pod>>>,
@@ -29,17 +29,21 @@ pub struct NamespaceState {
 #[derive(Debug)]
 pub struct Cache {
     node: String,
-    places: HashMap<String, NamespaceState>,
+    namespaces: HashMap<String, NamespaceState>,
     /// Pods of this node.
-    own: BTreeSet<Key>,
+    local_pods: BTreeSet<Key>,
 }
 
 impl Cache {
     /// Creates a cache without pods.
     #[must_use]
-    pub fn new(node: &str, policies: Vec<Arc<Policy>>, namespaces: Vec<Arc<Namespace>>) -> Self {
+    pub fn new(
+        node: &str,
+        policies: Vec<Arc<NetworkPolicy>>,
+        namespaces: Vec<Arc<Namespace>>,
+    ) -> Self {
         let mut cache =
-            Self { node: node.to_owned(), places: HashMap::new(), own: BTreeSet::new() };
+            Self { node: node.to_owned(), namespaces: HashMap::new(), local_pods: BTreeSet::new() };
         for namespace in namespaces {
             cache.namespace_mut(&namespace.metadata.name).namespace = Some(Arc::clone(&namespace));
         }
@@ -50,49 +54,49 @@ impl Cache {
     }
 
     fn namespace_mut(&mut self, name: &str) -> &mut NamespaceState {
-        self.places.entry(name.to_owned()).or_insert_with(|| NamespaceState {
+        self.namespaces.entry(name.to_owned()).or_insert_with(|| NamespaceState {
             name: name.to_owned(),
             ..NamespaceState::default()
         })
     }
 
     /// Stores the known versions of a pod. An empty list removes it.
-    pub fn set_pod(&mut self, key: &Key, known: Vec<Arc<Pod>>) {
-        if known.iter().any(|pod| pod.spec.node_name == self.node) {
-            self.own.insert(key.clone());
+    pub fn set_pod(&mut self, key: &Key, versions: Vec<Arc<Pod>>) {
+        if versions.iter().any(|pod| pod.spec.node_name == self.node) {
+            self.local_pods.insert(key.clone());
         } else {
-            self.own.remove(key);
+            self.local_pods.remove(key);
         }
-        let place = self.namespace_mut(&key.0);
-        if known.is_empty() {
-            place.pods.remove(&key.1);
+        let namespace_state = self.namespace_mut(&key.0);
+        if versions.is_empty() {
+            namespace_state.pods.remove(&key.1);
         } else {
-            place.pods.insert(key.1.clone(), known);
+            namespace_state.pods.insert(key.1.clone(), versions);
         }
     }
 
     /// Iterates over all cached namespaces.
     pub fn namespaces(&self) -> impl Iterator<Item = &NamespaceState> {
-        self.places.values()
+        self.namespaces.values()
     }
 
     /// Returns the cached state of a namespace.
     #[must_use]
-    pub fn of(&self, namespace: &str) -> Option<&NamespaceState> {
-        self.places.get(namespace)
+    pub fn namespace(&self, namespace: &str) -> Option<&NamespaceState> {
+        self.namespaces.get(namespace)
     }
 
     /// Returns the known versions of a pod.
     #[must_use]
     pub fn pod(&self, (namespace, name): &Key) -> &[Arc<Pod>] {
-        self.of(namespace)
-            .and_then(|place| place.pods.get(name))
+        self.namespace(namespace)
+            .and_then(|namespace_state| namespace_state.pods.get(name))
             .map(Vec::as_slice)
             .unwrap_or_default()
     }
 
     /// Returns the versions of a pod that are assigned to this node.
-    pub fn own(&self, key: &Key) -> impl DoubleEndedIterator<Item = &Arc<Pod>> {
+    pub fn local_versions(&self, key: &Key) -> impl DoubleEndedIterator<Item = &Arc<Pod>> {
         self.pod(key).iter().filter(move |pod| pod.spec.node_name == self.node)
     }
 
@@ -100,19 +104,21 @@ impl Cache {
     #[must_use]
     pub fn keys(&self) -> BTreeSet<Key> {
         self.namespaces()
-            .flat_map(|place| place.pods.keys().map(|name| (place.name.clone(), name.clone())))
+            .flat_map(|namespace_state| {
+                namespace_state.pods.keys().map(|name| (namespace_state.name.clone(), name.clone()))
+            })
             .collect()
     }
 
     /// The pods of this node with their addresses.
     #[must_use]
-    pub fn covered(&self) -> Covered {
-        let of = |key: &Key| {
-            self.own(key)
+    pub fn enforced_addresses(&self) -> EnforcedAddresses {
+        let pod_addresses = |key: &Key| {
+            self.local_versions(key)
                 .flat_map(|pod| pod.addresses())
                 .map(|address| (key.clone(), address))
                 .collect::<Vec<_>>()
         };
-        self.own.iter().flat_map(of).collect()
+        self.local_pods.iter().flat_map(pod_addresses).collect()
     }
 }

@@ -35,8 +35,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub use self::model::Pod;
 use self::{
-    cache::{Cache, Covered},
-    model::{Namespace, Policy},
+    cache::{Cache, EnforcedAddresses},
+    model::{Namespace, NetworkPolicy},
     rules::Rules,
 };
 use crate::{
@@ -51,12 +51,12 @@ use crate::{
 /// Changes within this window are batched into one transaction.
 const BATCH_WINDOW: Duration = Duration::from_millis(5);
 /// Delay before retrying rules that the kernel rejected.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Timeout of one wait for a pod's rules. The caller can then report the delay and retry.
-const ISOLATION_MAX: Duration = Duration::from_secs(5);
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// A pod that was announced through `isolate` is forgotten after this time if the API does not have
 /// the pod or reports different IPs for it.
-const ANNOUNCED_MAX: Duration = Duration::from_secs(60);
+const ANNOUNCED_TTL: Duration = Duration::from_secs(60);
 
 /// Changes that affect policies since the last sync.
 #[derive(Default)]
@@ -98,19 +98,20 @@ pub struct Policies {
     dns: Ipv4Addr,
     /// IP families of the node's pods.
     families: BTreeSet<Family>,
-    policies: Reflector<Policy>,
+    policies: Reflector<NetworkPolicy>,
     checkpoints: PathBuf,
     pending: Arc<PendingChanges>,
     /// Starting pods whose IP is assigned but not yet published in the API.
     announced: Mutex<BTreeMap<Key, (Arc<Pod>, Instant)>>,
     /// The pod addresses whose rules are applied in the kernel.
-    covered: watch::Sender<Covered>,
+    enforced_addresses: watch::Sender<EnforcedAddresses>,
 }
 
 impl Policies {
     /// Starts watching NetworkPolicies; [`Policies::run`] enforces them. Pods have the IP families
     /// of `node_addresses`, and `dns` is the address of the cluster DNS.
     #[must_use]
+    #[deprecated(note = "follow=>start")]
     pub fn follow(
         client: &Client,
         node: &str,
@@ -126,7 +127,7 @@ impl Policies {
         let client = client.clone();
         let node = node.to_owned();
         let announced = Mutex::default();
-        let covered = watch::Sender::default();
+        let enforced_addresses = watch::Sender::default();
         Arc::new(Self {
             client,
             node,
@@ -136,7 +137,7 @@ impl Policies {
             checkpoints,
             pending: changes,
             announced,
-            covered,
+            enforced_addresses,
         })
     }
 
@@ -149,12 +150,13 @@ impl Policies {
 
     /// Waits until [`Self::is_listed`]. Returns false on a timeout.
     pub async fn wait_until_listed(&self) -> bool {
-        tokio::time::timeout(ISOLATION_MAX, self.policies.listed()).await.is_ok()
+        tokio::time::timeout(ISOLATION_TIMEOUT, self.policies.listed()).await.is_ok()
     }
 
     /// Whether any policy selects a pod with these labels. Always true until the policies are
     /// synced.
     #[must_use]
+    #[deprecated(note = "concern=>selects_pod")]
     pub fn concern(&self, namespace: &str, labels: &BTreeMap<String, String>) -> bool {
         let policies = self.policies.in_namespace(namespace);
         !self.policies.is_synced()
@@ -171,11 +173,11 @@ impl Policies {
         let key = (pod.metadata.namespace.clone(), pod.metadata.name.clone());
         self.announced.lock().insert(key.clone(), (Arc::new(pod), Instant::now()));
         self.pending.record_pod(key.clone());
-        let mut covered = self.covered.subscribe();
-        let is_covered = covered.wait_for(|covered| {
-            addresses.iter().all(|address| covered.contains(&(key.clone(), *address)))
+        let mut enforced_addresses = self.enforced_addresses.subscribe();
+        let is_enforced = enforced_addresses.wait_for(|enforced_addresses| {
+            addresses.iter().all(|address| enforced_addresses.contains(&(key.clone(), *address)))
         });
-        tokio::time::timeout(ISOLATION_MAX, is_covered).await.is_ok()
+        tokio::time::timeout(ISOLATION_TIMEOUT, is_enforced).await.is_ok()
     }
 
     /// Syncs the rules until `cancel` fires. They stay in the kernel afterwards.
@@ -187,42 +189,48 @@ impl Policies {
         }
     }
 
-    /// The sync loop. `apply` runs an nftables script, and `period` is the interval for checking
-    /// that the tables still exist.
-    async fn sync_loop(&self, apply: impl AsyncFn(String) -> Result<(), Error>, period: Duration) {
+    /// The sync loop. `apply` runs an nftables script, and `check_interval` is the interval for
+    /// checking that the tables still exist.
+    async fn sync_loop(
+        &self,
+        apply: impl AsyncFn(String) -> Result<(), Error>,
+        check_interval: Duration,
+    ) {
         self.policies.synced().await;
         let mut tables: Vec<Table> =
             self.families.iter().map(|family| Table::new(*family, self.dns)).collect();
-        let mut around = None;
+        let mut reflectors = None;
         let mut cache = Cache::new(&self.node, Vec::new(), Vec::new());
-        let mut looks = nft::Checks::new(period);
+        let mut check_triggers = nft::CheckTriggers::new(check_interval);
         loop {
             let mut changes = self.pending.take();
             let policies = self.policies.list();
             // Pods and namespaces are watched only while a policy exists.
-            let is_new = policies.is_empty() == around.is_some();
-            if is_new {
-                around =
-                    if policies.is_empty() { None } else { Some(Reflectors::follow(self).await) };
+            let must_toggle_reflectors = policies.is_empty() == reflectors.is_some();
+            if must_toggle_reflectors {
+                reflectors =
+                    if policies.is_empty() { None } else { Some(Reflectors::start(self).await) };
             }
-            changes.pods.extend(self.forget_announced(around.as_ref()));
-            let is_whole = is_new || changes.needs_full_sync;
-            if is_whole {
-                cache = self.build_cache(policies, around.as_ref());
+            changes.pods.extend(self.forget_announced(reflectors.as_ref()));
+            let is_full_sync = must_toggle_reflectors || changes.needs_full_sync;
+            if is_full_sync {
+                cache = self.build_cache(policies, reflectors.as_ref());
                 changes.pods = cache.keys();
             } else {
-                changes
-                    .pods
-                    .iter()
-                    .for_each(|key| cache.set_pod(key, self.known(around.as_ref(), key)));
+                changes.pods.iter().for_each(|key| {
+                    cache.set_pod(key, self.pod_versions(reflectors.as_ref(), key))
+                });
             }
             let mut script: String = tables
                 .iter_mut()
-                .map(|table| table.change(&cache, &changes.pods, is_whole))
+                .map(|table| table.update(&cache, &changes.pods, is_full_sync))
                 .collect();
             if !script.is_empty() {
-                let held = tables.iter_mut().filter(|table| table.held == Some(true));
-                script.extend(held.map(|table| table.generation.renew(&name(table.family))));
+                let expected_tables =
+                    tables.iter_mut().filter(|table| table.exists_in_kernel == Some(true));
+                script.extend(
+                    expected_tables.map(|table| table.generation.renew(&table_name(table.family))),
+                );
             }
             if !script.is_empty()
                 && let Err(error) = apply(script).await
@@ -231,20 +239,31 @@ impl Policies {
                     %error,
                     "the kernel rejected the network policy rules; rebuilding all of them",
                 );
-                tables.iter_mut().for_each(|table| table.held = None);
-                tokio::time::sleep(RETRY).await;
+                tables.iter_mut().for_each(|table| table.exists_in_kernel = None);
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
-            self.covered.send_replace(cache.covered());
-            let held = tables
+            self.enforced_addresses.send_replace(cache.enforced_addresses());
+            let expected_tables = tables
                 .iter()
                 .map(|table| {
-                    (name(table.family), (table.held == Some(true)).then_some(table.generation))
+                    (
+                        table_name(table.family),
+                        (table.exists_in_kernel == Some(true)).then_some(table.generation),
+                    )
                 })
                 .collect();
-            let lost = nft::wait(&self.pending.notify, held, rules::NEVER_EMPTY, &mut looks).await;
-            for table in tables.iter_mut().filter(|table| lost.contains(&name(table.family))) {
-                table.held = None;
+            let missing_tables = nft::wait_for_change(
+                &self.pending.notify,
+                expected_tables,
+                rules::NON_EMPTY_CHAIN,
+                &mut check_triggers,
+            )
+            .await;
+            for table in
+                tables.iter_mut().filter(|table| missing_tables.contains(&table_name(table.family)))
+            {
+                table.exists_in_kernel = None;
             }
             tokio::time::sleep(BATCH_WINDOW).await;
         }
@@ -252,14 +271,19 @@ impl Policies {
 
     /// Rebuilds the whole cache. Announced pods are included even if there are no policies, because
     /// `isolate` waits for them.
-    fn build_cache(&self, policies: Vec<Arc<Policy>>, around: Option<&Reflectors>) -> Cache {
-        let namespaces = around.map(|around| around.namespaces.list()).unwrap_or_default();
+    fn build_cache(
+        &self,
+        policies: Vec<Arc<NetworkPolicy>>,
+        reflectors: Option<&Reflectors>,
+    ) -> Cache {
+        let namespaces =
+            reflectors.map(|reflectors| reflectors.namespaces.list()).unwrap_or_default();
         let mut cache = Cache::new(&self.node, policies, namespaces);
-        let known = around.map(|around| around.pods.entries()).unwrap_or_default();
+        let api_pods = reflectors.map(|reflectors| reflectors.pods.entries()).unwrap_or_default();
         let mut keys: BTreeSet<Key> =
-            known.into_iter().map(|(key, _)| (key.namespace, key.name)).collect();
+            api_pods.into_iter().map(|(key, _)| (key.namespace, key.name)).collect();
         keys.extend(self.announced.lock().keys().cloned());
-        keys.iter().for_each(|key| cache.set_pod(key, self.known(around, key)));
+        keys.iter().for_each(|key| cache.set_pod(key, self.pod_versions(reflectors, key)));
         // `@dns` cannot collide with a real pod name.
         cache.set_pod(
             &("kube-system".to_owned(), "@dns".to_owned()),
@@ -269,26 +293,27 @@ impl Policies {
     }
 
     /// Returns the API's version of a pod, followed by the locally announced version.
-    fn known(&self, around: Option<&Reflectors>, key: &Key) -> Vec<Arc<Pod>> {
-        let of_api = around.and_then(|around| around.pods.get(&key.0, &key.1));
+    fn pod_versions(&self, reflectors: Option<&Reflectors>, key: &Key) -> Vec<Arc<Pod>> {
+        let from_api = reflectors.and_then(|reflectors| reflectors.pods.get(&key.0, &key.1));
         let announced = self.announced.lock().get(key).map(|(pod, _)| Arc::clone(pod));
-        of_api.into_iter().chain(announced).collect()
+        from_api.into_iter().chain(announced).collect()
     }
 
     /// Removes announced pods that have expired or whose IP is published in the API, and returns
     /// their keys.
-    fn forget_announced(&self, around: Option<&Reflectors>) -> Vec<Key> {
+    fn forget_announced(&self, reflectors: Option<&Reflectors>) -> Vec<Key> {
         let mut forgotten = Vec::new();
-        self.announced.lock().retain(|key, (pod, since)| {
-            let is_new = match around.and_then(|around| around.pods.get(&key.0, &key.1)) {
-                Some(known) if known.status.pod_ips.is_empty() => true,
-                // Compare the IPs, because the IPs in the API are stale after the pod's sandbox is
-                // recreated.
-                Some(known) if known.status.pod_ips == pod.status.pod_ips => false,
-                _ => since.elapsed() < ANNOUNCED_MAX,
-            };
-            forgotten.extend(Some(key.clone()).filter(|_| !is_new));
-            is_new
+        self.announced.lock().retain(|key, (pod, announced_at)| {
+            let should_keep =
+                match reflectors.and_then(|reflectors| reflectors.pods.get(&key.0, &key.1)) {
+                    Some(api_pod) if api_pod.status.pod_ips.is_empty() => true,
+                    // Compare the IPs, because the IPs in the API are stale after the pod's sandbox
+                    // is recreated.
+                    Some(api_pod) if api_pod.status.pod_ips == pod.status.pod_ips => false,
+                    _ => announced_at.elapsed() < ANNOUNCED_TTL,
+                };
+            forgotten.extend(Some(key.clone()).filter(|_| !should_keep));
+            should_keep
         });
         forgotten
     }
@@ -298,12 +323,12 @@ impl Policies {
 struct Reflectors {
     pods: Reflector<Pod>,
     namespaces: Reflector<Namespace>,
-    _until_dropped: DropGuard,
+    _cancel_on_drop: DropGuard,
 }
 
 impl Reflectors {
     /// Starts both reflectors and waits until they are synced.
-    async fn follow(
+    async fn start(
         Policies { client, pending: changes, policies, checkpoints, .. }: &Policies,
     ) -> Self {
         // The pod and namespace checkpoints are not updated while no policy exists, so delete them
@@ -316,13 +341,13 @@ impl Reflectors {
         let namespaces =
             reflector(client, NAMESPACES, checkpoints, changes, request_full_sync, &cancel);
         tokio::join!(pods.synced(), namespaces.synced());
-        Self { pods, namespaces, _until_dropped: cancel.drop_guard() }
+        Self { pods, namespaces, _cancel_on_drop: cancel.drop_guard() }
     }
 }
 
-fn request_full_sync<T: PartialEq>(updates: &PendingChanges, change: &Change<T>) {
+fn request_full_sync<T: PartialEq>(pending: &PendingChanges, change: &Change<T>) {
     if change.old != change.new {
-        updates.record(|changes| changes.needs_full_sync = true);
+        pending.record(|changes| changes.needs_full_sync = true);
     }
 }
 
@@ -334,20 +359,21 @@ fn on_pod_change(changes: &PendingChanges, change: &Change<Pod>) {
 
 /// Whether a pod change is relevant to policies. Most are not.
 fn is_relevant(change: &Change<Pod>) -> bool {
-    change.old.as_deref().and_then(Pod::seen) != change.new.as_deref().and_then(Pod::seen)
+    change.old.as_deref().and_then(Pod::policy_inputs)
+        != change.new.as_deref().and_then(Pod::policy_inputs)
 }
 
-/// Starts a checkpointed reflector that passes each change to `tell`.
+/// Starts a checkpointed reflector that passes each change to `record_change`.
 fn reflector<T: PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static>(
     client: &Client,
     resource: ResourceKey,
     checkpoints: &Path,
     changes: &Arc<PendingChanges>,
-    tell: fn(&PendingChanges, &Change<T>),
+    record_change: fn(&PendingChanges, &Change<T>),
     cancel: &CancellationToken,
 ) -> Reflector<T> {
     let changes = Arc::clone(changes);
-    let on_change = move |change: &Change<T>| tell(&changes, change);
+    let on_change = move |change: &Change<T>| record_change(&changes, change);
     let file = checkpoint(checkpoints, resource);
     Reflector::start_with_checkpoint(
         client.clone(),
@@ -370,7 +396,7 @@ struct Table {
     rules: Rules,
     state: State,
     /// Whether the table exists in the kernel. `None` if unknown, as after a restart or an error.
-    held: Option<bool>,
+    exists_in_kernel: Option<bool>,
     generation: nft::Generation,
 }
 
@@ -380,44 +406,44 @@ impl Table {
             family,
             dns,
             rules: Rules::new(family),
-            state: State::new(&name(family)),
-            held: None,
+            state: State::new(&table_name(family)),
+            exists_in_kernel: None,
             generation: nft::Generation::default(),
         }
     }
 
     /// Returns the script that brings the table to the desired state, or an empty string. `pods`
-    /// are the changed pods, and `is_whole` forces a full recomputation.
-    fn change(&mut self, cache: &Cache, pods: &BTreeSet<Key>, is_whole: bool) -> String {
-        if is_whole {
+    /// are the changed pods, and `is_full_sync` forces a full recomputation.
+    fn update(&mut self, cache: &Cache, pods: &BTreeSet<Key>, is_full_sync: bool) -> String {
+        if is_full_sync {
             self.rules = Rules::new(self.family);
         }
-        let mut wanted = self.rules.change(cache, pods);
-        if is_whole {
-            for gone in self.state.keys() {
-                wanted.entry(gone.clone()).or_default();
+        let mut desired = self.rules.update(cache, pods);
+        if is_full_sync {
+            for previous_key in self.state.keys() {
+                desired.entry(previous_key.clone()).or_default();
             }
         }
-        let script = self.state.change(wanted.into_iter().collect());
+        let script = self.state.change(desired.into_iter().collect());
         if self.state.is_empty() {
-            let table = name(self.family);
-            let was_held = self.held.replace(false) != Some(false);
-            return if was_held {
+            let table = table_name(self.family);
+            let may_have_existed = self.exists_in_kernel.replace(false) != Some(false);
+            return if may_have_existed {
                 format!("add table {table}\ndelete table {table}\n")
             } else {
                 String::new()
             };
         }
-        if self.held.replace(true) == Some(true) {
+        if self.exists_in_kernel.replace(true) == Some(true) {
             script
         } else {
-            self.state.whole(&rules::base(self.family, self.dns))
+            self.state.rebuild_script(&rules::base_rules(self.family, self.dns))
         }
     }
 }
 
 /// Returns the nftables name of an IP family's policy table.
-pub(crate) fn name(family: Family) -> String {
+pub(crate) fn table_name(family: Family) -> String {
     format!("{} kontiki-policies", base::family_keyword(family))
 }
 

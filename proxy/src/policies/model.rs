@@ -12,28 +12,27 @@ use serde_json::Value;
 
 use crate::{
     endpoints::Family,
-    model::{Meta, list},
+    model::{ObjectMeta, null_as_empty_list},
 };
 
-/// A NetworkPolicy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Policy {
-    pub metadata: Meta,
-    pub spec: PolicySpec,
+pub struct NetworkPolicy {
+    pub metadata: ObjectMeta,
+    pub spec: NetworkPolicySpec,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct PolicySpec {
+pub struct NetworkPolicySpec {
     /// Selects the pods in the policy's namespace that it applies to.
     pub pod_selector: Selector,
     /// `Ingress`, `Egress` or both.
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     pub policy_types: Vec<String>,
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     pub ingress: Vec<Rule>,
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     pub egress: Vec<Rule>,
 }
 
@@ -42,10 +41,10 @@ pub struct PolicySpec {
 #[serde(default)]
 pub struct Rule {
     /// `from` of an ingress rule, or `to` of an egress rule.
-    #[serde(alias = "from", alias = "to", deserialize_with = "list")]
+    #[serde(alias = "from", alias = "to", deserialize_with = "null_as_empty_list")]
     pub peers: Vec<Peer>,
     /// Destination ports.
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     pub ports: Vec<Port>,
 }
 
@@ -68,7 +67,7 @@ pub struct IpBlock {
     /// For example, `10.0.0.0/8`.
     pub cidr: String,
     /// Subranges of `cidr` that are excluded.
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     pub except: Vec<String>,
 }
 
@@ -79,7 +78,7 @@ pub struct Port {
     /// `TCP`, `UDP` or `SCTP`.
     pub protocol: String,
     /// `None` matches all ports.
-    pub port: Option<PortName>,
+    pub port: Option<PortRef>,
     /// Inclusive end of a port range.
     pub end_port: Option<u16>,
 }
@@ -87,7 +86,7 @@ pub struct Port {
 /// A port number, or the name of a container port.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum PortName {
+pub enum PortRef {
     Number(u16),
     Name(String),
 }
@@ -127,13 +126,13 @@ impl std::ops::Deref for Selector {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Namespace {
-    pub metadata: Meta,
+    pub metadata: ObjectMeta,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Pod {
-    pub metadata: Meta,
+    pub metadata: ObjectMeta,
     pub spec: PodSpec,
     pub status: PodStatus,
 }
@@ -144,17 +143,17 @@ pub struct PodSpec {
     pub node_name: String,
     /// Policies do not apply to host network pods.
     pub host_network: bool,
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     pub containers: Vec<Container>,
     /// Included because sidecars can have named ports.
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     pub init_containers: Vec<Container>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Container {
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     pub ports: Vec<ContainerPort>,
 }
 
@@ -172,7 +171,7 @@ pub struct PodStatus {
     /// `Succeeded` and `Failed` pods have released their IPs.
     pub phase: String,
     /// At most one per IP family.
-    #[serde(rename = "podIPs", deserialize_with = "list")]
+    #[serde(rename = "podIPs", deserialize_with = "null_as_empty_list")]
     pub pod_ips: Vec<PodIp>,
 }
 
@@ -194,11 +193,11 @@ impl Pod {
         };
         let ports =
             vec![port("dns", "UDP", 53), port("dns-tcp", "TCP", 53), port("metrics", "TCP", 9153)];
-        let metadata = Meta {
+        let metadata = ObjectMeta {
             name: "coredns".to_owned(),
             namespace: "kube-system".to_owned(),
             labels: BTreeMap::from([("k8s-app".to_owned(), "kube-dns".to_owned())]),
-            ..Meta::default()
+            ..ObjectMeta::default()
         };
         let spec = PodSpec { containers: vec![Container { ports }], ..PodSpec::default() };
         let status = PodStatus {
@@ -210,15 +209,18 @@ impl Pod {
 
     /// Returns the pod's IPs. Empty for terminated and host network pods.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let ended = matches!(self.status.phase.as_str(), "Succeeded" | "Failed");
-        let ips =
-            if ended || self.spec.host_network { &[] } else { self.status.pod_ips.as_slice() };
+        let is_terminated = matches!(self.status.phase.as_str(), "Succeeded" | "Failed");
+        let ips = if is_terminated || self.spec.host_network {
+            &[]
+        } else {
+            self.status.pod_ips.as_slice()
+        };
         ips.iter().filter_map(|ip| ip.ip.parse().ok())
     }
 
     /// Returns the fields that affect policies, or `None` if the pod has no IP of its own.
     #[must_use]
-    pub fn seen(&self) -> Option<(Vec<IpAddr>, &BTreeMap<String, String>, &PodSpec)> {
+    pub fn policy_inputs(&self) -> Option<(Vec<IpAddr>, &BTreeMap<String, String>, &PodSpec)> {
         let addresses: Vec<IpAddr> = self.addresses().collect();
         (!addresses.is_empty()).then_some((addresses, &self.metadata.labels, &self.spec))
     }

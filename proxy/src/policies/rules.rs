@@ -17,29 +17,29 @@ use kontiki_api::cidr::Cidr;
 
 use super::{
     cache::Cache,
-    model::{IpBlock, Peer, Pod, Policy, Port, PortName, Rule},
-    sets::{Members, Sets},
+    model::{IpBlock, NetworkPolicy, Peer, Pod, Port, PortRef, Rule},
+    sets::{SetSelector, Sets},
 };
 use crate::{
     base::{address_type, family_keyword},
     endpoints::Family,
     index::Key,
-    ranges::outermost,
+    ranges::remove_nested,
     ruleset::{Fragment, digest},
 };
 
 /// A static chain that always contains a rule.
-pub const NEVER_EMPTY: &str = "egress";
+pub const NON_EMPTY_CHAIN: &str = "egress";
 
 /// Returns the static maps and hooks of a family's table. Replies and hairpin traffic through a
 /// Service are allowed. Traffic from the node, such as probes, and neighbor discovery bypass the
 /// forward hooks. Pod-to-node traffic is filtered only if it goes to `dns`: in other clusters the
 /// DNS server is a pod, so egress policies must apply to it.
 #[must_use]
-pub fn base(family: Family, dns: Ipv4Addr) -> String {
+pub fn base_rules(family: Family, dns: Ipv4Addr) -> String {
     let ip = family_keyword(family);
     let address = address_type(family);
-    let asking = if family == Family::V4 {
+    let dns_egress_rule = if family == Family::V4 {
         format!("ip daddr {dns} ip saddr vmap @leaving")
     } else {
         String::new()
@@ -64,7 +64,7 @@ pub fn base(family: Family, dns: Ipv4Addr) -> String {
     chain names {{
       type filter hook input priority 10; policy accept;
       ct state established,related accept
-      {asking}
+      {dns_egress_rule}
     }}
 "
     )
@@ -77,16 +77,37 @@ enum Direction {
 }
 
 impl Direction {
-    /// Returns the `policyTypes` value, the verdict map, the chain name prefix and the peer's
-    /// address field.
-    fn words(self) -> [&'static str; 4] {
+    /// The value in `policyTypes`.
+    fn policy_type(self) -> &'static str {
         match self {
-            Self::Ingress => ["Ingress", "arriving", "in", "saddr"],
-            Self::Egress => ["Egress", "leaving", "out", "daddr"],
+            Self::Ingress => "Ingress",
+            Self::Egress => "Egress",
         }
     }
 
-    fn rules(self, policy: &Policy) -> &[Rule] {
+    fn verdict_map(self) -> &'static str {
+        match self {
+            Self::Ingress => "arriving",
+            Self::Egress => "leaving",
+        }
+    }
+
+    fn chain_prefix(self) -> &'static str {
+        match self {
+            Self::Ingress => "in",
+            Self::Egress => "out",
+        }
+    }
+
+    /// The packet field that holds the peer's address.
+    fn peer_field(self) -> &'static str {
+        match self {
+            Self::Ingress => "saddr",
+            Self::Egress => "daddr",
+        }
+    }
+
+    fn rules(self, policy: &NetworkPolicy) -> &[Rule] {
         match self {
             Self::Ingress => &policy.spec.ingress,
             Self::Egress => &policy.spec.egress,
@@ -99,107 +120,111 @@ pub struct Rules {
     family: Family,
     sets: Sets,
     /// For each local pod, the sets that its rules reference, by name.
-    uses: HashMap<Key, BTreeMap<String, Members>>,
+    sets_by_pod: HashMap<Key, BTreeMap<String, SetSelector>>,
 }
 
 impl Rules {
     #[must_use]
     pub fn new(family: Family) -> Self {
-        Self { family, sets: Sets::default(), uses: HashMap::new() }
+        Self { family, sets: Sets::default(), sets_by_pod: HashMap::new() }
     }
 
     /// Returns the new fragments for the changed pods and everything that depends on them. An empty
     /// fragment means removal. After a policy or namespace change, the caller must start over with
     /// a new `Rules`.
-    pub fn change(&mut self, state: &Cache, pods: &BTreeSet<Key>) -> BTreeMap<Key, Fragment> {
+    pub fn update(&mut self, cache: &Cache, pods: &BTreeSet<Key>) -> BTreeMap<Key, Fragment> {
         let mut changes = BTreeMap::new();
-        let mut parts = pods.clone();
+        let mut affected_pods = pods.clone();
         for key in pods {
-            let mut writer = Writer { cache: state, family: self.family, sets: BTreeMap::new() };
-            changes.insert(key.clone(), writer.pod(key));
-            let before = self.uses.remove(key).unwrap_or_default();
-            for (name, members) in
-                writer.sets.iter().filter(|(name, _)| !before.contains_key(*name))
+            let mut builder = FragmentBuilder { cache, family: self.family, sets: BTreeMap::new() };
+            changes.insert(key.clone(), builder.build_pod_fragment(key));
+            let before = self.sets_by_pod.remove(key).unwrap_or_default();
+            for (name, selector) in
+                builder.sets.iter().filter(|(name, _)| !before.contains_key(*name))
             {
-                if self.sets.acquire(name, members) {
-                    changes.insert(of_set(name), members.definition(self.family));
-                    parts.extend(members.pods(state, self.family));
+                if self.sets.acquire(name, selector) {
+                    changes.insert(set_key(name), selector.declaration(self.family));
+                    affected_pods.extend(selector.pods(cache, self.family));
                 }
             }
-            for (name, members) in
-                before.iter().filter(|(name, _)| !writer.sets.contains_key(*name))
+            for (name, selector) in
+                before.iter().filter(|(name, _)| !builder.sets.contains_key(*name))
             {
-                if self.sets.release(name, members) {
-                    changes.insert(of_set(name), Fragment::default());
-                    parts.extend(members.pods(state, self.family));
+                if self.sets.release(name, selector) {
+                    changes.insert(set_key(name), Fragment::default());
+                    affected_pods.extend(selector.pods(cache, self.family));
                 }
             }
-            if !writer.sets.is_empty() {
-                self.uses.insert(key.clone(), writer.sets);
+            if !builder.sets.is_empty() {
+                self.sets_by_pod.insert(key.clone(), builder.sets);
             }
         }
-        for key in parts {
-            let part = self.sets.part(state, &key, self.family);
+        for key in affected_pods {
+            let fragment = self.sets.pod_elements(cache, &key, self.family);
             // The `@` prefix cannot collide with a pod name.
-            changes.insert((key.0, format!("@{}", key.1)), part);
+            changes.insert((key.0, format!("@{}", key.1)), fragment);
         }
         changes
     }
 }
 
 /// Returns the fragment key of a set. The empty namespace cannot collide with a real one.
-fn of_set(name: &str) -> Key {
+fn set_key(name: &str) -> Key {
     (String::new(), name.to_owned())
 }
 
-struct Writer<'a> {
+struct FragmentBuilder<'a> {
     cache: &'a Cache,
     family: Family,
     /// The sets that the generated rules reference, by name.
-    sets: BTreeMap<String, Members>,
+    sets: BTreeMap<String, SetSelector>,
 }
 
-impl Writer<'_> {
+impl FragmentBuilder<'_> {
     /// Returns a pod's chains and map elements. Empty if the pod is on another node or no policy
     /// selects it.
-    fn pod(&mut self, key: &Key) -> Fragment {
+    fn build_pod_fragment(&mut self, key: &Key) -> Fragment {
         let mut fragment = Fragment::default();
-        let known =
-            self.cache.own(key).rev().find_map(|pod| Some((pod, pod.address(self.family)?)));
-        let Some((pod, address)) = known else { return fragment };
+        let pod_with_address = self
+            .cache
+            .local_versions(key)
+            .rev()
+            .find_map(|pod| Some((pod, pod.address(self.family)?)));
+        let Some((pod, address)) = pod_with_address else { return fragment };
         for direction in [Direction::Ingress, Direction::Egress] {
-            let [_, map, prefix, _] = direction.words();
-            if let Some(rules) = self.chain(pod, direction, &mut fragment) {
+            let map = direction.verdict_map();
+            let prefix = direction.chain_prefix();
+            if let Some(rules) = self.chain_rules(pod, direction, &mut fragment) {
                 let chain = format!("{prefix}-{}", digest(&rules.join("\n")));
-                fragment.element(map, address.to_string(), Some(format!("goto {chain}")));
+                fragment.add_element(map, address.to_string(), Some(format!("goto {chain}")));
                 fragment.chains.insert(chain, rules);
             }
         }
         if !fragment.is_empty() {
-            fragment.element("selves", format!("{address} . {address}"), None);
+            fragment.add_element("selves", format!("{address} . {address}"), None);
         }
         fragment
     }
 
     /// Returns the combined rules of all policies that select a pod, or `None` if the pod is not
     /// isolated in this direction. Chains that the rules jump to are added to `fragment`.
-    fn chain(
+    fn chain_rules(
         &mut self,
         pod: &Pod,
         direction: Direction,
         fragment: &mut Fragment,
     ) -> Option<Vec<String>> {
-        let [kind, ..] = direction.words();
-        let is_about = |policy: &&Policy| {
-            policy.spec.policy_types.iter().any(|known| known == kind)
+        let policy_type = direction.policy_type();
+        let selects_pod = |policy: &&NetworkPolicy| {
+            policy.spec.policy_types.iter().any(|declared| declared == policy_type)
                 && policy.spec.pod_selector.matches(&pod.metadata.labels)
         };
-        let place = self.cache.of(&pod.metadata.namespace);
-        let policies: Vec<&Policy> = place
+        let namespace_state = self.cache.namespace(&pod.metadata.namespace);
+        let policies: Vec<&NetworkPolicy> = namespace_state
             .iter()
-            .flat_map(|place| &place.policies)
+            .flat_map(|namespace_state| &namespace_state.policies)
             .map(AsRef::as_ref)
-            .filter(is_about)
+            .filter(selects_pod)
             .collect();
         if policies.is_empty() {
             return None;
@@ -207,9 +232,12 @@ impl Writer<'_> {
         let mut rules = Vec::new();
         for policy in policies {
             for rule in direction.rules(policy) {
-                let peers = self.peers(&policy.metadata.namespace, rule, direction);
-                let mut ports: Vec<String> =
-                    self.ports(rule).into_iter().map(|port| format!("{port}accept")).collect();
+                let peers = self.peer_matches(&policy.metadata.namespace, rule, direction);
+                let mut ports: Vec<String> = self
+                    .port_matches(rule)
+                    .into_iter()
+                    .map(|port| format!("{port}accept"))
+                    .collect();
                 if peers.len() > 1 && ports.len() > 1 {
                     let chain = format!("ports-{}", digest(&ports.join("\n")));
                     let jump = format!("jump {chain}");
@@ -228,61 +256,64 @@ impl Writer<'_> {
 
     /// Returns alternative match expressions for a rule's peers. An empty expression matches
     /// everything.
-    fn peers(&mut self, namespace: &str, rule: &Rule, direction: Direction) -> Vec<String> {
+    fn peer_matches(&mut self, namespace: &str, rule: &Rule, direction: Direction) -> Vec<String> {
         if rule.peers.is_empty() {
             return vec![String::new()];
         }
-        let [.., side] = direction.words();
+        let peer_field = direction.peer_field();
         let condition = |peer: &Peer| match &peer.ip_block {
-            Some(block) => network(block, side, self.family),
+            Some(block) => ip_block_match(block, peer_field, self.family),
             None => Some(format!(
-                "{} {side} @{} ",
+                "{} {peer_field} @{} ",
                 family_keyword(self.family),
-                self.pods(namespace, peer)
+                self.peer_set(namespace, peer)
             )),
         };
         rule.peers.iter().filter_map(condition).collect()
     }
 
     /// Returns alternative match expressions for a rule's ports.
-    fn ports(&mut self, rule: &Rule) -> Vec<String> {
+    fn port_matches(&mut self, rule: &Rule) -> Vec<String> {
         if rule.ports.is_empty() {
             return vec![String::new()];
         }
-        rule.ports.iter().map(|port| self.port(port)).collect()
+        rule.ports.iter().map(|port| self.port_match(port)).collect()
     }
 
-    fn port(&mut self, port: &Port) -> String {
+    fn port_match(&mut self, port: &Port) -> String {
         let protocol = port.protocol.to_lowercase();
         match (&port.port, port.end_port) {
             (None, _) => format!("meta l4proto {protocol} "),
             // Older versions of `nft` reject a single-port range.
-            (Some(PortName::Number(first)), Some(last)) if *first < last => {
+            (Some(PortRef::Number(first)), Some(last)) if *first < last => {
                 format!("meta l4proto {protocol} th dport {first}-{last} ")
             }
-            (Some(PortName::Number(number)), _) => {
+            (Some(PortRef::Number(number)), _) => {
                 format!("meta l4proto {protocol} th dport {number} ")
             }
-            (Some(PortName::Name(name)), _) => {
+            (Some(PortRef::Name(name)), _) => {
                 let ip = family_keyword(self.family);
-                let ports = Members::Ports { protocol: port.protocol.clone(), port: name.clone() };
-                format!("{ip} daddr . meta l4proto . th dport @{} ", self.set(ports))
+                let ports =
+                    SetSelector::Ports { protocol: port.protocol.clone(), port: name.clone() };
+                format!("{ip} daddr . meta l4proto . th dport @{} ", self.reference_set(ports))
             }
         }
     }
 
     /// Returns the name of the set of pods that a peer selects.
-    fn pods(&mut self, own: &str, peer: &Peer) -> String {
+    fn peer_set(&mut self, policy_namespace: &str, peer: &Peer) -> String {
         let pods = peer.pod_selector.as_deref().cloned().unwrap_or_default();
-        self.set(match peer.namespace_selector.as_deref() {
-            Some(namespaces) => Members::Across { namespaces: namespaces.clone(), pods },
-            None => Members::InNamespace { namespace: own.to_owned(), pods },
+        self.reference_set(match peer.namespace_selector.as_deref() {
+            Some(namespaces) => {
+                SetSelector::AcrossNamespaces { namespaces: namespaces.clone(), pods }
+            }
+            None => SetSelector::InNamespace { namespace: policy_namespace.to_owned(), pods },
         })
     }
 
-    fn set(&mut self, members: Members) -> String {
-        let name = members.name();
-        self.sets.insert(name.clone(), members);
+    fn reference_set(&mut self, selector: SetSelector) -> String {
+        let name = selector.name();
+        self.sets.insert(name.clone(), selector);
         name
     }
 }
@@ -290,17 +321,17 @@ impl Writer<'_> {
 /// Returns the match expression for an IP block, or `None` if it is of the other family. CIDRs are
 /// normalized, because `nft` accepts fewer notations than stored objects may use. The exceptions
 /// form one anonymous set.
-fn network(block: &IpBlock, side: &str, family: Family) -> Option<String> {
+fn ip_block_match(block: &IpBlock, peer_field: &str, family: Family) -> Option<String> {
     let ip = family_keyword(family);
     let range =
         |text: &String| Cidr::parse(text).filter(|range| range.is_v6() == (family == Family::V6));
-    let whole = range(&block.cidr)?;
-    let parts = outermost(block.except.iter().filter_map(range).collect());
-    let parts: Vec<String> = parts.iter().map(ToString::to_string).collect();
-    let except = if parts.is_empty() {
+    let cidr = range(&block.cidr)?;
+    let exceptions = remove_nested(block.except.iter().filter_map(range).collect());
+    let exceptions: Vec<String> = exceptions.iter().map(ToString::to_string).collect();
+    let except = if exceptions.is_empty() {
         String::new()
     } else {
-        format!("{ip} {side} != {{ {} }} ", parts.join(", "))
+        format!("{ip} {peer_field} != {{ {} }} ", exceptions.join(", "))
     };
-    Some(format!("{ip} {side} {whole} {except}"))
+    Some(format!("{ip} {peer_field} {cidr} {except}"))
 }

@@ -21,11 +21,11 @@ use crate::{
 
 /// The membership criteria of a set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Members {
+pub enum SetSelector {
     /// Selected pods in one namespace.
     InNamespace { namespace: String, pods: LabelSelector },
     /// Selected pods in all selected namespaces.
-    Across { namespaces: LabelSelector, pods: LabelSelector },
+    AcrossNamespaces { namespaces: LabelSelector, pods: LabelSelector },
     /// A named port, across all pods.
     Ports {
         /// `TCP`, `UDP` or `SCTP`.
@@ -35,7 +35,7 @@ pub enum Members {
     },
 }
 
-impl Members {
+impl SetSelector {
     /// Returns the set's nftables name, derived from a hash of the criteria.
     #[must_use]
     pub fn name(&self) -> String {
@@ -43,7 +43,7 @@ impl Members {
             Self::InNamespace { namespace, pods } => {
                 format!("peers-{}", digest(&format!("in {namespace}: {pods}")))
             }
-            Self::Across { namespaces, pods } => {
+            Self::AcrossNamespaces { namespaces, pods } => {
                 format!("peers-{}", digest(&format!("where {namespaces}: {pods}")))
             }
             Self::Ports { protocol, port } => {
@@ -54,24 +54,24 @@ impl Members {
 
     /// Returns the nftables declaration of the set.
     #[must_use]
-    pub fn definition(&self, family: Family) -> Fragment {
+    pub fn declaration(&self, family: Family) -> Fragment {
         let address = address_type(family);
-        let definition = match self {
-            Self::InNamespace { .. } | Self::Across { .. } => format!("type {address};"),
+        let declaration = match self {
+            Self::InNamespace { .. } | Self::AcrossNamespaces { .. } => format!("type {address};"),
             Self::Ports { .. } => format!("type {address} . inet_proto . inet_service;"),
         };
-        Fragment { sets: BTreeMap::from([(self.name(), definition)]), ..Fragment::default() }
+        Fragment { sets: BTreeMap::from([(self.name(), declaration)]), ..Fragment::default() }
     }
 
     /// Returns the namespace that the set is restricted to, or an empty string.
-    fn home(&self) -> &str {
+    fn namespace(&self) -> &str {
         if let Self::InNamespace { namespace, .. } = self { namespace } else { "" }
     }
 
-    fn come_from(&self, place: &NamespaceState) -> bool {
+    fn matches_namespace(&self, namespace_state: &NamespaceState) -> bool {
         match self {
-            Self::InNamespace { namespace, .. } => *namespace == place.name,
-            Self::Across { namespaces, .. } => place
+            Self::InNamespace { namespace, .. } => *namespace == namespace_state.name,
+            Self::AcrossNamespaces { namespaces, .. } => namespace_state
                 .namespace
                 .as_ref()
                 .is_some_and(|namespace| namespaces.matches(&namespace.metadata.labels)),
@@ -83,7 +83,7 @@ impl Members {
     fn elements(&self, pod: &Pod, family: Family) -> Vec<String> {
         let Some(address) = pod.address(family) else { return Vec::new() };
         match self {
-            Self::InNamespace { pods, .. } | Self::Across { pods, .. } => pods
+            Self::InNamespace { pods, .. } | Self::AcrossNamespaces { pods, .. } => pods
                 .matches(&pod.metadata.labels)
                 .then(|| address.to_string())
                 .into_iter()
@@ -98,20 +98,22 @@ impl Members {
 
     /// Returns the pods that contribute elements to the set.
     pub fn pods<'a>(&'a self, cache: &'a Cache, family: Family) -> impl Iterator<Item = Key> + 'a {
-        let places = cache.namespaces().filter(move |place| self.come_from(place));
-        places.flat_map(move |place| {
-            let meant = place.pods.iter().filter(move |(_, known)| {
-                known.iter().any(|pod| !self.elements(pod, family).is_empty())
+        let matching_namespaces = cache
+            .namespaces()
+            .filter(move |namespace_state| self.matches_namespace(namespace_state));
+        matching_namespaces.flat_map(move |namespace_state| {
+            let contributing = namespace_state.pods.iter().filter(move |(_, versions)| {
+                versions.iter().any(|pod| !self.elements(pod, family).is_empty())
             });
-            meant.map(move |(name, _)| (place.name.clone(), name.clone()))
+            contributing.map(move |(name, _)| (namespace_state.name.clone(), name.clone()))
         })
     }
 }
 
 struct Set {
-    members: Members,
+    selector: SetSelector,
     /// Number of pods whose rules reference the set.
-    users: usize,
+    references: usize,
 }
 
 /// Reference-counted sets, keyed by namespace (empty if not restricted to one) and then by name.
@@ -120,36 +122,40 @@ pub struct Sets(HashMap<String, BTreeMap<String, Set>>);
 
 impl Sets {
     /// Adds a reference to a set. Returns true if it is the first.
-    pub fn acquire(&mut self, name: &str, members: &Members) -> bool {
-        let near = self.0.entry(members.home().to_owned()).or_default();
-        let set = near
+    pub fn acquire(&mut self, name: &str, selector: &SetSelector) -> bool {
+        let sets_by_name = self.0.entry(selector.namespace().to_owned()).or_default();
+        let set = sets_by_name
             .entry(name.to_owned())
-            .or_insert_with(|| Set { members: members.clone(), users: 0 });
-        set.users += 1;
-        set.users == 1
+            .or_insert_with(|| Set { selector: selector.clone(), references: 0 });
+        set.references += 1;
+        set.references == 1
     }
 
     /// Releases a reference to a set. Returns true if it was the last.
-    pub fn release(&mut self, name: &str, members: &Members) -> bool {
-        let Some(near) = self.0.get_mut(members.home()) else { return false };
-        let Some(set) = near.get_mut(name) else { return false };
-        set.users = set.users.saturating_sub(1);
-        let is_unused = set.users == 0;
+    pub fn release(&mut self, name: &str, selector: &SetSelector) -> bool {
+        let Some(sets_by_name) = self.0.get_mut(selector.namespace()) else { return false };
+        let Some(set) = sets_by_name.get_mut(name) else { return false };
+        set.references = set.references.saturating_sub(1);
+        let is_unused = set.references == 0;
         if is_unused {
-            near.remove(name);
+            sets_by_name.remove(name);
         }
         is_unused
     }
 
     /// Returns a pod's elements in all sets.
     #[must_use]
-    pub fn part(&self, cache: &Cache, key: &Key, family: Family) -> Fragment {
+    pub fn pod_elements(&self, cache: &Cache, key: &Key, family: Family) -> Fragment {
         let mut fragment = Fragment::default();
-        let Some(place) = cache.of(&key.0) else { return fragment };
-        let sets = [key.0.as_str(), ""].into_iter().filter_map(|home| self.0.get(home)).flatten();
-        for (name, set) in sets.filter(|(_, set)| set.members.come_from(place)) {
-            for element in cache.pod(key).iter().flat_map(|pod| set.members.elements(pod, family)) {
-                fragment.element(name.clone(), element, None);
+        let Some(namespace_state) = cache.namespace(&key.0) else { return fragment };
+        let sets = [key.0.as_str(), ""]
+            .into_iter()
+            .filter_map(|namespace| self.0.get(namespace))
+            .flatten();
+        for (name, set) in sets.filter(|(_, set)| set.selector.matches_namespace(namespace_state)) {
+            for element in cache.pod(key).iter().flat_map(|pod| set.selector.elements(pod, family))
+            {
+                fragment.add_element(name.clone(), element, None);
             }
         }
         fragment

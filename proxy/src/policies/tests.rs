@@ -12,14 +12,14 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    nft::tests::{flush_once, in_a_namespace},
-    rules::tests::in_a_kernel,
+    nft::tests::{assert_restored_after_flush, in_network_namespace},
+    rules::tests::run_with_ruleset,
     ruleset::Fragment,
 };
 
 const DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 
-fn read<T: DeserializeOwned>(objects: &[Value]) -> Vec<Arc<T>> {
+fn decode_objects<T: DeserializeOwned>(objects: &[Value]) -> Vec<Arc<T>> {
     objects.iter().map(|object| Arc::new(serde_json::from_value(object.clone()).unwrap())).collect()
 }
 
@@ -39,41 +39,41 @@ fn policy(spec: Value) -> Value {
 
 /// Returns node `a`'s fragments under these policies. `shop/web` and `shop/db` run on `a`, and
 /// `else/web` on `b`.
-fn of(policies: &[Value]) -> BTreeMap<Key, Fragment> {
-    of_family(policies, Family::V4)
+fn fragments(policies: &[Value]) -> BTreeMap<Key, Fragment> {
+    fragments_for_family(policies, Family::V4)
 }
 
-fn of_family(policies: &[Value], family: Family) -> BTreeMap<Key, Fragment> {
+fn fragments_for_family(policies: &[Value], family: Family) -> BTreeMap<Key, Fragment> {
     let pods = [
         pod("shop", "web", "a", "10.244.0.2"),
         pod("shop", "db", "a", "10.244.0.3"),
         pod("else", "web", "b", "10.244.1.2"),
     ];
-    wanted(&cache_of(policies, &pods), family)
+    full_recomputation(&build_cache(policies, &pods), family)
 }
 
-fn cache_of(policies: &[Value], pods: &[Value]) -> Cache {
+fn build_cache(policies: &[Value], pods: &[Value]) -> Cache {
     let namespaces =
         ["shop", "else"].map(|name| json!({"metadata": {"name": name, "labels": {"name": name}}}));
-    let mut cache = Cache::new("a", read(policies), read(&namespaces));
-    for pod in read::<Pod>(pods) {
+    let mut cache = Cache::new("a", decode_objects(policies), decode_objects(&namespaces));
+    for pod in decode_objects::<Pod>(pods) {
         cache.set_pod(&(pod.metadata.namespace.clone(), pod.metadata.name.clone()), vec![pod]);
     }
     cache
 }
 
 /// Computes all non-empty fragments from scratch.
-fn wanted(cache: &Cache, family: Family) -> BTreeMap<Key, Fragment> {
-    let all = Rules::new(family).change(cache, &cache.keys());
-    all.into_iter().filter(|(_, fragment)| !fragment.is_empty()).collect()
+fn full_recomputation(cache: &Cache, family: Family) -> BTreeMap<Key, Fragment> {
+    let generated = Rules::new(family).update(cache, &cache.keys());
+    generated.into_iter().filter(|(_, fragment)| !fragment.is_empty()).collect()
 }
 
 /// Returns the rules of a pod's only chain, with set names replaced by their elements.
-fn rules_of(all: &BTreeMap<Key, Fragment>, pod: &str) -> Vec<String> {
-    let chains = &all[&("shop".to_owned(), pod.to_owned())].chains;
+fn chain_rules(generated: &BTreeMap<Key, Fragment>, pod: &str) -> Vec<String> {
+    let chains = &generated[&("shop".to_owned(), pod.to_owned())].chains;
     let mut text = chains.values().next().unwrap().join("\n");
-    for (_, name) in all.keys().filter(|(namespace, _)| namespace.is_empty()) {
-        let elements = all
+    for (_, name) in generated.keys().filter(|(namespace, _)| namespace.is_empty()) {
+        let elements = generated
             .values()
             .flat_map(|fragment| fragment.elements.keys())
             .filter(|(set, _)| set == name);
@@ -86,24 +86,24 @@ fn rules_of(all: &BTreeMap<Key, Fragment>, pod: &str) -> Vec<String> {
     text.lines().map(str::to_owned).collect()
 }
 
-fn check(spec: Value, wanted: &[&str]) {
-    assert_eq!(rules_of(&of(&[policy(spec.clone())]), "db"), wanted, "{spec}");
+fn check(spec: Value, expected: &[&str]) {
+    assert_eq!(chain_rules(&fragments(&[policy(spec.clone())]), "db"), expected, "{spec}");
 }
 
 #[test]
 fn pod_selected_by_no_policy_gets_no_rules() {
-    assert!(of(&[]).is_empty());
-    let all = of(&[policy(
+    assert!(fragments(&[]).is_empty());
+    let generated = fragments(&[policy(
         json!({"podSelector": {"matchLabels": {"app": "db"}}, "policyTypes": ["Ingress"]}),
     )]);
-    assert_eq!(all.len(), 1, "{all:?}");
-    let elements: Vec<String> = all
+    assert_eq!(generated.len(), 1, "{generated:?}");
+    let elements: Vec<String> = generated
         .values()
-        .flat_map(|one| one.elements.keys())
+        .flat_map(|fragment| fragment.elements.keys())
         .map(|(map, key)| format!("{map} {key}"))
         .collect();
     assert_eq!(elements, ["arriving 10.244.0.3", "selves 10.244.0.3 . 10.244.0.3"]);
-    assert_eq!(rules_of(&all, "db"), ["drop"]);
+    assert_eq!(chain_rules(&generated, "db"), ["drop"]);
 }
 
 #[test]
@@ -120,10 +120,10 @@ fn ingress_rules_match_peers_and_ports() {
         ingress(json!({"from": [{"podSelector": web, "namespaceSelector": {}}]})),
         &["ip saddr [10.244.0.2 10.244.1.2] accept", "drop"],
     );
-    let elsewhere =
+    let other_namespaces =
         json!({"matchExpressions": [{"key": "name", "operator": "NotIn", "values": ["shop"]}]});
     check(
-        ingress(json!({"from": [{"namespaceSelector": elsewhere}]})),
+        ingress(json!({"from": [{"namespaceSelector": other_namespaces}]})),
         &["ip saddr [10.244.1.2] accept", "drop"],
     );
     let ports = json!([
@@ -153,8 +153,9 @@ fn single_port_range_is_written_as_one_port() {
 fn egress_rules_match_the_destination() {
     let block =
         json!({"cidr": "10.0.0.0/8", "except": ["10.3.0.0/16", "10.1.0.0/16", "10.1.2.0/24"]});
-    let six = json!({"ipBlock": {"cidr": "2001:db8::/32"}});
-    let to = json!([{"ipBlock": block}, six, {"podSelector": {"matchLabels": {"app": "web"}}}]);
+    let ipv6_block = json!({"ipBlock": {"cidr": "2001:db8::/32"}});
+    let to =
+        json!([{"ipBlock": block}, ipv6_block, {"podSelector": {"matchLabels": {"app": "web"}}}]);
     check(
         json!({
             "podSelector": {},
@@ -184,10 +185,10 @@ fn rule_count_is_linear_in_peers_and_ports() {
         "policyTypes": ["Ingress"],
         "ingress": [{"from": blocks, "ports": ports}],
     });
-    let all = of(&[policy(spec)]);
-    let chains = &all[&("shop".to_owned(), "db".to_owned())].chains;
+    let generated = fragments(&[policy(spec)]);
+    let chains = &generated[&("shop".to_owned(), "db".to_owned())].chains;
     assert_eq!(chains.values().map(Vec::len).collect::<Vec<_>>(), [101, 100]);
-    let jump = rules_of(&all, "db")[7]
+    let jump = chain_rules(&generated, "db")[7]
         .rsplit_once("jump ")
         .map(|(peer, chain)| (peer.to_owned(), chains[chain][79].clone()));
     assert_eq!(
@@ -204,64 +205,68 @@ fn rules_use_only_addresses_and_cidrs_of_their_ip_family() {
     let blocks = ["10.0.0.0/8", "2001:db8::/32"].map(|cidr| json!({"ipBlock": {"cidr": cidr}}));
     let from = json!([blocks[0], blocks[1], {"podSelector": {"matchLabels": {"app": "web"}}}]);
     let spec = json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [{"from": from}]});
-    let all = of_family(&[policy(spec)], Family::V6);
+    let generated = fragments_for_family(&[policy(spec)], Family::V6);
     assert_eq!(
-        rules_of(&all, "db"),
+        chain_rules(&generated, "db"),
         ["ip6 saddr 2001:db8::/32 accept", "ip6 saddr [fd00::2] accept", "drop"]
     );
 }
 
 #[test]
 fn policies_are_additive() {
-    let one = |name: &str, port: u16| {
+    let port_policy = |name: &str, port: u16| {
         let ingress = json!([{"ports": [{"protocol": "TCP", "port": port}]}]);
         let mut policy =
             policy(json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": ingress}));
         policy["metadata"]["name"] = json!(name);
         policy
     };
-    let all = of(&[one("first", 80), one("second", 81)]);
+    let generated = fragments(&[port_policy("first", 80), port_policy("second", 81)]);
     assert_eq!(
-        rules_of(&all, "web"),
+        chain_rules(&generated, "web"),
         ["meta l4proto tcp th dport 80 accept", "meta l4proto tcp th dport 81 accept", "drop"]
     );
 }
 
 #[test]
 fn terminated_and_host_network_pods_are_ignored() {
-    let mut ended = pod("shop", "web", "a", "10.244.0.2");
-    ended["status"]["phase"] = json!("Succeeded");
-    let mut of_node = pod("shop", "db", "a", "192.168.7.1");
-    of_node["spec"]["hostNetwork"] = json!(true);
+    let mut terminated = pod("shop", "web", "a", "10.244.0.2");
+    terminated["status"]["phase"] = json!("Succeeded");
+    let mut host_network_pod = pod("shop", "db", "a", "192.168.7.1");
+    host_network_pod["spec"]["hostNetwork"] = json!(true);
     let policies = [policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))];
-    assert!(wanted(&cache_of(&policies, &[ended, of_node]), Family::V4).is_empty());
+    assert!(
+        full_recomputation(&build_cache(&policies, &[terminated, host_network_pod]), Family::V4)
+            .is_empty()
+    );
 }
 
 #[test]
 fn only_policy_relevant_pod_changes_trigger_a_sync() {
     let running = pod("shop", "web", "a", "10.244.0.2");
-    let with = |part: &str, field: &str, value: Value| {
+    let with_field = |section: &str, field: &str, value: Value| {
         let mut other = running.clone();
-        other[part][field] = value;
+        other[section][field] = value;
         other
     };
-    let check = |old: Option<&Value>, new: Option<&Value>, wanted: bool| {
-        let read = |pod: Option<&Value>| {
+    let check = |old: Option<&Value>, new: Option<&Value>, expected: bool| {
+        let decode = |pod: Option<&Value>| {
             pod.map(|pod| Arc::new(serde_json::from_value(pod.clone()).unwrap()))
         };
-        let change = Change { key: ObjectKey::new("shop", "web"), old: read(old), new: read(new) };
-        assert_eq!(is_relevant(&change), wanted, "{old:?} {new:?}");
+        let change =
+            Change { key: ObjectKey::new("shop", "web"), old: decode(old), new: decode(new) };
+        assert_eq!(is_relevant(&change), expected, "{old:?} {new:?}");
     };
-    let new = with("status", "podIPs", json!([]));
+    let new = with_field("status", "podIPs", json!([]));
     check(None, Some(&new), false);
     check(Some(&new), Some(&running), true);
     check(
         Some(&running),
-        Some(&with("metadata", "deletionTimestamp", json!("2026-01-01T00:00:00Z"))),
+        Some(&with_field("metadata", "deletionTimestamp", json!("2026-01-01T00:00:00Z"))),
         false,
     );
-    check(Some(&running), Some(&with("metadata", "labels", json!({"app": "db"}))), true);
-    check(Some(&running), Some(&with("status", "phase", json!("Failed"))), true);
+    check(Some(&running), Some(&with_field("metadata", "labels", json!({"app": "db"}))), true);
+    check(Some(&running), Some(&with_field("status", "phase", json!("Failed"))), true);
     check(Some(&running), None, true);
 }
 
@@ -273,15 +278,15 @@ fn node_local_dns_is_selected_by_the_kube_dns_labels() {
     let policies =
         [policy(json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": egress}))];
     let namespace = json!({"metadata": {"name": "kube-system"}});
-    let mut cache = Cache::new("a", read(&policies), read(&[namespace]));
-    let names = Pod::cluster_dns(DNS);
-    for pod in [names, serde_json::from_value(pod("shop", "web", "a", "10.244.0.2")).unwrap()] {
+    let mut cache = Cache::new("a", decode_objects(&policies), decode_objects(&[namespace]));
+    let dns_pod = Pod::cluster_dns(DNS);
+    for pod in [dns_pod, serde_json::from_value(pod("shop", "web", "a", "10.244.0.2")).unwrap()] {
         cache.set_pod(
             &(pod.metadata.namespace.clone(), pod.metadata.name.clone()),
             vec![Arc::new(pod)],
         );
     }
-    let rules = rules_of(&wanted(&cache, Family::V4), "web");
+    let rules = chain_rules(&full_recomputation(&cache, Family::V4), "web");
     assert_eq!(
         rules,
         [
@@ -293,7 +298,7 @@ fn node_local_dns_is_selected_by_the_kube_dns_labels() {
 }
 
 /// Policies that use pod selectors, namespace selectors and named ports.
-fn selective() -> Vec<Value> {
+fn selector_policies() -> Vec<Value> {
     let app = |name: &str| json!({"matchLabels": {"app": name}});
     let ingress = json!([{
         "from": [{"podSelector": app("web")}],
@@ -314,19 +319,19 @@ proptest! {
     fn incremental_pod_changes_match_a_full_recomputation(
         changes in proptest::collection::vec((0_u8..2, 0_u8..3, 0_u8..2, 0_u8..2, 0_u8..4), 1..20),
     ) {
-        let mut picture = cache_of(&selective(), &[]);
+        let mut cache = build_cache(&selector_policies(), &[]);
         let mut rules = Rules::new(Family::V4);
-        let mut held: BTreeMap<Key, Fragment> = BTreeMap::new();
+        let mut incremental: BTreeMap<Key, Fragment> = BTreeMap::new();
         for (namespace, name, app, node, address) in changes {
             let key = (["shop", "else"][usize::from(namespace)].to_owned(), format!("pod{name}"));
             let mut pod = pod(&key.0, &key.1, ["a", "b"][usize::from(node)], &format!("10.244.0.{address}"));
             let app = ["web", "db"][usize::from(app)];
             pod["metadata"]["labels"]["app"] = json!(app);
             // Address 0 deletes the pod.
-            picture.set_pod(&key, if address == 0 { Vec::new() } else { read(&[pod]) });
-            held.extend(rules.change(&picture, &BTreeSet::from([key])));
-            held.retain(|_, fragment| !fragment.is_empty());
-            prop_assert_eq!(&held, &wanted(&picture, Family::V4));
+            cache.set_pod(&key, if address == 0 { Vec::new() } else { decode_objects(&[pod]) });
+            incremental.extend(rules.update(&cache, &BTreeSet::from([key])));
+            incremental.retain(|_, fragment| !fragment.is_empty());
+            prop_assert_eq!(&incremental, &full_recomputation(&cache, Family::V4));
         }
     }
 }
@@ -368,10 +373,10 @@ impl Transport for OnePod {
     }
 }
 
-fn proxier(api: impl Transport, policies: &[Value]) -> Policies {
-    let known = read::<Policy>(policies)
+fn enforcer(api: impl Transport, policies: &[Value]) -> Policies {
+    let cached = decode_objects::<NetworkPolicy>(policies)
         .into_iter()
-        .map(|policy| (ObjectKey::new("shop", "p"), Policy::clone(&policy)));
+        .map(|policy| (ObjectKey::new("shop", "p"), NetworkPolicy::clone(&policy)));
     Policies {
         // The temporary directory is deleted immediately, so no checkpoints are saved.
         checkpoints: tempfile::tempdir().unwrap().path().to_owned(),
@@ -379,20 +384,20 @@ fn proxier(api: impl Transport, policies: &[Value]) -> Policies {
         node: "a".to_owned(),
         dns: DNS,
         families: [Family::V4, Family::V6].into(),
-        policies: Reflector::fixed(known),
+        policies: Reflector::fixed(cached),
         pending: Arc::default(),
         announced: Mutex::default(),
-        covered: watch::Sender::default(),
+        enforced_addresses: watch::Sender::default(),
     }
 }
 
 /// Whether `isolate` succeeds for a new pod while the API server is unresponsive.
 async fn isolation_succeeds(policies: &[Value]) -> bool {
-    let proxier = proxier(UnresponsiveApi, policies);
+    let enforcer = enforcer(UnresponsiveApi, policies);
     let pod = serde_json::from_value(pod("shop", "web", "a", "10.244.0.2")).unwrap();
     tokio::select! {
-        () = proxier.sync_loop(async |_| Ok(()), nft::CHECK_INTERVAL) => false,
-        holds = proxier.isolate(pod) => holds,
+        () = enforcer.sync_loop(async |_| Ok(()), nft::CHECK_INTERVAL) => false,
+        is_isolated = enforcer.isolate(pod) => is_isolated,
     }
 }
 
@@ -408,32 +413,32 @@ async fn new_pod_waits_for_the_api_only_if_policies_exist() {
 #[test]
 #[ignore = "needs root"]
 fn flushed_policy_rules_are_restored() {
-    in_a_namespace(|| async {
-        let proxier =
-            proxier(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
-        let keep =
-            proxier.sync_loop(async |script| nft::apply(&script).await, Duration::from_millis(50));
-        flush_once("ip kontiki-policies", keep).await;
+    in_network_namespace(|| async {
+        let enforcer =
+            enforcer(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
+        let sync_loop =
+            enforcer.sync_loop(async |script| nft::apply(&script).await, Duration::from_millis(50));
+        assert_restored_after_flush("ip kontiki-policies", sync_loop).await;
     });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn flushed_policy_rules_are_restored_under_constant_churn() {
-    in_a_namespace(|| async {
-        let proxier =
-            proxier(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
-        let keep =
-            proxier.sync_loop(async |script| nft::apply(&script).await, Duration::from_millis(200));
+    in_network_namespace(|| async {
+        let enforcer =
+            enforcer(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
+        let sync_loop = enforcer
+            .sync_loop(async |script| nft::apply(&script).await, Duration::from_millis(200));
         // Queue another change after every sync.
-        let mut rounds = proxier.covered.subscribe();
+        let mut rounds = enforcer.enforced_addresses.subscribe();
         let churn = async {
             while rounds.changed().await.is_ok() {
-                proxier.pending.record_pod(("else".to_owned(), "web".to_owned()));
+                enforcer.pending.record_pod(("else".to_owned(), "web".to_owned()));
             }
         };
         tokio::select! {
-            () = flush_once("ip kontiki-policies", keep) => {}
+            () = assert_restored_after_flush("ip kontiki-policies", sync_loop) => {}
             () = churn => {}
         }
     });
@@ -443,26 +448,26 @@ fn flushed_policy_rules_are_restored_under_constant_churn() {
 #[test]
 #[ignore = "needs root"]
 fn kernel_accepts_every_kind_of_policy() {
-    let odd = json!({"ipBlock": {"cidr": "010.0.0.0/08", "except": ["10.1.2.3/016"]}});
-    let parts: Vec<String> = (0..100).map(|number| format!("11.{number}.0.0/17")).collect();
-    let many = json!({"ipBlock": {"cidr": "11.0.0.0/8", "except": parts}});
+    let leading_zeros = json!({"ipBlock": {"cidr": "010.0.0.0/08", "except": ["10.1.2.3/016"]}});
+    let exceptions: Vec<String> = (0..100).map(|number| format!("11.{number}.0.0/17")).collect();
+    let many_exceptions = json!({"ipBlock": {"cidr": "11.0.0.0/8", "except": exceptions}});
     let from = json!([
         {"podSelector": {}},
         {"ipBlock": {"cidr": "0.0.0.0/0", "except": ["10.0.0.0/8"]}},
-        odd,
-        many,
+        leading_zeros,
+        many_exceptions,
     ]);
     let ports = json!([
         {"protocol": "TCP", "port": "http"},
         {"protocol": "UDP", "port": 1, "endPort": 9},
         {"protocol": "SCTP"},
     ]);
-    let both = json!([{"from": from, "ports": ports}]);
+    let rules = json!([{"from": from, "ports": ports}]);
     let spec = json!({
         "podSelector": {},
         "policyTypes": ["Ingress", "Egress"],
-        "ingress": both,
-        "egress": both,
+        "ingress": rules,
+        "egress": rules,
     });
     let mut tables = [Table::new(Family::V4, DNS), Table::new(Family::V6, DNS)];
     let steps: Vec<String> = [
@@ -477,15 +482,15 @@ fn kernel_accepts_every_kind_of_policy() {
     ]
     .iter()
     .map(|policies| {
-        let cache = cache_of(
+        let cache = build_cache(
             policies,
             &[pod("shop", "web", "a", "10.244.0.2"), pod("shop", "db", "a", "10.244.0.3")],
         );
-        tables.iter_mut().map(|table| table.change(&cache, &cache.keys(), true)).collect()
+        tables.iter_mut().map(|table| table.update(&cache, &cache.keys(), true)).collect()
     })
     .collect();
-    let later: String =
+    let later_steps: String =
         steps[1..].iter().map(|step| format!("nft -f - <<'END'\n{step}END\n")).collect();
-    let left = in_a_kernel(&steps[0], &format!("{later}nft list tables"));
-    assert_eq!(left, "");
+    let remaining_tables = run_with_ruleset(&steps[0], &format!("{later_steps}nft list tables"));
+    assert_eq!(remaining_tables, "");
 }

@@ -8,17 +8,20 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::Context;
 use kontiki_api::resources::PODS;
 use kontiki_client::reflector::{Change, Reflector, ReflectorOptions};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    claims::{self, Claim, Kind, Pod, Scope},
+    claims::{self, Claim, ClaimKind, Pod, Scope},
     ledger::Ledger,
     sockets,
 };
-use crate::{Options, failures::Part, index::Key, ingress::Record, model::Node, proxier::Proxier};
+use crate::{
+    Options, failures::Part, index::Key, ingress::ShardRecord, model::Node, proxier::Proxier,
+};
 
 /// How long a decision waits for a cache. After that, the ledger stands in for the cache.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,9 +29,9 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Sources<'a> {
     pub proxier: &'a Proxier,
     pub node: Reflector<Node>,
-    pub table: Reflector<Record>,
+    pub table: Reflector<ShardRecord>,
     /// The ports on which the ingress proxy listens. `None` while that is unknown.
-    pub served: watch::Receiver<Option<BTreeSet<u16>>>,
+    pub served_ports: watch::Receiver<Option<BTreeSet<u16>>>,
 }
 
 struct Arbiter<'a> {
@@ -54,7 +57,8 @@ pub(super) async fn run(options: &Options, sources: Sources<'_>, cancel: &Cancel
     // port.
     while !cancel.is_cancelled() {
         let changes = std::mem::take(&mut *options.ports.changes.lock());
-        let mut is_due = changes.has_other || next_poll.is_some_and(|at| at <= Instant::now());
+        let mut is_due =
+            changes.has_claim_changes || next_poll.is_some_and(|at| at <= Instant::now());
         is_due |= arbiter.update_services(changes.services);
         if changes.needs_pods && arbiter.pods.is_none() {
             let pods = watch_pods(options, cancel);
@@ -63,16 +67,14 @@ pub(super) async fn run(options: &Options, sources: Sources<'_>, cancel: &Cancel
             is_due = true;
         }
         if is_due && !cancel.is_cancelled() {
-            let result = arbiter
-                .decide()
-                .await
-                .map_err(|error| format!("cannot read the machine's listening ports: {error}"));
+            let result =
+                arbiter.decide().await.context("cannot read the machine's listening ports");
             let is_stable = options.failures.record(Part::Sockets, result).unwrap_or(false);
-            next_poll = (!is_stable).then(|| Instant::now() + super::interval());
+            next_poll = (!is_stable).then(|| Instant::now() + super::poll_interval());
         }
         tokio::select! {
             () = options.ports.notify.notified() => {}
-            Ok(()) = arbiter.sources.served.changed() => options.ports.claims_changed(),
+            Ok(()) = arbiter.sources.served_ports.changed() => options.ports.claims_changed(),
             () = tokio::time::sleep_until(next_poll.unwrap_or_else(Instant::now).into()), if next_poll.is_some() => {}
         }
     }
@@ -80,7 +82,7 @@ pub(super) async fn run(options: &Options, sources: Sources<'_>, cancel: &Cancel
 }
 
 fn watch_pods(options: &Options, cancel: &CancellationToken) -> Reflector<Pod> {
-    let own = ReflectorOptions {
+    let selector = ReflectorOptions {
         field_selector: format!("spec.nodeName={}", options.node_name),
         ..ReflectorOptions::default()
     };
@@ -92,26 +94,26 @@ fn watch_pods(options: &Options, cancel: &CancellationToken) -> Reflector<Pod> {
             ports.claims_changed();
         }
     };
-    Reflector::start(options.client.clone(), PODS, own, on_change, cancel.clone())
+    Reflector::start(options.client.clone(), PODS, selector, on_change, cancel.clone())
 }
 
 impl Arbiter<'_> {
     /// The node's internal and external addresses.
-    fn own_addresses(&self) -> Vec<IpAddr> {
+    fn node_addresses(&self) -> Vec<IpAddr> {
         let node = self.sources.node.get("", &self.options.node_name).unwrap_or_default();
         self.options.node_addresses.iter().copied().chain(node.external_addresses()).collect()
     }
 
     /// Returns whether a claim has changed.
     fn update_services(&mut self, changed: BTreeSet<Key>) -> bool {
-        let own = self.own_addresses();
+        let node_addresses = self.node_addresses();
         let mut has_changed = false;
         for key in changed {
             let claims = self
                 .sources
                 .proxier
                 .service(&key)
-                .map(|service| claims::of_service(&service, &own))
+                .map(|service| claims::of_service(&service, &node_addresses))
                 .unwrap_or_default();
             has_changed |= self.services.remove(&key).unwrap_or_default() != claims;
             self.services.extend((!claims.is_empty()).then_some((key, claims)));
@@ -127,43 +129,46 @@ impl Arbiter<'_> {
         claims: &mut Vec<Claim>,
         previous: &Ledger,
     ) -> BTreeSet<IpAddr> {
-        let own = self.own_addresses();
+        let node_addresses = self.node_addresses();
         let nodes = self.options.all_node_addresses.borrow().clone();
         let mut remote = BTreeSet::new();
         claims.retain(|claim| {
-            let (Kind::ExternalIp, Scope::Address(address)) = (claim.kind, claim.scope) else {
+            let (ClaimKind::ExternalIp, Scope::Address(address)) = (claim.kind, claim.scope) else {
                 return true;
             };
             // The servers' VIP can move here at any time.
             let is_vip =
                 self.options.reserved.servers.contains(&address) && !nodes.contains(&address);
-            let is_here = own.contains(&address) || is_vip || sockets::is_local(address);
+            let is_local =
+                node_addresses.contains(&address) || is_vip || sockets::is_local(address);
             let is_known_remote = if nodes.is_empty() {
                 previous.remote_addresses.contains(&address)
             } else {
                 !nodes.contains(&address)
             };
-            remote.extend((!is_here && is_known_remote).then_some(address));
-            is_here
+            remote.extend((!is_local && is_known_remote).then_some(address));
+            is_local
         });
         remote
     }
 
     fn ingress_claims(&self, previous: &Ledger) -> Vec<Claim> {
-        let recorded = previous.claims().filter(|claim| claim.kind == Kind::Ingress);
+        let recorded = previous.claims().filter(|claim| claim.kind == ClaimKind::Ingress);
         if !self.sources.table.is_synced() {
             return recorded.cloned().collect();
         }
         let records = self.sources.table.list();
-        let users = records
+        let shard_ports = records
             .iter()
             .flat_map(|record| record.ports.iter().map(|port| (*port, record.namespace.as_str())));
-        let mut claims = claims::of_ingress(users);
+        let mut claims = claims::of_ingress(shard_ports);
         // The proxy keeps a port until it has closed the socket, which would otherwise be taken for
         // a program's.
-        let served = self.sources.served.borrow().clone();
+        let served_ports = self.sources.served_ports.borrow().clone();
         let is_open = |claim: &&Claim| {
-            served.as_ref().is_none_or(|served| served.contains(&claim.port.number))
+            served_ports
+                .as_ref()
+                .is_none_or(|served_ports| served_ports.contains(&claim.port.number))
         };
         let closing: Vec<_> = recorded
             .filter(is_open)
@@ -184,7 +189,7 @@ impl Arbiter<'_> {
         }
         let previous = current.clone().unwrap_or_default();
         let mut claims: Vec<_> = self.services.values().flatten().cloned().collect();
-        let has_external_ips = claims.iter().any(|claim| claim.kind == Kind::ExternalIp);
+        let has_external_ips = claims.iter().any(|claim| claim.kind == ClaimKind::ExternalIp);
         let remote_addresses = self.remove_foreign_addresses(&mut claims, &previous);
         claims.extend(self.ingress_claims(&previous));
         match self.pods.as_ref().filter(|pods| pods.is_synced()) {
@@ -194,7 +199,7 @@ impl Arbiter<'_> {
         let undecided = previous.undecided_ports(&claims);
         if !undecided.is_empty() {
             let programs =
-                tokio::task::spawn_blocking(move || sockets::listening(&undecided)).await??;
+                tokio::task::spawn_blocking(move || sockets::find_listeners(&undecided)).await??;
             // Neither Services nor host ports capture the address of the cluster DNS.
             let dns = Scope::Address(self.options.dns_address.into());
             claims.extend(programs.into_iter().filter(|claim| claim.scope != dns));

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Meta, Service, list};
+use crate::model::{ObjectMeta, Service, null_as_empty_list};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Port {
@@ -37,6 +37,7 @@ pub enum Scope {
 
 impl Scope {
     #[must_use]
+    #[deprecated(note = "of=>from_address")]
     pub fn of(address: IpAddr) -> Self {
         let address = address.to_canonical();
         if address.is_unspecified() { Self::All } else { Self::Address(address) }
@@ -59,7 +60,7 @@ impl Scope {
 /// controllers grant a LoadBalancer port or a listener only if no kind after it had the port on the
 /// other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Kind {
+pub enum ClaimKind {
     /// A socket of a program of the machine.
     Program,
     LoadBalancer,
@@ -74,7 +75,7 @@ pub enum Kind {
     PendingLoadBalancer,
 }
 
-impl Kind {
+impl ClaimKind {
     pub(super) fn is_pod(self) -> bool {
         matches!(self, Self::HostPort | Self::HostNetwork)
     }
@@ -84,7 +85,7 @@ impl Kind {
 pub struct Claim {
     pub port: Port,
     pub scope: Scope,
-    pub kind: Kind,
+    pub kind: ClaimKind,
     /// For the ingress proxy, the namespace of all its routes on the port, if there is only one.
     /// Empty for a program.
     pub namespace: String,
@@ -102,11 +103,12 @@ pub(super) enum Owner<'a> {
 
 impl Claim {
     #[must_use]
+    #[deprecated(note = "of_program=>for_program")]
     pub fn of_program(port: Port, scope: Scope) -> Self {
-        Self::of_object(&Meta::default(), Kind::Program, port, scope)
+        Self::for_object(&ObjectMeta::default(), ClaimKind::Program, port, scope)
     }
 
-    fn of_object(meta: &Meta, kind: Kind, port: Port, scope: Scope) -> Self {
+    fn for_object(meta: &ObjectMeta, kind: ClaimKind, port: Port, scope: Scope) -> Self {
         Self {
             port,
             scope,
@@ -119,36 +121,37 @@ impl Claim {
 
     pub(super) fn owner(&self) -> Owner<'_> {
         match self.kind {
-            Kind::Program => Owner::Program,
-            Kind::Ingress => Owner::Ingress,
+            ClaimKind::Program => Owner::Program,
+            ClaimKind::Ingress => Owner::Ingress,
             _ => Owner::Namespace(&self.namespace),
         }
     }
 
     /// What makes the claim, for messages.
     #[must_use]
-    pub fn user(&self) -> String {
+    pub fn claimant(&self) -> String {
         match self.kind {
-            Kind::Program => "a program of the machine".to_owned(),
-            Kind::Ingress => "the ingress proxy".to_owned(),
+            ClaimKind::Program => "a program of the machine".to_owned(),
+            ClaimKind::Ingress => "the ingress proxy".to_owned(),
             kind if kind.is_pod() => format!("pod {}/{}", self.namespace, self.name),
             _ => format!("Service {}/{}", self.namespace, self.name),
         }
     }
 }
 
-/// `own` are the node's internal and external addresses. The result has a claim for every external
-/// IP, wherever it is.
+/// `node_addresses` are the node's internal and external addresses. The result has a claim for
+/// every external IP, wherever it is.
 #[must_use]
-pub fn of_service(service: &Service, own: &[IpAddr]) -> Vec<Claim> {
+#[deprecated(note = "of_service=>service_claims")]
+pub fn of_service(service: &Service, node_addresses: &[IpAddr]) -> Vec<Claim> {
     let mut claims = Vec::new();
     let mut add = |kind, port: Port, scope| {
-        claims.push(Claim::of_object(&service.metadata, kind, port, scope))
+        claims.push(Claim::for_object(&service.metadata, kind, port, scope))
     };
     let ingress = &service.status.load_balancer.ingress;
-    let is_assigned_here = ingress
-        .iter()
-        .any(|entry| entry.ip.parse().is_ok_and(|address: IpAddr| own.contains(&address)));
+    let is_assigned_to_node = ingress.iter().any(|entry| {
+        entry.ip.parse().is_ok_and(|address: IpAddr| node_addresses.contains(&address))
+    });
     let is_managed = service.has_node_addresses_condition();
     let is_pending = service.spec.r#type == "LoadBalancer"
         && service.spec.load_balancer_class.is_none()
@@ -156,54 +159,61 @@ pub fn of_service(service: &Service, own: &[IpAddr]) -> Vec<Claim> {
     for spec in &service.spec.ports {
         let port = Port::new(&spec.protocol, spec.port);
         if spec.node_port != 0 {
-            add(Kind::NodePort, Port::new(&spec.protocol, spec.node_port), Scope::External);
+            add(ClaimKind::NodePort, Port::new(&spec.protocol, spec.node_port), Scope::External);
         }
         for address in service.spec.external_ips.iter().filter_map(|text| text.parse().ok()) {
-            add(Kind::ExternalIp, port.clone(), Scope::Address(address));
+            add(ClaimKind::ExternalIp, port.clone(), Scope::Address(address));
         }
         // A granted port is held even while the node is not listed, so that it is not lost when the
         // node is not ready.
-        if is_managed || is_assigned_here || is_pending {
+        if is_managed || is_assigned_to_node || is_pending {
             let kind = if service.is_granted(spec) {
-                Kind::LoadBalancer
+                ClaimKind::LoadBalancer
             } else {
-                Kind::PendingLoadBalancer
+                ClaimKind::PendingLoadBalancer
             };
-            own.iter().for_each(|address| add(kind, port.clone(), Scope::Address(*address)));
+            node_addresses
+                .iter()
+                .for_each(|address| add(kind, port.clone(), Scope::Address(*address)));
         }
     }
     if service.spec.health_check_node_port != 0 {
-        add(Kind::NodePort, Port::new("TCP", service.spec.health_check_node_port), Scope::External);
+        add(
+            ClaimKind::NodePort,
+            Port::new("TCP", service.spec.health_check_node_port),
+            Scope::External,
+        );
     }
     claims
 }
 
-/// `users` has each port of each shard of the routing table, with the shard's namespace.
+/// `shard_ports` has each port of each shard of the routing table, with the shard's namespace.
 #[must_use]
-pub fn of_ingress<'a>(users: impl IntoIterator<Item = (u16, &'a str)>) -> Vec<Claim> {
+#[deprecated(note = "of_ingress=>ingress_claims")]
+pub fn of_ingress<'a>(shard_ports: impl IntoIterator<Item = (u16, &'a str)>) -> Vec<Claim> {
     let mut ports = BTreeMap::new();
-    for (port, namespace) in users {
-        let only = ports.entry(port).or_insert(namespace);
-        if *only != namespace {
-            *only = "";
+    for (port, namespace) in shard_ports {
+        let sole_namespace = ports.entry(port).or_insert(namespace);
+        if *sole_namespace != namespace {
+            *sole_namespace = "";
         }
     }
     let claim = |(port, namespace): (u16, &str)| {
-        let meta = Meta { namespace: namespace.to_owned(), ..Meta::default() };
-        Claim::of_object(&meta, Kind::Ingress, Port::new("TCP", port), Scope::All)
+        let meta = ObjectMeta { namespace: namespace.to_owned(), ..ObjectMeta::default() };
+        Claim::for_object(&meta, ClaimKind::Ingress, Port::new("TCP", port), Scope::All)
     };
     ports.into_iter().map(claim).collect()
 }
 
-/// A pod's claims.
 #[derive(Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "PodFields")]
+#[deprecated(note = "Pod=>PodClaims")]
 pub struct Pod(pub Vec<Claim>);
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct PodFields {
-    metadata: Meta,
+    metadata: ObjectMeta,
     spec: PodSpec,
     status: PodStatus,
 }
@@ -212,9 +222,9 @@ struct PodFields {
 #[serde(default, rename_all = "camelCase")]
 struct PodSpec {
     host_network: bool,
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     init_containers: Vec<Container>,
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     containers: Vec<Container>,
 }
 
@@ -228,7 +238,7 @@ struct PodStatus {
 #[serde(default, rename_all = "camelCase")]
 struct Container {
     restart_policy: Option<String>,
-    #[serde(deserialize_with = "list")]
+    #[serde(deserialize_with = "null_as_empty_list")]
     ports: Vec<ContainerPort>,
 }
 
@@ -250,15 +260,20 @@ impl From<PodFields> for Pod {
         let claim = |port: &ContainerPort| {
             let protocol = port.protocol.as_deref().unwrap_or("TCP");
             if spec.host_network {
-                return Claim::of_object(
+                return Claim::for_object(
                     &metadata,
-                    Kind::HostNetwork,
+                    ClaimKind::HostNetwork,
                     Port::new(protocol, port.container_port),
                     Scope::All,
                 );
             }
             let scope = port.host_ip.parse().map_or(Scope::All, Scope::of);
-            Claim::of_object(&metadata, Kind::HostPort, Port::new(protocol, port.host_port), scope)
+            Claim::for_object(
+                &metadata,
+                ClaimKind::HostPort,
+                Port::new(protocol, port.host_port),
+                scope,
+            )
         };
         let sidecars = spec
             .init_containers

@@ -11,7 +11,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::claims::{Claim, Kind, Owner, Port, Scope};
+use super::claims::{Claim, ClaimKind, Owner, Port, Scope};
 
 /// How long a program or a namespace's pod keeps a port that it has closed, so that it can restart.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
@@ -36,7 +36,7 @@ pub struct Conflict {
 
 impl std::fmt::Display for Conflict {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "port {} is used by {}", self.loser.port, self.holder.user())
+        write!(formatter, "port {} is used by {}", self.loser.port, self.holder.claimant())
     }
 }
 
@@ -51,14 +51,14 @@ pub struct Ledger {
 /// A ledger on disk.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Stored {
+pub struct StoredLedger {
     holds: Vec<Claim>,
     remote_addresses: BTreeSet<IpAddr>,
 }
 
 /// How strongly the previous ledger supports a claim.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Standing {
+enum Seniority {
     Recorded,
     /// The ingress proxy's recorded claim, which follows those of the only namespace that uses the
     /// proxy's port.
@@ -70,34 +70,34 @@ enum Standing {
 }
 
 /// The precedence with which version 0.3 served a port.
-fn released_rank(kind: Kind) -> usize {
+fn legacy_rank(kind: ClaimKind) -> usize {
     let order = [
-        Kind::HostPort,
-        Kind::LoadBalancer,
-        Kind::ExternalIp,
-        Kind::NodePort,
-        Kind::HostNetwork,
-        Kind::Ingress,
-        Kind::Program,
+        ClaimKind::HostPort,
+        ClaimKind::LoadBalancer,
+        ClaimKind::ExternalIp,
+        ClaimKind::NodePort,
+        ClaimKind::HostNetwork,
+        ClaimKind::Ingress,
+        ClaimKind::Program,
     ];
     order.iter().position(|other| *other == kind).unwrap_or(order.len())
 }
 
 impl Ledger {
     #[must_use]
-    pub fn from_stored(stored: Stored, now: Instant) -> Self {
+    pub fn from_stored(stored: StoredLedger, now: Instant) -> Self {
         let mut ledger = Self { remote_addresses: stored.remote_addresses, ..Self::default() };
         for claim in stored.holds {
-            let expires = (claim.kind == Kind::Program).then(|| now + BOOT_DELAY);
+            let expires = (claim.kind == ClaimKind::Program).then(|| now + BOOT_DELAY);
             ledger.holds.entry(claim.port.clone()).or_default().push(Hold { claim, expires });
         }
         ledger
     }
 
     #[must_use]
-    pub fn to_stored(&self) -> Stored {
+    pub fn to_stored(&self) -> StoredLedger {
         let holds = self.holds.values().flatten().map(|hold| hold.claim.clone()).collect();
-        Stored { holds, remote_addresses: self.remote_addresses.clone() }
+        StoredLedger { holds, remote_addresses: self.remote_addresses.clone() }
     }
 
     /// The claims that are held and have not been withdrawn.
@@ -136,7 +136,7 @@ impl Ledger {
             claim.scope,
             Scope::Address(address) if self.remote_addresses.contains(&address),
         );
-        (claim.kind == Kind::ExternalIp && is_remote)
+        (claim.kind == ClaimKind::ExternalIp && is_remote)
             || self.is_held(claim.owner(), &claim.port, claim.scope)
     }
 
@@ -157,7 +157,7 @@ impl Ledger {
         }
         for hold in previous.iter().flat_map(|previous| previous.holds.values().flatten()) {
             let candidates = by_port.entry(hold.claim.port.clone()).or_default();
-            candidates.extend(lingering(hold, candidates, now));
+            candidates.extend(lingering_hold(hold, candidates, now));
         }
         let mut ledger = Self::default();
         for (port, mut candidates) in by_port {
@@ -165,15 +165,15 @@ impl Ledger {
                 let recorded = previous.holds.get(&port).map_or(&[][..], Vec::as_slice);
                 let ingress = candidates
                     .iter()
-                    .find(|hold| hold.claim.kind == Kind::Ingress)
+                    .find(|hold| hold.claim.kind == ClaimKind::Ingress)
                     .map(|hold| hold.claim.clone());
                 candidates.sort_by_key(|hold| {
-                    (standing(&hold.claim, recorded, ingress.as_ref()), hold.claim.kind)
+                    (seniority(&hold.claim, recorded, ingress.as_ref()), hold.claim.kind)
                 });
             } else {
-                candidates.sort_by_key(|hold| released_rank(hold.claim.kind));
+                candidates.sort_by_key(|hold| legacy_rank(hold.claim.kind));
             }
-            let holds = admit(candidates, &mut ledger.conflicts);
+            let holds = grant_holds(candidates, &mut ledger.conflicts);
             ledger.holds.extend((!holds.is_empty()).then_some((port, holds)));
         }
         ledger
@@ -181,16 +181,16 @@ impl Ledger {
 }
 
 /// The continuation of a hold that no candidate renews, until its delay has passed.
-fn lingering(hold: &Hold, candidates: &[Hold], now: Instant) -> Option<Hold> {
+fn lingering_hold(hold: &Hold, candidates: &[Hold], now: Instant) -> Option<Hold> {
     let renews = |other: &Hold| {
-        other.claim.kind != Kind::PendingLoadBalancer
+        other.claim.kind != ClaimKind::PendingLoadBalancer
             && other.claim.owner() == hold.claim.owner()
             && other.claim.scope.covers(hold.claim.scope)
     };
     let delay = match hold.claim.kind {
         // The routing table has a release delay of its own.
-        Kind::Ingress => Duration::ZERO,
-        Kind::Program | Kind::HostPort | Kind::HostNetwork => RESTART_DELAY,
+        ClaimKind::Ingress => Duration::ZERO,
+        ClaimKind::Program | ClaimKind::HostPort | ClaimKind::HostNetwork => RESTART_DELAY,
         _ => RELEASE_DELAY,
     };
     let expires = hold.expires.unwrap_or(now + delay);
@@ -198,29 +198,33 @@ fn lingering(hold: &Hold, candidates: &[Hold], now: Instant) -> Option<Hold> {
         .then(|| Hold { claim: hold.claim.clone(), expires: Some(expires) })
 }
 
-fn standing(claim: &Claim, recorded: &[Hold], ingress: Option<&Claim>) -> Standing {
-    let has_hold = |owner: Owner<'_>, fits: fn(Scope, Scope) -> bool| {
+fn seniority(claim: &Claim, recorded: &[Hold], ingress: Option<&Claim>) -> Seniority {
+    let has_hold = |owner: Owner<'_>, matches_scope: fn(Scope, Scope) -> bool| {
         recorded
             .iter()
-            .any(|hold| hold.claim.owner() == owner && fits(hold.claim.scope, claim.scope))
+            .any(|hold| hold.claim.owner() == owner && matches_scope(hold.claim.scope, claim.scope))
     };
     let is_only_ingress_user =
         ingress.is_some_and(|ingress| claim.owner() == Owner::Namespace(&ingress.namespace));
     if has_hold(claim.owner(), Scope::covers) {
-        if claim.kind == Kind::Ingress { Standing::RecordedIngress } else { Standing::Recorded }
+        if claim.kind == ClaimKind::Ingress {
+            Seniority::RecordedIngress
+        } else {
+            Seniority::Recorded
+        }
     } else if is_only_ingress_user && has_hold(Owner::Ingress, Scope::covers) {
-        Standing::Recorded
-    } else if claim.kind == Kind::Program || has_hold(claim.owner(), Scope::overlaps) {
-        Standing::Partial
+        Seniority::Recorded
+    } else if claim.kind == ClaimKind::Program || has_hold(claim.owner(), Scope::overlaps) {
+        Seniority::Partial
     } else {
-        Standing::New
+        Seniority::New
     }
 }
 
 /// Returns the holds among one port's candidates, which are in order of precedence.
-fn admit(candidates: Vec<Hold>, conflicts: &mut Vec<Conflict>) -> Vec<Hold> {
-    let excludes = |one: &Claim, other: &Claim| {
-        one.owner() != other.owner() && one.scope.overlaps(other.scope)
+fn grant_holds(candidates: Vec<Hold>, conflicts: &mut Vec<Conflict>) -> Vec<Hold> {
+    let excludes = |claim: &Claim, other: &Claim| {
+        claim.owner() != other.owner() && claim.scope.overlaps(other.scope)
     };
     let mut holds: Vec<Hold> = Vec::new();
     let mut blocking_programs = Vec::new();
@@ -229,22 +233,23 @@ fn admit(candidates: Vec<Hold>, conflicts: &mut Vec<Conflict>) -> Vec<Hold> {
         match holds
             .iter()
             .find(|hold| excludes(&hold.claim, claim))
-            .filter(|_| claim.kind != Kind::Program)
+            .filter(|_| claim.kind != ClaimKind::Program)
         {
             Some(_) if candidate.expires.is_some() => {}
             Some(holder) => {
-                blocking_programs
-                    .extend((holder.claim.kind == Kind::Program).then_some(holder.claim.scope));
+                blocking_programs.extend(
+                    (holder.claim.kind == ClaimKind::Program).then_some(holder.claim.scope),
+                );
                 conflicts.push(Conflict { loser: claim.clone(), holder: holder.claim.clone() });
             }
-            None if claim.kind == Kind::PendingLoadBalancer => {}
+            None if claim.kind == ClaimKind::PendingLoadBalancer => {}
             None => holds.push(candidate),
         }
     }
     // A socket behind another hold is probably its holder's own. One that blocks nothing need not
     // be watched.
     let is_kept = |hold: &&Hold| {
-        hold.claim.kind != Kind::Program
+        hold.claim.kind != ClaimKind::Program
             || (blocking_programs.contains(&hold.claim.scope)
                 && holds.iter().all(|other| !excludes(&other.claim, &hold.claim)))
     };

@@ -22,16 +22,17 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::Context;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::arbiter::Sources;
-use self::claims::{Claim, Kind, Pod};
+use self::claims::{Claim, ClaimKind, Pod};
 pub use self::ledger::{Conflict, Ledger};
 use crate::{Options, failures::Part, index::Key};
 
-const FILE: &str = "ports.json";
+const LEDGER_FILE: &str = "ports.json";
 /// A checkpoint that every version writes.
 const NODE_CHECKPOINT: &str = "node.json";
 /// Timeout of one wait for the decision about a pod's ports.
@@ -39,10 +40,10 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The ledger. `None` until the first decision on a node that has run without one; Services and
 /// pods are served meanwhile.
-pub type Current = Option<Arc<Ledger>>;
+pub type CurrentLedger = Option<Arc<Ledger>>;
 
 #[derive(Debug, thiserror::Error)]
-pub enum Refusal {
+pub enum AdmissionError {
     #[error("host {0}")]
     InUse(Box<Conflict>),
     #[error("the node has not assigned the pod's host ports yet")]
@@ -53,7 +54,7 @@ pub enum Refusal {
 struct Changes {
     /// Bounded by the number of Services.
     services: BTreeSet<Key>,
-    has_other: bool,
+    has_claim_changes: bool,
     needs_pods: bool,
 }
 
@@ -61,7 +62,7 @@ struct Changes {
 #[derive(Default)]
 pub struct Ports {
     file: PathBuf,
-    ledger: watch::Sender<Current>,
+    ledger: watch::Sender<CurrentLedger>,
     changes: Mutex<Changes>,
     notify: Notify,
 }
@@ -70,20 +71,20 @@ impl Ports {
     /// Reads the ledger. Call it before any checkpoint is written.
     #[must_use]
     pub fn load(checkpoints: &Path) -> Arc<Self> {
-        let file = checkpoints.join(FILE);
+        let file = checkpoints.join(LEDGER_FILE);
         let stored = fs::read(&file).ok().and_then(|json| serde_json::from_slice(&json).ok());
         let stored = stored.or_else(|| {
-            (!checkpoints.join(NODE_CHECKPOINT).exists()).then(ledger::Stored::default)
+            (!checkpoints.join(NODE_CHECKPOINT).exists()).then(ledger::StoredLedger::default)
         });
         let ledger = stored.map(|stored| Arc::new(Ledger::from_stored(stored, Instant::now())));
         Arc::new(Self { file, ledger: watch::Sender::new(ledger), ..Self::default() })
     }
 
-    pub(crate) fn current(&self) -> Current {
+    pub(crate) fn current(&self) -> CurrentLedger {
         self.ledger.borrow().clone()
     }
 
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Current> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<CurrentLedger> {
         self.ledger.subscribe()
     }
 
@@ -99,7 +100,7 @@ impl Ports {
     /// Reports a change of the routing table's ports, of the ingress proxy's sockets or of a pod's
     /// ports.
     pub(crate) fn claims_changed(&self) {
-        self.record(|changes| changes.has_other = true);
+        self.record(|changes| changes.has_claim_changes = true);
     }
 
     /// Starts the watch of the node's pods, which most nodes never need.
@@ -110,7 +111,7 @@ impl Ports {
     /// Waits a bounded time for the decision about a pod's ports. Only a `hostPort` is refused: a
     /// pod with `hostNetwork` takes no traffic from another owner, and waits only so that its
     /// sockets are not taken for a program's.
-    pub async fn admit(&self, pod: &Pod) -> Result<(), Refusal> {
+    pub async fn admit(&self, pod: &Pod) -> Result<(), AdmissionError> {
         self.watch_pods();
         let conflict = |ledger: &Ledger, claim: &Claim| {
             ledger.conflicts.iter().find(|conflict| conflict.loser == *claim).cloned()
@@ -118,20 +119,23 @@ impl Ports {
         let is_decided = |ledger: &Ledger| {
             pod.0.iter().all(|claim| ledger.permits(claim) || conflict(ledger, claim).is_some())
         };
-        let mut ledgers = self.subscribe();
-        let decision = ledgers.wait_for(|ledger| ledger.as_deref().is_none_or(is_decided));
+        let mut ledger_updates = self.subscribe();
+        let decision = ledger_updates.wait_for(|ledger| ledger.as_deref().is_none_or(is_decided));
         drop(tokio::time::timeout(ADMISSION_TIMEOUT, decision).await);
         let Some(ledger) = self.current() else { return Ok(()) };
-        match pod.0.iter().find(|claim| claim.kind == Kind::HostPort && !ledger.permits(claim)) {
+        match pod.0.iter().find(|claim| claim.kind == ClaimKind::HostPort && !ledger.permits(claim))
+        {
             Some(claim) => Err(conflict(&ledger, claim)
-                .map_or(Refusal::Undecided, |conflict| Refusal::InUse(Box::new(conflict)))),
+                .map_or(AdmissionError::Undecided, |conflict| {
+                    AdmissionError::InUse(Box::new(conflict))
+                })),
             None => Ok(()),
         }
     }
 }
 
 /// The interval of retries, and of the checks of sockets and addresses.
-fn interval() -> Duration {
+fn poll_interval() -> Duration {
     Duration::from_secs(2).mul_f64(0.5 + rand::random::<f64>())
 }
 
@@ -148,25 +152,25 @@ pub(crate) async fn run(options: &Options, sources: Sources<'_>, cancel: &Cancel
 
 /// Runs beside the decisions, so that a stalled disk delays no Service. Never returns.
 async fn save_changes(options: &Options) {
-    let mut ledgers = options.ports.subscribe();
+    let mut ledger_updates = options.ports.subscribe();
     let mut saved = Vec::new();
     loop {
-        let ledger = ledgers.borrow_and_update().clone();
+        let ledger = ledger_updates.borrow_and_update().clone();
         let json = ledger.and_then(|ledger| serde_json::to_vec(&ledger.to_stored()).ok());
         if let Some(json) = json.filter(|json| *json != saved) {
             let file = options.ports.file.clone();
             let write =
                 tokio::task::spawn_blocking(move || replace_file(&file, &json).map(|()| json));
             let result = write.await.unwrap_or_else(|error| Err(io::Error::other(error)));
-            let result = result
-                .map_err(|error| format!("cannot save {}: {error}", options.ports.file.display()));
+            let result =
+                result.with_context(|| format!("cannot save {}", options.ports.file.display()));
             let Ok(json) = options.failures.record(Part::PortLedger, result) else {
-                tokio::time::sleep(interval()).await;
+                tokio::time::sleep(poll_interval()).await;
                 continue;
             };
             saved = json;
         }
-        drop(ledgers.changed().await);
+        drop(ledger_updates.changed().await);
     }
 }
 

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    claims::Kind,
+    claims::ClaimKind,
     ledger::{Conflict, Ledger},
 };
 use crate::{Options, model::Node};
@@ -32,15 +32,17 @@ const EVENT_INTERVAL: Duration = Duration::from_mins(25);
 pub fn annotation(ledger: &Ledger) -> String {
     let entry = |Conflict { loser, holder }: &Conflict| {
         let namespace = match loser.kind {
-            Kind::Ingress => None,
-            Kind::LoadBalancer | Kind::PendingLoadBalancer => Some(loser.namespace.clone()),
+            ClaimKind::Ingress => None,
+            ClaimKind::LoadBalancer | ClaimKind::PendingLoadBalancer => {
+                Some(loser.namespace.clone())
+            }
             _ => return None,
         };
         Some(PortConflict {
             namespace,
             protocol: loser.port.protocol.clone(),
             port: loser.port.number,
-            holder: holder.user(),
+            holder: holder.claimant(),
         })
     };
     let sorted: BTreeSet<_> = ledger.conflicts.iter().filter_map(entry).collect();
@@ -50,11 +52,11 @@ pub fn annotation(ledger: &Ledger) -> String {
 
 /// The object that gets an event for a conflict. The kubelet reports a `hostPort`, and the
 /// controllers the annotation's entries.
-fn subject(Conflict { loser, holder }: &Conflict) -> Option<ObjectReference> {
+fn event_object(Conflict { loser, holder }: &Conflict) -> Option<ObjectReference> {
     let kind = match loser.kind {
-        Kind::NodePort | Kind::ExternalIp => "Service",
+        ClaimKind::NodePort | ClaimKind::ExternalIp => "Service",
         // The socket may be the pod's own.
-        Kind::HostNetwork if holder.kind != Kind::Program => "Pod",
+        ClaimKind::HostNetwork if holder.kind != ClaimKind::Program => "Pod",
         _ => return None,
     };
     Some(ObjectReference {
@@ -75,13 +77,15 @@ pub(super) async fn run(options: &Options, nodes: &Reflector<Node>, cancel: &Can
         &options.node_name,
         cancel.clone(),
     );
-    let mut ledgers = options.ports.subscribe();
+    let mut ledger_updates = options.ports.subscribe();
     let mut recorded: HashMap<(ObjectReference, String), Instant> = HashMap::new();
     loop {
-        let ledger = ledgers.borrow_and_update().clone().unwrap_or_default();
+        let ledger = ledger_updates.borrow_and_update().clone().unwrap_or_default();
         let earlier = std::mem::take(&mut recorded);
-        let events =
-            ledger.conflicts.iter().filter_map(|conflict| Some((subject(conflict)?, conflict)));
+        let events = ledger
+            .conflicts
+            .iter()
+            .filter_map(|conflict| Some((event_object(conflict)?, conflict)));
         for (object, conflict) in events.take(CONFLICTS_MAX) {
             let event =
                 (object, format!("not served on the node {}: {conflict}", options.node_name));
@@ -104,6 +108,6 @@ pub(super) async fn run(options: &Options, nodes: &Reflector<Node>, cancel: &Can
                 tracing::warn!(%error, "cannot publish the port conflicts; retrying");
             }
         }
-        drop(tokio::time::timeout(super::interval(), ledgers.changed()).await);
+        drop(tokio::time::timeout(super::poll_interval(), ledger_updates.changed()).await);
     }
 }

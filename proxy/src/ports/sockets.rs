@@ -21,7 +21,7 @@ const TABLES: [(&str, &str); 4] = [
 ];
 
 /// The sockets that listen on one of `ports`. Blocks.
-pub fn listening(ports: &BTreeSet<Port>) -> io::Result<Vec<Claim>> {
+pub fn find_listeners(ports: &BTreeSet<Port>) -> io::Result<Vec<Claim>> {
     let mut claims = Vec::new();
     for (protocol, path) in TABLES
         .into_iter()
@@ -100,7 +100,7 @@ mod tests {
             .chain([Port::new("TCP", client.local_addr().unwrap().port())])
             .collect();
         let loopback = Scope::Address(Ipv4Addr::LOCALHOST.into());
-        let mut found = listening(&ports).unwrap();
+        let mut found = find_listeners(&ports).unwrap();
         found.retain(|claim| claim.scope == loopback);
         assert_eq!(found, listeners.map(|port| Claim::of_program(port, loopback)));
     }

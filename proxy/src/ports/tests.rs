@@ -12,12 +12,12 @@ use super::{
 };
 use crate::model::Service;
 
-const OWN: [u8; 4] = [192, 0, 2, 1];
+const NODE_ADDRESS: [u8; 4] = [192, 0, 2, 1];
 
 fn service(namespace: &str, spec: Value, status: Value) -> Vec<Claim> {
     let service =
         json!({"metadata": {"namespace": namespace, "name": "s"}, "spec": spec, "status": status});
-    claims::of_service(&Service::deserialize(service).unwrap(), &[OWN.into()])
+    claims::of_service(&Service::deserialize(service).unwrap(), &[NODE_ADDRESS.into()])
 }
 
 fn external_ip(namespace: &str, address: &str) -> Vec<Claim> {
@@ -123,7 +123,7 @@ fn other_addresses_and_the_owners_own_objects_do_not_conflict() {
         (load_balancer("a", 80), program("0.0.0.0")),
     ] {
         let ledger = in_order(&first, &second);
-        let is_served = |claim: &Claim| claim.kind == Kind::Program || ledger.permits(claim);
+        let is_served = |claim: &Claim| claim.kind == ClaimKind::Program || ledger.permits(claim);
         assert!(
             ledger.conflicts.is_empty() && first.iter().chain(&second).all(is_served),
             "{ledger:?}"
@@ -138,9 +138,9 @@ fn other_addresses_and_the_owners_own_objects_do_not_conflict() {
 
 #[test]
 fn ingress_yields_only_to_the_namespace_of_all_its_routes() {
-    let own = load_balancer("a", 80);
-    assert!(in_order(&ingress(&["a"]), &own).permits(&own[0]));
-    assert!(in_order(&ingress(&["a", "b"]), &own).is_held_by_ingress(80));
+    let service_claims = load_balancer("a", 80);
+    assert!(in_order(&ingress(&["a"]), &service_claims).permits(&service_claims[0]));
+    assert!(in_order(&ingress(&["a", "b"]), &service_claims).is_held_by_ingress(80));
 }
 
 #[test]
@@ -196,8 +196,7 @@ fn upgraded_node_keeps_the_ports_as_they_were_served() {
 #[tokio::test(start_paused = true)]
 async fn pod_is_admitted_only_to_a_host_port_that_its_namespace_holds() {
     let ports = Ports::default();
-    let admit =
-        async |claims| ports.admit(&Pod(claims)).await.map_err(|refusal| refusal.to_string());
+    let admit = async |claims| ports.admit(&Pod(claims)).await.map_err(|error| error.to_string());
     ports.ledger.send_replace(Some(Arc::new(in_order(
         &pod("a", false),
         &[pod("b", false), pod("b", true)].concat(),
@@ -205,5 +204,5 @@ async fn pod_is_admitted_only_to_a_host_port_that_its_namespace_holds() {
     assert_eq!(admit(pod("a", false)).await, Ok(()));
     assert_eq!(admit(pod("b", false)).await, Err("host port 80/TCP is used by pod a/p".to_owned()));
     assert_eq!(admit(pod("b", true)).await, Ok(()));
-    assert_eq!(admit(pod("c", false)).await, Err(Refusal::Undecided.to_string()));
+    assert_eq!(admit(pod("c", false)).await, Err(AdmissionError::Undecided.to_string()));
 }

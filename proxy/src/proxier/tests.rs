@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{
     index::tests::{index, key, slice},
-    nft::tests::{flush_once, in_a_namespace},
+    nft::tests::{assert_restored_after_flush, in_network_namespace},
 };
 
 fn proxier(index: Index) -> Proxier {
@@ -32,9 +32,12 @@ fn proxier(index: Index) -> Proxier {
 #[test]
 #[ignore = "needs root"]
 fn flushed_service_rules_are_restored() {
-    in_a_namespace(|| async {
-        flush_once("ip kontiki", proxier(Index::default()).sync_loop(Duration::from_hours(1)))
-            .await;
+    in_network_namespace(|| async {
+        assert_restored_after_flush(
+            "ip kontiki",
+            proxier(Index::default()).sync_loop(Duration::from_hours(1)),
+        )
+        .await;
     });
 }
 
@@ -53,57 +56,56 @@ fn web(spec: &[(&str, &str)], endpoint: &str) -> (Value, Value) {
 
 #[test]
 fn conntrack_cleanup_of_a_conflicting_address_uses_the_owning_service() {
-    let (owner, slice_of_owner) = web(&[], "10.244.0.2");
+    let (owner, owner_slice) = web(&[], "10.244.0.2");
     let mut other = owner.clone();
     other["metadata"]["name"] = json!("a");
     other["spec"]["clusterIP"] = json!("10.96.0.8");
     other["spec"]["externalIPs"] = json!(["10.96.0.7"]);
-    let proxier = proxier(index(
-        &[owner, other],
-        &[("web", slice_of_owner), ("a", web(&[], "10.244.0.9").1)],
-    ));
+    let proxier =
+        proxier(index(&[owner, other], &[("web", owner_slice), ("a", web(&[], "10.244.0.9").1)]));
     let mut table = Table::new(Family::V4);
-    let around = proxier.node_context();
-    let mut stale = |proxier: &Proxier, name| {
-        table.change(vec![(key(name), proxier.fragment(&key(name), &around, Family::V4))]);
-        let stale = std::mem::take(&mut table.stale);
-        stale
+    let context = proxier.node_context();
+    let mut stale_frontends = |proxier: &Proxier, name| {
+        table.apply_changes(vec![(key(name), proxier.fragment(&key(name), &context, Family::V4))]);
+        let stale_frontends = std::mem::take(&mut table.stale_frontends);
+        stale_frontends
             .into_iter()
             .map(|((_, address, _), to)| (address.unwrap().to_string(), to.len()))
             .collect::<Vec<_>>()
     };
     let at = |address: &str| (address.to_owned(), 1);
-    assert_eq!(stale(&proxier, "web"), [at("10.96.0.7")]);
-    assert_eq!(stale(&proxier, "a"), [at("10.96.0.8")]);
+    assert_eq!(stale_frontends(&proxier, "web"), [at("10.96.0.7")]);
+    assert_eq!(stale_frontends(&proxier, "a"), [at("10.96.0.8")]);
     let moved = slice("a", web(&[], "10.244.0.10").1);
     proxier.index.write().set_slice(
         "1",
         Some(&slice("a", web(&[], "10.244.0.9").1)),
         Some(Arc::new(moved)),
     );
-    assert_eq!(stale(&proxier, "a"), [at("10.96.0.8")]);
+    assert_eq!(stale_frontends(&proxier, "a"), [at("10.96.0.8")]);
     // Once the owner is deleted, the other Service takes over the address.
     proxier.index.write().set_service(&key("web"), None);
-    assert_eq!(stale(&proxier, "web"), [at("10.96.0.7")]);
+    assert_eq!(stale_frontends(&proxier, "web"), [at("10.96.0.7")]);
 }
 
 #[test]
 fn conntrack_cleanup_of_a_shared_external_ip_uses_the_service_with_endpoints() {
-    let named = |name: &str, endpoint: &str| {
+    let service_named = |name: &str, endpoint: &str| {
         let (mut service, slice) =
             web(&[("clusterIP", &format!("10.96.0.{}", name.len()))], endpoint);
         service["metadata"]["name"] = json!(name);
         service["spec"]["externalIPs"] = json!(["198.51.100.1"]);
         (service, slice)
     };
-    let (idle, _) = named("a", "");
-    let (busy, first) = named("busy", "10.244.0.2");
-    let (_, second) = named("busy", "10.244.0.3");
+    let (idle, _) = service_named("a", "");
+    let (busy, first) = service_named("busy", "10.244.0.2");
+    let (_, second) = service_named("busy", "10.244.0.3");
     let proxier = proxier(index(&[idle, busy], &[("busy", first.clone())]));
     let mut table = Table::new(Family::V4);
-    let around = proxier.node_context();
-    let mut change =
-        |name| table.change(vec![(key(name), proxier.fragment(&key(name), &around, Family::V4))]);
+    let context = proxier.node_context();
+    let mut change = |name| {
+        table.apply_changes(vec![(key(name), proxier.fragment(&key(name), &context, Family::V4))])
+    };
     change("a");
     change("busy");
     proxier.index.write().set_slice(
@@ -113,7 +115,7 @@ fn conntrack_cleanup_of_a_shared_external_ip_uses_the_service_with_endpoints() {
     );
     change("busy");
     let external = table
-        .stale
+        .stale_frontends
         .into_iter()
         .filter(|((_, address, _), _)| *address == "198.51.100.1".parse().ok());
     let endpoints: Vec<_> = external
@@ -126,13 +128,13 @@ fn conntrack_cleanup_of_a_shared_external_ip_uses_the_service_with_endpoints() {
 #[test]
 #[ignore = "needs root"]
 fn conntrack_cleanup_waits_until_the_rules_are_applied() {
-    in_a_namespace(|| async {
+    in_network_namespace(|| async {
         let (service, first) = web(&[], "10.244.0.2");
         let (_, second) = web(&[], "10.244.0.3");
         let proxier = proxier(index(&[service], &[("web", first.clone())]));
         let mut table = Table::new(Family::V4);
-        let around = proxier.node_context();
-        assert!(proxier.update(&mut table, &[key("web")].into(), &around).await);
+        let context = proxier.node_context();
+        assert!(proxier.update(&mut table, &[key("web")].into(), &context).await);
         proxier.index.write().set_slice(
             "0",
             Some(&slice("web", first)),
@@ -140,17 +142,17 @@ fn conntrack_cleanup_waits_until_the_rules_are_applied() {
         );
         // After a flush, the kernel rejects the incremental update.
         nft::run(&["flush", "ruleset"], "").await.unwrap();
-        assert!(!proxier.update(&mut table, &[key("web")].into(), &around).await);
-        assert!(!table.stale.is_empty());
-        assert!(proxier.update(&mut table, &BTreeSet::new(), &around).await);
-        assert!(table.stale.is_empty());
+        assert!(!proxier.update(&mut table, &[key("web")].into(), &context).await);
+        assert!(!table.stale_frontends.is_empty());
+        assert!(proxier.update(&mut table, &BTreeSet::new(), &context).await);
+        assert!(table.stale_frontends.is_empty());
     });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn session_affinity_survives_a_proxy_restart() {
-    in_a_namespace(|| async {
+    in_network_namespace(|| async {
         let (service, slice) = web(&[("sessionAffinity", "ClientIP")], "10.244.0.2");
         let proxier = proxier(index(&[service], &[("web", slice)]));
         let start = async || {

@@ -11,12 +11,12 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    base::{base, refuse_unassigned},
+    base::{base_rules, reject_unassigned},
     index::tests::{index, key},
     ruleset::{Element, State},
 };
 
-fn around() -> NodeContext {
+fn node_context() -> NodeContext {
     let node = serde_json::from_value(json!({"metadata": {"name": "a"}})).unwrap();
     let node_addresses = vec!["192.168.7.1".parse().unwrap()];
     NodeContext {
@@ -51,14 +51,14 @@ fn service(extra: Value) -> Value {
     })
 }
 
-fn two() -> Value {
+fn two_endpoints() -> Value {
     json!([
         {"addresses": ["10.244.0.2"], "nodeName": "a"},
         {"addresses": ["10.244.1.3"], "nodeName": "b"},
     ])
 }
 
-fn fragment_of(extra: Value, endpoints: Value) -> Fragment {
+fn build_fragment(extra: Value, endpoints: Value) -> Fragment {
     let mut service = service(extra);
     if service["metadata"]["labels"].is_null() {
         service["metadata"]["labels"] = json!({});
@@ -73,72 +73,80 @@ fn fragment_of(extra: Value, endpoints: Value) -> Fragment {
     let index = index(&[service], &[("web", json!({"endpoints": endpoints, "ports": ports}))]);
     fragment(
         index.service(&key("web")).unwrap(),
-        index.slices_of(&key("web")),
-        &around(),
+        index.service_slices(&key("web")),
+        &node_context(),
         Family::V4,
     )
 }
 
-/// Compares the generated elements with `wanted`, ignoring the `hairpins` and `cluster_ips`
+/// Compares the generated elements with `expected_lines`, ignoring the `hairpins` and `cluster_ips`
 /// elements.
-fn check(extra: Value, endpoints: Value, wanted: &[&str]) {
-    let found = fragment_of(extra.clone(), endpoints);
+fn check(extra: Value, endpoints: Value, expected_lines: &[&str]) {
+    let actual = build_fragment(extra.clone(), endpoints);
     let line = |((map, key), value): (&Element, &Option<String>)| match value {
         Some(value) => format!("{map} {key} : {value}"),
         None => format!("{map} {key}"),
     };
     let is_common = |line: &String| line.starts_with("hairpins") || line.starts_with("cluster_ips");
     let lines: Vec<String> =
-        found.elements.iter().map(line).filter(|line| !is_common(line)).collect();
-    assert_eq!(lines, wanted, "{extra}");
+        actual.elements.iter().map(line).filter(|line| !is_common(line)).collect();
+    assert_eq!(lines, expected_lines, "{extra}");
 }
 
 #[test]
 fn cluster_ip_service_is_programmed_as_map_elements() {
     check(
         json!({}),
-        two(),
+        two_endpoints(),
         &[
             "endpoints 10.96.0.7 . tcp . 80 . 0 : 10.244.0.2 . 8080",
             "endpoints 10.96.0.7 . tcp . 80 . 1 : 10.244.1.3 . 8080",
             "services 10.96.0.7 . tcp . 80 : goto pick-tcp-2",
         ],
     );
-    let none = [
+    let rejecting = [
         "services 10.96.0.7 . tcp . 80 : return",
         "unanswered 10.96.0.7 . tcp . 80 : goto reject_all",
     ];
-    check(json!({}), json!([]), &none);
-    check(json!({"clusterIP": "10.96.0.10"}), two(), &[]);
+    check(json!({}), json!([]), &rejecting);
+    check(json!({"clusterIP": "10.96.0.10"}), two_endpoints(), &[]);
     for label in ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"] {
-        check(json!({"labels": {label: "other"}}), two(), &[]);
+        check(json!({"labels": {label: "other"}}), two_endpoints(), &[]);
     }
-    check(json!({"type": "ExternalName", "externalName": "example.org"}), two(), &[]);
+    check(json!({"type": "ExternalName", "externalName": "example.org"}), two_endpoints(), &[]);
 }
 
 #[test]
 fn local_traffic_policies_use_only_local_endpoints() {
     check(
         json!({"internalTrafficPolicy": "Local"}),
-        two(),
+        two_endpoints(),
         &[
             "local_endpoints 10.96.0.7 . tcp . 80 . 0 : 10.244.0.2 . 8080",
             "services 10.96.0.7 . tcp . 80 : goto pick-local-tcp-1",
         ],
     );
-    let elsewhere = json!([{"addresses": ["10.244.1.3"], "nodeName": "b"}]);
-    let none = ["services 10.96.0.7 . tcp . 80 : return", "unanswered 10.96.0.7 . tcp . 80 : drop"];
-    check(json!({"internalTrafficPolicy": "Local"}), elsewhere.clone(), &none);
-    let found =
-        fragment_of(json!({"nodePort": 30080, "externalTrafficPolicy": "Local"}), elsewhere);
-    assert_eq!(found.chains["outside-port-tcp-1-none"].last().unwrap(), "drop");
-    let found = fragment_of(json!({"nodePort": 30080, "externalTrafficPolicy": "Local"}), two());
+    let remote_endpoints = json!([{"addresses": ["10.244.1.3"], "nodeName": "b"}]);
+    let rejecting =
+        ["services 10.96.0.7 . tcp . 80 : return", "unanswered 10.96.0.7 . tcp . 80 : drop"];
+    check(json!({"internalTrafficPolicy": "Local"}), remote_endpoints.clone(), &rejecting);
+    let actual = build_fragment(
+        json!({"nodePort": 30080, "externalTrafficPolicy": "Local"}),
+        remote_endpoints,
+    );
+    assert_eq!(actual.chains["outside-port-tcp-1-none"].last().unwrap(), "drop");
+    let actual = build_fragment(
+        json!({"nodePort": 30080, "externalTrafficPolicy": "Local"}),
+        two_endpoints(),
+    );
     assert_eq!(
-        found.elements[&("node_ports".into(), "tcp . 30080".to_owned())].as_deref(),
+        actual.elements[&("node_ports".into(), "tcp . 30080".to_owned())].as_deref(),
         Some("goto outside-port-tcp-2-port-local-tcp-1")
     );
     assert!(
-        found.elements.contains_key(&("local_port_endpoints".into(), "tcp . 30080 . 0".to_owned()))
+        actual
+            .elements
+            .contains_key(&("local_port_endpoints".into(), "tcp . 30080 . 0".to_owned()))
     );
 }
 
@@ -171,26 +179,29 @@ fn external_and_load_balancer_ips_route_to_endpoints() {
 
 #[test]
 fn external_ip_claims_have_the_lowest_precedence() {
-    let named = |address: &str| fragment_of(json!({"externalIPs": [address]}), two());
+    let with_external_ip =
+        |address: &str| build_fragment(json!({"externalIPs": [address]}), two_endpoints());
     assert_eq!(
-        Vec::from_iter(named("10.96.0.1").rights),
-        [("10.96.0.1".to_owned(), Precedence::Named)]
+        Vec::from_iter(with_external_ip("10.96.0.1").precedences),
+        [("10.96.0.1".to_owned(), Precedence::ExternalIp)]
     );
     assert!(
-        named("10.96.0.7").rights.is_empty(),
+        with_external_ip("10.96.0.7").precedences.is_empty(),
         "a Service's own ClusterIP keeps the highest precedence"
     );
     // A Service cannot capture the DNS address.
-    assert_eq!(named("10.96.0.10"), fragment_of(json!({}), two()));
+    assert_eq!(with_external_ip("10.96.0.10"), build_fragment(json!({}), two_endpoints()));
 }
 
 #[test]
 fn node_reaches_load_balancer_if_source_ranges_include_it() {
     let guards = |range: &str| {
         let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
-        let found =
-            fragment_of(json!({"status": status, "loadBalancerSourceRanges": [range]}), two());
-        found
+        let actual = build_fragment(
+            json!({"status": status, "loadBalancerSourceRanges": [range]}),
+            two_endpoints(),
+        );
+        actual
             .chains
             .into_iter()
             .filter(|(name, _)| name.starts_with("guard-"))
@@ -205,9 +216,12 @@ fn node_reaches_load_balancer_if_source_ranges_include_it() {
 #[test]
 fn cluster_ip_without_endpoints_cannot_be_captured_by_an_external_ip() {
     let mut state = State::new("ip kontiki");
-    let other = fragment_of(json!({"clusterIP": "10.96.0.8", "externalIPs": ["10.96.0.7"]}), two());
+    let other = build_fragment(
+        json!({"clusterIP": "10.96.0.8", "externalIPs": ["10.96.0.7"]}),
+        two_endpoints(),
+    );
     state.change(vec![(key("a"), other)]);
-    let script = state.change(vec![(key("web"), fragment_of(json!({}), json!([])))]);
+    let script = state.change(vec![(key("web"), build_fragment(json!({}), json!([])))]);
     assert!(
         script.contains("add element ip kontiki services { 10.96.0.7 . tcp . 80 : return }"),
         "{script}"
@@ -215,29 +229,35 @@ fn cluster_ip_without_endpoints_cannot_be_captured_by_an_external_ip() {
 }
 
 /// Returns the frontends that need conntrack cleanup after a Service or its endpoints change.
-fn disturbed(before: (Value, Value), after: (Value, Value)) -> conntrack::Frontends {
-    let talk = |(extra, endpoints): (Value, Value)| {
+fn stale_frontends(before: (Value, Value), after: (Value, Value)) -> conntrack::Frontends {
+    let udp_targets = |(extra, endpoints): (Value, Value)| {
         let mut service = json!({"ports": [{"name": "talk", "protocol": "UDP", "port": 80}]});
         service.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
-        fragment_of(service, endpoints).targets
+        build_fragment(service, endpoints).targets
     };
-    conntrack::changed(&talk(before), &talk(after))
+    conntrack::changed_frontends(&udp_targets(before), &udp_targets(after))
 }
 
 #[test]
 fn conntrack_entries_of_serving_endpoints_are_kept() {
-    let with = |conditions: Value| {
-        let mut endpoints = two();
+    let with_conditions = |conditions: Value| {
+        let mut endpoints = two_endpoints();
         endpoints[0]["conditions"] = conditions;
         (json!({}), endpoints)
     };
-    let ending = || with(json!({"ready": false, "serving": true, "terminating": true}));
-    let gone = with(json!({"ready": false, "serving": false, "terminating": true}));
-    assert!(disturbed(with(json!({})), ending()).is_empty());
+    let terminating =
+        || with_conditions(json!({"ready": false, "serving": true, "terminating": true}));
+    let not_serving =
+        with_conditions(json!({"ready": false, "serving": false, "terminating": true}));
+    assert!(stale_frontends(with_conditions(json!({})), terminating()).is_empty());
     assert!(
-        disturbed(with(json!({})), (json!({"internalTrafficPolicy": "Local"}), two())).is_empty()
+        stale_frontends(
+            with_conditions(json!({})),
+            (json!({"internalTrafficPolicy": "Local"}), two_endpoints())
+        )
+        .is_empty()
     );
-    let stale = disturbed(ending(), gone);
+    let stale = stale_frontends(terminating(), not_serving);
     assert_eq!(
         Vec::from_iter(stale.into_values().flatten()),
         [("10.244.1.3".parse().unwrap(), 8080)]
@@ -252,20 +272,20 @@ fn affinity_sets_survive_endpoint_and_timeout_changes() {
             "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": seconds}},
         })
     };
-    let both = fragment_of(affinity(60), two());
-    let one = fragment_of(affinity(60), json!([{"addresses": ["10.244.0.2"], "nodeName": "a"}]));
+    let both = build_fragment(affinity(60), two_endpoints());
+    let one = build_fragment(affinity(60), json!([{"addresses": ["10.244.0.2"], "nodeName": "a"}]));
     assert_eq!(both.sets.len(), 2);
-    assert!(one.sets.iter().all(|(name, definition)| both.sets.get(name) == Some(definition)));
+    assert!(one.sets.iter().all(|(name, declaration)| both.sets.get(name) == Some(declaration)));
     let mut state = State::new("ip kontiki");
     state.change(vec![(key("web"), both)]);
-    let script = state.change(vec![(key("web"), fragment_of(affinity(90), two()))]);
+    let script = state.change(vec![(key("web"), build_fragment(affinity(90), two_endpoints()))]);
     assert_eq!(script.matches("saddr timeout 90s").count(), 2, "{script}");
     assert!(!script.contains(" set "), "the affinity sets must not be recreated: {script}");
 }
 
 /// Applies an nftables script and runs a shell program in a temporary network namespace. Requires
 /// root.
-pub(crate) fn in_a_kernel(script: &str, program: &str) -> String {
+pub(crate) fn run_with_ruleset(script: &str, program: &str) -> String {
     let file = tempfile::NamedTempFile::new().unwrap();
     file.as_file().write_all(script.as_bytes()).unwrap();
     let set_up = format!("set -e; ip link set lo up; nft -f {}; {program}", file.path().display());
@@ -278,15 +298,15 @@ pub(crate) fn in_a_kernel(script: &str, program: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn whole(services: &[(Value, Value)]) -> String {
+fn full_script(services: &[(Value, Value)]) -> String {
     let mut state = State::new("ip kontiki");
     for (number, (extra, endpoints)) in services.iter().enumerate() {
         state.change(vec![(
             key(&number.to_string()),
-            fragment_of(extra.clone(), endpoints.clone()),
+            build_fragment(extra.clone(), endpoints.clone()),
         )]);
     }
-    state.whole(&base(Family::V4, "10.244.0.0/16", true))
+    state.rebuild_script(&base_rules(Family::V4, "10.244.0.0/16", true))
 }
 
 #[test]
@@ -318,11 +338,14 @@ fn kernel_accepts_every_kind_of_service() {
     .into_iter()
     .enumerate()
     {
-        let full =
-            state.change(vec![(key(&number.to_string()), fragment_of(extra.clone(), two()))]);
-        let empty =
-            state.change(vec![(key(&number.to_string()), fragment_of(extra.clone(), json!([])))]);
-        let again = state.change(vec![(key(&number.to_string()), fragment_of(extra, two()))]);
+        let full = state.change(vec![(
+            key(&number.to_string()),
+            build_fragment(extra.clone(), two_endpoints()),
+        )]);
+        let empty = state
+            .change(vec![(key(&number.to_string()), build_fragment(extra.clone(), json!([])))]);
+        let refilled =
+            state.change(vec![(key(&number.to_string()), build_fragment(extra, two_endpoints()))]);
         // Apply each script as a separate transaction, as the proxy does.
         script += &format!(
             "nft -f - <<'END'\n\
@@ -330,17 +353,26 @@ fn kernel_accepts_every_kind_of_service() {
              nft -f - <<'END'\n\
              {empty}END\n\
              nft -f - <<'END'\n\
-             {again}END\n"
+             {refilled}END\n"
         );
     }
-    in_a_kernel(&State::new("ip kontiki").whole(&base(Family::V4, "10.244.0.0/16", true)), &script);
-    in_a_kernel(&State::new("ip6 kontiki").whole(&base(Family::V6, "", true)), "true");
-    in_a_kernel(&whole(&[(json!({"nodePort": 30080}), two())]), "nft list ruleset");
+    run_with_ruleset(
+        &State::new("ip kontiki").rebuild_script(&base_rules(Family::V4, "10.244.0.0/16", true)),
+        &script,
+    );
+    run_with_ruleset(
+        &State::new("ip6 kontiki").rebuild_script(&base_rules(Family::V6, "", true)),
+        "true",
+    );
+    run_with_ruleset(
+        &full_script(&[(json!({"nodePort": 30080}), two_endpoints())]),
+        "nft list ruleset",
+    );
 }
 
 /// Defines `serve`, which starts servers that reply with their own address, sends requests and
 /// prints the replies.
-const SERVERS: &str = r#"
+const SERVERS_SCRIPT: &str = r#"
 for n in 2 3; do ip address add 10.244.0.$n/32 dev lo; done
 ip address add 192.168.7.1/32 dev lo; ip route add 10.96.0.0/16 dev lo
 serve() { python3 - "$@" <<'END'
@@ -353,11 +385,11 @@ def serve(address):
             connection, _ = listener.accept(); connection.sendall(address.encode()); connection.close()
     threading.Thread(target=loop, daemon=True).start()
     datagrams = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); datagrams.bind((address, 8080))
-    def answer():
+    def reply():
         while True: datagrams.sendto(address.encode(), datagrams.recvfrom(64)[1])
-    threading.Thread(target=answer, daemon=True).start()
+    threading.Thread(target=reply, daemon=True).start()
 for address in ("10.244.0.2", "10.244.0.3"): serve(address)
-def ask(address, port, kind):
+def request(address, port, kind):
     client = socket.socket(socket.AF_INET, kind); client.settimeout(2)
     try:
         client.connect((address, port))
@@ -368,7 +400,7 @@ def ask(address, port, kind):
 for line in sys.argv[1:]:
     address, port, times, *kind = line.split(":")
     kind = socket.SOCK_DGRAM if kind else socket.SOCK_STREAM
-    print(line, *sorted({ask(address, int(port), kind) for _ in range(int(times))}))
+    print(line, *sorted({request(address, int(port), kind) for _ in range(int(times))}))
 END
 }
 "#;
@@ -376,7 +408,7 @@ END
 #[test]
 #[ignore = "needs root"]
 fn connections_reach_the_expected_endpoints() {
-    let here = json!([
+    let endpoints = json!([
         {"addresses": ["10.244.0.2"], "nodeName": "a"},
         {"addresses": ["10.244.0.3"], "nodeName": "b"},
     ]);
@@ -389,15 +421,15 @@ fn connections_reach_the_expected_endpoints() {
         })
     };
     let both = [port("http", "TCP", 0), port("talk", "UDP", 30084)];
-    let script = whole(&[
-        (json!({"nodePort": 30080}), here.clone()),
-        (json!({"clusterIP": "10.96.0.8", "internalTrafficPolicy": "Local"}), here.clone()),
+    let script = full_script(&[
+        (json!({"nodePort": 30080}), endpoints.clone()),
+        (json!({"clusterIP": "10.96.0.8", "internalTrafficPolicy": "Local"}), endpoints.clone()),
         (
             json!({"clusterIP": "10.96.0.9", "sessionAffinity": "ClientIP", "nodePort": 30082}),
-            here.clone(),
+            endpoints.clone(),
         ),
         (json!({"clusterIP": "10.96.0.11", "nodePort": 30083}), json!([])),
-        (json!({"clusterIP": "10.96.0.12", "ports": both}), here),
+        (json!({"clusterIP": "10.96.0.12", "ports": both}), endpoints),
     ]);
     let cases = [
         ("10.96.0.7:80:40", "10.244.0.2 10.244.0.3"),
@@ -411,18 +443,20 @@ fn connections_reach_the_expected_endpoints() {
         // A port that a Service does not have.
         ("10.96.0.7:81:1", "refused"),
     ];
-    let all: Vec<&str> = cases.iter().map(|(cases, _)| *cases).chain(["10.96.0.9:80:20"]).collect();
-    let found = in_a_kernel(&script, &format!("{SERVERS} serve {}", all.join(" ")));
-    let of = |cases: &str| {
-        found.lines().find_map(|line| line.strip_prefix(cases)).unwrap().trim().to_owned()
+    let requests: Vec<&str> =
+        cases.iter().map(|(cases, _)| *cases).chain(["10.96.0.9:80:20"]).collect();
+    let actual =
+        run_with_ruleset(&script, &format!("{SERVERS_SCRIPT} serve {}", requests.join(" ")));
+    let result_for = |cases: &str| {
+        actual.lines().find_map(|line| line.strip_prefix(cases)).unwrap().trim().to_owned()
     };
-    for (cases, wanted) in cases {
-        assert_eq!(of(cases), wanted, "{cases}");
+    for (cases, expected_lines) in cases {
+        assert_eq!(result_for(cases), expected_lines, "{cases}");
     }
-    let kept = of("10.96.0.9:80:20");
+    let pinned = result_for("10.96.0.9:80:20");
     assert!(
-        ["10.244.0.2", "10.244.0.3"].contains(&kept.as_str()),
-        "session affinity pins the client to one endpoint: {kept}"
+        ["10.244.0.2", "10.244.0.3"].contains(&pinned.as_str()),
+        "session affinity pins the client to one endpoint: {pinned}"
     );
 }
 
@@ -443,11 +477,14 @@ fn loopback_load_balancer_routes_tcp_and_udp_and_rejects_unassigned_ports() {
     let mut state = State::new("ip kontiki");
     state.change(vec![(
         key("web"),
-        fragment_of(service, json!([{"addresses": ["10.244.0.3"], "nodeName": "b"}])),
+        build_fragment(service, json!([{"addresses": ["10.244.0.3"], "nodeName": "b"}])),
     )]);
-    let refusal =
-        refuse_unassigned(around().loopback_load_balancers.unwrap(), "10.244.0.2".parse().unwrap());
-    let script = state.whole(&(base(Family::V4, "10.244.0.0/16", true) + &refusal));
+    let reject_chains = reject_unassigned(
+        node_context().loopback_load_balancers.unwrap(),
+        "10.244.0.2".parse().unwrap(),
+    );
+    let script =
+        state.rebuild_script(&(base_rules(Family::V4, "10.244.0.0/16", true) + &reject_chains));
     // The sink address has a listener on port 8080, so this also checks that redirected connections
     // are rejected before they reach it.
     let expected = [
@@ -459,7 +496,9 @@ fn loopback_load_balancer_routes_tcp_and_udp_and_rejects_unassigned_ports() {
     ];
     let requests = expected.map(|line| line.split(' ').next().unwrap()).join(" ");
     assert_eq!(
-        in_a_kernel(&script, &format!("{SERVERS} serve {requests}")).lines().collect::<Vec<_>>(),
+        run_with_ruleset(&script, &format!("{SERVERS_SCRIPT} serve {requests}"))
+            .lines()
+            .collect::<Vec<_>>(),
         expected
     );
 }

@@ -10,37 +10,37 @@ const ELEMENTS_MAX: usize = 512;
 /// Commands in dependency order: objects are added before their references and deleted after them.
 pub(super) struct Script {
     table: String,
-    begin: String,
+    declarations: String,
     rules: String,
-    removed: BTreeMap<Cow<'static, str>, Vec<String>>,
-    added: BTreeMap<Cow<'static, str>, Vec<String>>,
-    flushed: String,
-    dropped: String,
+    removed_elements: BTreeMap<Cow<'static, str>, Vec<String>>,
+    added_elements: BTreeMap<Cow<'static, str>, Vec<String>>,
+    flushes: String,
+    deletions: String,
 }
 
 impl Script {
     pub(super) fn new(table: &str) -> Self {
         Self {
             table: table.to_owned(),
-            begin: String::new(),
+            declarations: String::new(),
             rules: String::new(),
-            removed: BTreeMap::new(),
-            added: BTreeMap::new(),
-            flushed: String::new(),
-            dropped: String::new(),
+            removed_elements: BTreeMap::new(),
+            added_elements: BTreeMap::new(),
+            flushes: String::new(),
+            deletions: String::new(),
         }
     }
 
     // Writing to a String cannot fail.
     pub(super) fn add_chain(&mut self, name: &str) {
-        let _ = writeln!(self.begin, "add chain {} {name}", self.table);
+        let _ = writeln!(self.declarations, "add chain {} {name}", self.table);
     }
 
-    pub(super) fn set(&mut self, name: &str, definition: &str) {
-        let _ = writeln!(self.begin, "add set {} {name} {{ {definition} }}", self.table);
+    pub(super) fn add_set(&mut self, name: &str, declaration: &str) {
+        let _ = writeln!(self.declarations, "add set {} {name} {{ {declaration} }}", self.table);
     }
 
-    pub(super) fn rules(&mut self, chain: &str, flush: bool, rules: &[String]) {
+    pub(super) fn add_rules(&mut self, chain: &str, flush: bool, rules: &[String]) {
         if flush {
             let _ = writeln!(self.rules, "flush chain {} {chain}", self.table);
         }
@@ -49,7 +49,7 @@ impl Script {
         }
     }
 
-    pub(super) fn element(
+    pub(super) fn update_element(
         &mut self,
         (set, key): Element,
         before: Option<Option<String>>,
@@ -62,25 +62,25 @@ impl Script {
             value.as_ref().map_or_else(|| key.clone(), |value| format!("{key} : {value}"))
         };
         if let Some(value) = &before {
-            self.removed.entry(set.clone()).or_default().push(text(value));
+            self.removed_elements.entry(set.clone()).or_default().push(text(value));
         }
         if let Some(value) = &after {
-            self.added.entry(set).or_default().push(text(value));
+            self.added_elements.entry(set).or_default().push(text(value));
         }
     }
 
-    pub(super) fn drop_chain(&mut self, name: &str) {
-        let _ = writeln!(self.flushed, "flush chain {} {name}", self.table);
-        let _ = writeln!(self.dropped, "delete chain {} {name}", self.table);
+    pub(super) fn delete_chain(&mut self, name: &str) {
+        let _ = writeln!(self.flushes, "flush chain {} {name}", self.table);
+        let _ = writeln!(self.deletions, "delete chain {} {name}", self.table);
     }
 
-    pub(super) fn drop_set(&mut self, name: &str) {
-        let _ = writeln!(self.dropped, "delete set {} {name}", self.table);
+    pub(super) fn delete_set(&mut self, name: &str) {
+        let _ = writeln!(self.deletions, "delete set {} {name}", self.table);
     }
 
-    pub(super) fn text(self) -> String {
-        let mut text = self.begin + &self.rules;
-        for (verb, elements) in [("delete", self.removed), ("add", self.added)] {
+    pub(super) fn into_text(self) -> String {
+        let mut text = self.declarations + &self.rules;
+        for (verb, elements) in [("delete", self.removed_elements), ("add", self.added_elements)] {
             for (set, keys) in elements {
                 for keys in keys.chunks(ELEMENTS_MAX) {
                     let _ = writeln!(
@@ -92,6 +92,6 @@ impl Script {
                 }
             }
         }
-        text + &self.flushed + &self.dropped
+        text + &self.flushes + &self.deletions
     }
 }

@@ -50,7 +50,7 @@ async fn request_to_a_lost_node_moves_to_another_endpoint() {
     let _silent = respond(&backend, "").await;
     proxy
         .apply(Update {
-            lost: vec![address.ip()],
+            unreachable_addresses: vec![address.ip()],
             ..shard("none", Value::Null, &[echo(false).await])
         })
         .await;
@@ -77,7 +77,7 @@ async fn replaced_proxy_passes_its_sockets_on_and_completes_its_requests() {
     let running = old.open(GET).await;
     let mut slow = respond(&backend, "").await;
     old.control = UnixStream::connect(old.directory.path().join("control")).await.unwrap();
-    let (_, sockets) = control::greeting(&mut old.control).await.unwrap();
+    let (_, sockets) = control::receive_greeting(&mut old.control).await.unwrap();
     control::request(&mut old.control, None, &[]).await.unwrap();
 
     let mut queued = old.open(GET).await;
@@ -92,5 +92,5 @@ async fn replaced_proxy_passes_its_sockets_on_and_completes_its_requests() {
         response.starts_with("HTTP/1.1 204") && response.contains("connection: close"),
         "{response}"
     );
-    in_time(old.task).await.unwrap();
+    with_timeout(old.task).await.unwrap();
 }

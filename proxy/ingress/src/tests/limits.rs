@@ -2,13 +2,13 @@
 
 use super::*;
 
-const IMPATIENT: Limits = Limits { client_timeout: Duration::from_secs(3), ..LIMITS };
-const ENDLESS: &str = "HTTP/1.1 200 OK\r\nContent-Length: 1000000000\r\n\r\nstart";
+const SHORT_TIMEOUT_LIMITS: Limits = Limits { client_timeout: Duration::from_secs(3), ..LIMITS };
+const ENDLESS_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 1000000000\r\n\r\nstart";
 
 /// Writes until the peer closes the connection.
 async fn fill(stream: &mut TcpStream) {
     let chunk = vec![0; 64 << 10];
-    in_time(async { while stream.write_all(&chunk).await.is_ok() {} }).await;
+    with_timeout(async { while stream.write_all(&chunk).await.is_ok() {} }).await;
 }
 
 #[tokio::test]
@@ -35,19 +35,17 @@ async fn malformed_and_oversized_requests_are_rejected() {
 #[tokio::test]
 async fn slow_clients_are_disconnected_but_clients_of_slow_backends_are_not() {
     let (backend, address) = listen().await;
-    let proxy = Proxy::with_limits(IMPATIENT, forward_all(), &[address]).await;
+    let proxy = Proxy::with_limits(SHORT_TIMEOUT_LIMITS, forward_all(), &[address]).await;
     let waiting = proxy.open(&request("GET a /", "")).await;
     let mut slow_backend = respond(&backend, "").await;
     let _http1 = proxy.open(&request("GET a /", "")).await;
-    let mut to_http1 = respond(&backend, ENDLESS).await;
+    let mut to_http1 = respond(&backend, ENDLESS_RESPONSE).await;
     let (_http2, mut to_http2) = tokio::join!(
         Box::pin(protocols::call(proxy.open("").await, "/")),
-        respond(&backend, ENDLESS)
+        respond(&backend, ENDLESS_RESPONSE)
     );
-    let (idle, _) = (
-        proxy.open("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await,
-        respond(&backend, "HTTP/1.0 204 OK\r\n\r\n").await,
-    );
+    let idle = proxy.open("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
+    drop(respond(&backend, "HTTP/1.0 204 OK\r\n\r\n").await);
     tokio::join!(
         fill(&mut to_http1),
         fill(&mut to_http2),
@@ -66,7 +64,7 @@ async fn slow_backends_time_out() {
     for setting in ["read_timeout_ms", "request_timeout_ms"] {
         let (backend, address) = listen().await;
         let proxy = Proxy::new(json!([forward("/", json!({ setting: 1000 }))]), &[address]).await;
-        tokio::join!(proxy.check("GET a /", "", "start"), respond(&backend, ENDLESS));
+        tokio::join!(proxy.check("GET a /", "", "start"), respond(&backend, ENDLESS_RESPONSE));
         tokio::join!(
             proxy.check("GET a /", "", "HTTP/1.1 504"),
             proxy.check("POST a /", "Content-Length: 1\n\nx", "HTTP/1.1 504")
@@ -98,9 +96,9 @@ async fn stalled_tunnels_handshakes_and_uploads_time_out() {
 
 #[tokio::test]
 async fn connections_beyond_the_limit_are_closed() {
-    let proxy = Proxy::with_limits(Limits { connections: 1, ..LIMITS }, json!([]), &[]).await;
+    let proxy = Proxy::with_limits(Limits { connections_max: 1, ..LIMITS }, json!([]), &[]).await;
     let first = proxy.open("").await;
     assert_eq!(proxy.check("GET a /", "", "").await, "");
     drop(first);
-    in_time(async { while proxy.check("GET a /", "", "").await.is_empty() {} }).await;
+    with_timeout(async { while proxy.check("GET a /", "", "").await.is_empty() {} }).await;
 }

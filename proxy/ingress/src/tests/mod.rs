@@ -45,7 +45,7 @@ impl Proxy {
         let path = directory.path().join("control");
         let task = tokio::spawn(server::run(UnixListener::bind(&path).unwrap(), "test", limits));
         let mut control = UnixStream::connect(path).await.unwrap();
-        control::greeting(&mut control).await.unwrap();
+        control::receive_greeting(&mut control).await.unwrap();
         Self { control, sockets, task, directory }
     }
 
@@ -99,37 +99,37 @@ impl Proxy {
 /// `line` is `METHOD HOST PATH`. `rest` holds further header lines, and optionally a blank line and
 /// a body.
 fn request(line: &str, rest: &str) -> String {
-    let words = line.split(' ').collect::<Vec<_>>();
+    let fields = line.split(' ').collect::<Vec<_>>();
     let end = if rest.contains("\n\n") { "" } else { "\n" };
     format!(
         "{} {} HTTP/1.1\nHost: {}\nConnection: close\n{rest}{end}",
-        words[0], words[2], words[1]
+        fields[0], fields[2], fields[1]
     )
     .replace('\n', "\r\n")
 }
 
-async fn in_time<T>(future: impl Future<Output = T>) -> T {
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(40), future).await.unwrap()
 }
 
 /// Reads until the peer closes or resets the connection.
 async fn read_all(mut stream: impl Stream) -> String {
     let mut bytes = Vec::new();
-    drop(in_time(stream.read_to_end(&mut bytes)).await);
+    drop(with_timeout(stream.read_to_end(&mut bytes)).await);
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
 async fn read_head(stream: &mut TcpStream) -> String {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
-        head.push(in_time(stream.read_u8()).await.unwrap().into());
+        head.push(with_timeout(stream.read_u8()).await.unwrap().into());
     }
     head
 }
 
 /// Acts as a backend: accepts a connection, reads a request's headers and sends `response`.
 async fn respond(backend: &TcpListener, response: &str) -> TcpStream {
-    let mut stream = in_time(backend.accept()).await.unwrap().0;
+    let mut stream = with_timeout(backend.accept()).await.unwrap().0;
     read_head(&mut stream).await;
     stream.write_all(response.as_bytes()).await.unwrap();
     stream
@@ -169,7 +169,7 @@ fn forward_all() -> Value {
     json!([forward("/", json!({}))])
 }
 
-fn with(mut route: Value, field: &str, value: Value) -> Value {
+fn with_field(mut route: Value, field: &str, value: Value) -> Value {
     route[field] = value;
     route
 }

@@ -9,11 +9,14 @@ use tokio_tungstenite::tungstenite::Message;
 
 use super::*;
 
-type Item = Result<Frame<Bytes>, Infallible>;
+type FrameResult = Result<Frame<Bytes>, Infallible>;
 
 /// Starts a gRPC call. Returns the sender of its body, and the response.
-pub async fn call(stream: impl Stream, path: &str) -> (mpsc::Sender<Item>, Response<Incoming>) {
-    let (frames, body) = mpsc::channel::<Item>(4);
+pub async fn call(
+    stream: impl Stream,
+    path: &str,
+) -> (mpsc::Sender<FrameResult>, Response<Incoming>) {
+    let (frames, body) = mpsc::channel::<FrameResult>(4);
     let request = Request::post(format!("http://a{path}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers");
@@ -21,7 +24,7 @@ pub async fn call(stream: impl Stream, path: &str) -> (mpsc::Sender<Item>, Respo
         http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.unwrap();
     let response = sender.send_request(request.body(StreamBody::new(body)).unwrap());
     tokio::spawn(connection);
-    (frames, in_time(response).await.unwrap())
+    (frames, with_timeout(response).await.unwrap())
 }
 
 #[tokio::test]
@@ -36,7 +39,8 @@ async fn every_client_protocol_reaches_every_backend_protocol() {
         let route = forward("/", json!({ "protocol": protocol }));
         let endpoints = [echo(protocol.ends_with("Tls")).await];
         let mut proxy =
-            Proxy::new(json!([route, with(route.clone(), "port", json!(443))]), &endpoints).await;
+            Proxy::new(json!([route, with_field(route.clone(), "port", json!(443))]), &endpoints)
+                .await;
         proxy
             .apply(shard("tls", json!({ "certificates": [certificate(Host::Any)] }), &endpoints))
             .await;
@@ -69,13 +73,16 @@ async fn grpc_streams_both_ways_with_trailers_and_status_codes() {
     proxy.apply(shard("none", Value::Null, &[])).await;
     for message in ["one", "two"] {
         frames.send(Ok(Frame::data(message.into()))).await.unwrap();
-        assert_eq!(in_time(response.frame()).await.unwrap().unwrap().into_data().unwrap(), message);
+        assert_eq!(
+            with_timeout(response.frame()).await.unwrap().unwrap().into_data().unwrap(),
+            message
+        );
     }
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", "0".parse().unwrap());
     frames.send(Ok(Frame::trailers(trailers.clone()))).await.unwrap();
     assert_eq!(
-        in_time(response.frame()).await.unwrap().unwrap().into_trailers().unwrap(),
+        with_timeout(response.frame()).await.unwrap().unwrap().into_trailers().unwrap(),
         trailers
     );
     for (path, code) in [("/echo/Chat", "14"), ("/other/Chat", "12")] {
@@ -92,12 +99,12 @@ async fn websocket_is_relayed_and_outlives_its_route() {
     });
     let connect = Box::pin(tokio_tungstenite::client_async("ws://a/", proxy.open("").await));
     let (mut server, (mut client, _)) =
-        in_time(futures::future::try_join(accept, connect)).await.unwrap();
+        with_timeout(futures::future::try_join(accept, connect)).await.unwrap();
     proxy.apply(shard("main", Value::Null, &[])).await;
     client.send(Message::text("ping")).await.unwrap();
-    assert_eq!(in_time(server.next()).await.unwrap().unwrap(), Message::text("ping"));
+    assert_eq!(with_timeout(server.next()).await.unwrap().unwrap(), Message::text("ping"));
     server.send(Message::text("pong")).await.unwrap();
-    assert_eq!(in_time(client.next()).await.unwrap().unwrap(), Message::text("pong"));
+    assert_eq!(with_timeout(client.next()).await.unwrap().unwrap(), Message::text("pong"));
 }
 
 #[tokio::test]

@@ -3,23 +3,23 @@
 use super::*;
 
 fn status(code: u16, route: Value) -> Value {
-    with(with(route, "port", json!(80)), "action", json!({ "Respond": code }))
+    with_field(with_field(route, "port", json!(80)), "action", json!({ "Respond": code }))
 }
 
 #[tokio::test]
 async fn most_specific_route_wins() {
-    let of_host =
+    let for_host =
         |code, path: Value| status(code, json!({ "host": { "Exact": "a.test" }, "path": path }));
     let routes = json!([
         status(210, json!({ "path": { "Prefix": "/any" } })),
         status(211, json!({ "host": { "Subdomains": "test" } })),
         status(212, json!({ "host": { "OneLabel": "b.test" } })),
-        of_host(213, json!({ "Prefix": "/p" })),
-        of_host(214, json!({ "Exact": "/p" })),
-        of_host(215, json!({ "Regex": { "pattern": "(?i)^/p/x[0-9]", "length": 9 } })),
-        with(of_host(216, json!({ "Prefix": "/p" })), "method", json!("PUT")),
-        with(of_host(217, json!({ "Prefix": "/p" })), "headers", json!([["version", "2"]])),
-        with(of_host(218, json!({ "Prefix": "/p" })), "query", json!([["q", "a b"]])),
+        for_host(213, json!({ "Prefix": "/p" })),
+        for_host(214, json!({ "Exact": "/p" })),
+        for_host(215, json!({ "Regex": { "pattern": "(?i)^/p/x[0-9]", "length": 9 } })),
+        with_field(for_host(216, json!({ "Prefix": "/p" })), "method", json!("PUT")),
+        with_field(for_host(217, json!({ "Prefix": "/p" })), "headers", json!([["version", "2"]])),
+        with_field(for_host(218, json!({ "Prefix": "/p" })), "query", json!([["q", "a b"]])),
         { "port": 443, "action": { "Respond": 219 } },
     ]);
     let proxy = Proxy::new(routes, &[]).await;
@@ -66,10 +66,14 @@ async fn older_shard_wins_until_it_is_removed() {
 
 #[tokio::test]
 async fn allowlist_covers_every_spelling_of_a_path() {
-    let only =
-        |prefix, cidr: &str| with(forward(prefix, json!({})), "allowed_sources", json!([cidr]));
-    let routes =
-        json!([only("/", "127.0.0.0/8"), only("/admin", "192.0.2.0/24"), only("/typo", "all")]);
+    let allow_only = |prefix, cidr: &str| {
+        with_field(forward(prefix, json!({})), "allowed_sources", json!([cidr]))
+    };
+    let routes = json!([
+        allow_only("/", "127.0.0.0/8"),
+        allow_only("/admin", "192.0.2.0/24"),
+        allow_only("/typo", "all")
+    ]);
     let proxy = Proxy::new(routes, &[echo(false).await]).await;
     proxy.check("GET a /a%2Fb//c%20", "", "got: /a%2Fb//c%20 ").await;
     for path in ["/admin", "//admin", "/%61dmin", "/admin%2fx", "/typo"] {
@@ -94,7 +98,7 @@ async fn paths_are_rewritten_and_redirected() {
         forward("/full", json!({ "path": { "Full": "/new" }, "host": "inner" })),
         forward("/strip", json!({ "path": { "Prefix": "" } })),
         forward("/", json!({ "path": { "Prefix": "/v1" } })),
-        with(forward("/", json!({ "path": { "Template": "/files/${1}" } })), "path", regex),
+        with_field(forward("/", json!({ "path": { "Template": "/files/${1}" } })), "path", regex),
         redirect("/tls", json!({ "status": 308, "scheme": "https" })),
         redirect("/old", json!({ "status": 302, "host": "b", "path": { "Prefix": "/new" } })),
         redirect("/port", json!({ "status": 301, "port": 80 })),
@@ -122,8 +126,8 @@ async fn paths_are_rewritten_and_redirected() {
 async fn headers_are_filtered_in_both_directions() {
     let changes =
         json!({ "remove": ["gone", "backend"], "set": [["set", "new"]], "add": [["add", "2"]] });
-    let route = with(
-        with(forward("/", json!({})), "request_headers", changes.clone()),
+    let route = with_field(
+        with_field(forward("/", json!({})), "request_headers", changes.clone()),
         "response_headers",
         changes,
     );

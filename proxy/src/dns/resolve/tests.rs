@@ -11,23 +11,27 @@ use super::*;
 use crate::{dns::settings::tests::parse, index::tests::index};
 
 /// Starts an upstream server that counts queries and returns one A record if recursion is desired.
-async fn elsewhere() -> (SocketAddr, Arc<Mutex<usize>>) {
+async fn start_upstream() -> (SocketAddr, Arc<Mutex<usize>>) {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
     let count = Arc::new(Mutex::new(0));
-    let counted = Arc::clone(&count);
+    let server_count = Arc::clone(&count);
     tokio::spawn(async move {
         let mut bytes = [0; 512];
         while let Ok((length, from)) = socket.recv_from(&mut bytes).await {
-            *counted.lock() += 1;
+            *server_count.lock() += 1;
             let query = Message::from_vec(&bytes[..length]).unwrap();
             let name = query.queries[0].name().clone();
-            let is_wanted = query.metadata.recursion_desired;
-            let mut answer = query.into_response();
-            if is_wanted {
-                answer.add_answer(WireRecord::from_rdata(name, 60, RData::A(A::new(192, 0, 2, 1))));
+            let is_recursive = query.metadata.recursion_desired;
+            let mut response = query.into_response();
+            if is_recursive {
+                response.add_answer(WireRecord::from_rdata(
+                    name,
+                    60,
+                    RData::A(A::new(192, 0, 2, 1)),
+                ));
             }
-            socket.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
+            socket.send_to(&response.to_vec().unwrap(), from).await.unwrap();
         }
     });
     (address, count)
@@ -69,44 +73,49 @@ fn resolver(upstream: Vec<SocketAddr>) -> Resolver {
     }
 }
 
-async fn ask(resolver: &Resolver, name: &str, kind: RecordType) -> Reply {
+async fn resolve(resolver: &Resolver, name: &str, record_type: RecordType) -> Reply {
     let mut query = Message::query();
     query.metadata.recursion_desired = true;
-    ask_like(resolver, name, kind, query).await
+    resolve_with(resolver, name, record_type, query).await
 }
 
-async fn ask_like(resolver: &Resolver, name: &str, kind: RecordType, mut query: Message) -> Reply {
+async fn resolve_with(
+    resolver: &Resolver,
+    name: &str,
+    record_type: RecordType,
+    mut query: Message,
+) -> Reply {
     let name = fqdn(name).unwrap();
-    query.add_query(Query::query(name.clone(), kind));
-    resolver.reply(&name, kind, &query.to_vec().unwrap()).await
+    query.add_query(Query::query(name.clone(), record_type));
+    resolver.reply(&name, record_type, &query.to_vec().unwrap()).await
 }
 
-fn texts(records: &[WireRecord]) -> Vec<String> {
+fn format_records(records: &[WireRecord]) -> Vec<String> {
     records.iter().map(|record| format!("{} {}", record.name, record.data)).collect()
 }
 
 #[tokio::test]
 async fn external_name_services_resolve_through_their_cname() {
-    let (upstream, count) = elsewhere().await;
+    let (upstream, count) = start_upstream().await;
     let resolver = resolver(vec![upstream]);
-    let inside = ask(&resolver, "inside.n.svc.cluster.local", RecordType::A).await;
+    let inside = resolve(&resolver, "inside.n.svc.cluster.local", RecordType::A).await;
     assert_eq!(
-        texts(&inside.answers),
+        format_records(&inside.answers),
         [
             "inside.n.svc.cluster.local. web.n.svc.cluster.local.",
             "web.n.svc.cluster.local. 10.96.0.7"
         ]
     );
-    let outside = ask(&resolver, "outside.n.svc.cluster.local", RecordType::A).await;
+    let outside = resolve(&resolver, "outside.n.svc.cluster.local", RecordType::A).await;
     assert_eq!(
-        texts(&outside.answers),
+        format_records(&outside.answers),
         ["outside.n.svc.cluster.local. example.org.", "example.org. 192.0.2.1"]
     );
-    ask(&resolver, "EXAMPLE.org", RecordType::A).await;
+    resolve(&resolver, "EXAMPLE.org", RecordType::A).await;
     assert_eq!(*count.lock(), 1, "the second query is served from the cache");
-    let round = ask(&resolver, "round.n.svc.cluster.local", RecordType::A).await;
-    assert!(round.answers.len() <= 1 + CHASE_MAX);
-    let alias = ask(&resolver, "outside.n.svc.cluster.local", RecordType::CNAME).await;
+    let cycle = resolve(&resolver, "round.n.svc.cluster.local", RecordType::A).await;
+    assert!(cycle.answers.len() <= 1 + CNAME_CHAIN_MAX);
+    let alias = resolve(&resolver, "outside.n.svc.cluster.local", RecordType::CNAME).await;
     assert_eq!(alias.answers.len(), 1);
 }
 
@@ -114,25 +123,27 @@ async fn external_name_services_resolve_through_their_cname() {
 async fn cname_response_has_the_response_code_of_its_target() {
     let resolver = resolver(Vec::new());
     for (name, code) in [("inside", ResponseCode::NoError), ("outside", ResponseCode::ServFail)] {
-        let reply = ask(&resolver, &format!("{name}.n.svc.cluster.local"), RecordType::A).await;
+        let reply = resolve(&resolver, &format!("{name}.n.svc.cluster.local"), RecordType::A).await;
         assert_eq!(reply.code, code, "{name}");
-        let alias = ask(&resolver, &format!("{name}.n.svc.cluster.local"), RecordType::CNAME).await;
+        let alias =
+            resolve(&resolver, &format!("{name}.n.svc.cluster.local"), RecordType::CNAME).await;
         assert_eq!((alias.code, alias.answers.len()), (ResponseCode::NoError, 1));
     }
 }
 
 #[tokio::test]
 async fn response_to_non_recursive_query_is_not_cached() {
-    let (upstream, _) = elsewhere().await;
+    let (upstream, _) = start_upstream().await;
     let resolver = resolver(vec![upstream]);
-    let odd = ask_like(&resolver, "example.org", RecordType::A, Message::query()).await;
-    assert_eq!((odd.code, odd.answers.len()), (ResponseCode::NoError, 0));
-    assert_eq!(ask(&resolver, "example.org", RecordType::A).await.answers.len(), 1);
+    let non_recursive =
+        resolve_with(&resolver, "example.org", RecordType::A, Message::query()).await;
+    assert_eq!((non_recursive.code, non_recursive.answers.len()), (ResponseCode::NoError, 0));
+    assert_eq!(resolve(&resolver, "example.org", RecordType::A).await.answers.len(), 1);
 }
 
 #[tokio::test]
 async fn queries_with_edns_cookies_share_the_cache() {
-    let (upstream, count) = elsewhere().await;
+    let (upstream, count) = start_upstream().await;
     let resolver = resolver(vec![upstream]);
     for cookie in 0..2 {
         let mut query = Message::query();
@@ -140,7 +151,10 @@ async fn queries_with_edns_cookies_share_the_cache() {
         query.metadata.recursion_desired = true;
         edns.options_mut().insert(EdnsOption::Unknown(10, vec![cookie; 8]));
         query.set_edns(edns);
-        assert_eq!(ask_like(&resolver, "example.org", RecordType::A, query).await.answers.len(), 1);
+        assert_eq!(
+            resolve_with(&resolver, "example.org", RecordType::A, query).await.answers.len(),
+            1
+        );
     }
     assert_eq!(*count.lock(), 1);
 }
@@ -148,11 +162,11 @@ async fn queries_with_edns_cookies_share_the_cache() {
 #[tokio::test]
 async fn unknown_name_returns_servfail_until_the_index_is_synced() {
     let resolver = Resolver { index: Arc::default(), ..resolver(Vec::new()) };
-    let early = ask(&resolver, "web.n.svc.cluster.local", RecordType::A).await;
+    let early = resolve(&resolver, "web.n.svc.cluster.local", RecordType::A).await;
     assert_eq!((early.code, early.authorities.len()), (ResponseCode::ServFail, 0));
     resolver.index.write().set_complete();
     assert_eq!(
-        ask(&resolver, "web.n.svc.cluster.local", RecordType::A).await.code,
+        resolve(&resolver, "web.n.svc.cluster.local", RecordType::A).await.code,
         ResponseCode::NXDomain
     );
 }
@@ -160,17 +174,17 @@ async fn unknown_name_returns_servfail_until_the_index_is_synced() {
 #[tokio::test]
 async fn srv_response_has_target_addresses_as_additional_records() {
     let resolver = resolver(Vec::new());
-    let reply = ask(&resolver, "_http._tcp.web.n.svc.cluster.local", RecordType::SRV).await;
-    assert_eq!(texts(&reply.additionals), ["web.n.svc.cluster.local. 10.96.0.7"]);
-    let reply = ask(&resolver, "_http._tcp.db.n.svc.cluster.local", RecordType::SRV).await;
+    let reply = resolve(&resolver, "_http._tcp.web.n.svc.cluster.local", RecordType::SRV).await;
+    assert_eq!(format_records(&reply.additionals), ["web.n.svc.cluster.local. 10.96.0.7"]);
+    let reply = resolve(&resolver, "_http._tcp.db.n.svc.cluster.local", RecordType::SRV).await;
     let endpoints =
         [2, 3].map(|last| format!("10-244-0-{last}.db.n.svc.cluster.local. 10.244.0.{last}"));
-    assert_eq!((reply.answers.len(), texts(&reply.additionals)), (2, endpoints.to_vec()));
-    let none = ask(&resolver, "nothing.n.svc.cluster.local", RecordType::A).await;
-    assert_eq!((none.code, none.authorities.len()), (ResponseCode::NXDomain, 1));
-    let empty = ask(&resolver, "web.n.svc.cluster.local", RecordType::AAAA).await;
-    assert_eq!((empty.code, empty.authorities.len()), (ResponseCode::NoError, 1));
-    let unreachable = ask(&resolver, "example.org", RecordType::A).await;
+    assert_eq!((reply.answers.len(), format_records(&reply.additionals)), (2, endpoints.to_vec()));
+    let nxdomain = resolve(&resolver, "nothing.n.svc.cluster.local", RecordType::A).await;
+    assert_eq!((nxdomain.code, nxdomain.authorities.len()), (ResponseCode::NXDomain, 1));
+    let nodata = resolve(&resolver, "web.n.svc.cluster.local", RecordType::AAAA).await;
+    assert_eq!((nodata.code, nodata.authorities.len()), (ResponseCode::NoError, 1));
+    let unreachable = resolve(&resolver, "example.org", RecordType::A).await;
     assert_eq!(unreachable.code, ResponseCode::ServFail);
 }
 
@@ -180,7 +194,8 @@ async fn address_records_are_shuffled_and_follow_cnames() {
     for (name, names) in [("db", 0), ("alias", 1)] {
         let mut first = BTreeSet::new();
         for _ in 0..64 {
-            let reply = ask(&resolver, &format!("{name}.n.svc.cluster.local"), RecordType::A).await;
+            let reply =
+                resolve(&resolver, &format!("{name}.n.svc.cluster.local"), RecordType::A).await;
             assert_eq!(reply.answers.len(), names + 2);
             first.insert(reply.answers[names].data.to_string());
         }
@@ -190,17 +205,22 @@ async fn address_records_are_shuffled_and_follow_cnames() {
 
 #[tokio::test]
 async fn longest_stub_domain_wins_and_reconfiguration_clears_the_cache() {
-    let servers = [elsewhere().await, elsewhere().await, elsewhere().await, elsewhere().await];
+    let servers = [
+        start_upstream().await,
+        start_upstream().await,
+        start_upstream().await,
+        start_upstream().await,
+    ];
     let [node, upstream, corp, lab] = servers.each_ref().map(|(address, _)| *address);
     let resolver = resolver(vec![node]);
-    let receiver_of = async |name: &str| {
-        ask(&resolver, name, RecordType::A).await;
+    let server_queried_for = async |name: &str| {
+        resolve(&resolver, name, RecordType::A).await;
         servers
             .iter()
             .find(|(_, count)| std::mem::take(&mut *count.lock()) > 0)
             .map(|(address, _)| *address)
     };
-    assert_eq!(receiver_of("a.corp.example").await, Some(node));
+    assert_eq!(server_queried_for("a.corp.example").await, Some(node));
     let stub_domains =
         json!({"corp.example": [corp], "lab.corp.example": [lab], "local": [lab]}).to_string();
     let settings = parse(&[
@@ -216,10 +236,10 @@ async fn longest_stub_domain_wins_and_reconfiguration_clears_the_cache() {
         ("outside.n.svc.cluster.local", Some(upstream)),
         ("web.n.svc.cluster.local", None),
     ] {
-        assert_eq!(receiver_of(name).await, expected, "{name}");
+        assert_eq!(server_queried_for(name).await, expected, "{name}");
     }
     resolver.router.configure(parse(&[]).unwrap());
-    assert_eq!(receiver_of("a.corp.example").await, Some(node));
+    assert_eq!(server_queried_for("a.corp.example").await, Some(node));
 }
 
 #[tokio::test]
@@ -231,7 +251,7 @@ async fn static_hosts_have_forward_and_reverse_records() {
                  fd00::7 db\r\n\
                  10.96.0.7 example.org";
     resolver.router.configure(parse(&[("hosts", hosts)]).unwrap());
-    for (name, kind, expected) in [
+    for (name, record_type, expected) in [
         ("db.example", RecordType::A, "192.0.2.7"),
         ("db.example", RecordType::AAAA, ""),
         ("db", RecordType::AAAA, "fd00::7"),
@@ -239,7 +259,7 @@ async fn static_hosts_have_forward_and_reverse_records() {
         ("7.0.96.10.in-addr.arpa", RecordType::PTR, "web.n.svc.cluster.local."),
         ("outside.n.svc.cluster.local", RecordType::A, "example.org. 10.96.0.7"),
     ] {
-        let reply = ask(&resolver, name, kind).await;
+        let reply = resolve(&resolver, name, record_type).await;
         let data: Vec<String> =
             reply.answers.iter().map(|record| record.data.to_string()).collect();
         assert_eq!(
@@ -263,7 +283,7 @@ async fn a_cache_hit_does_not_extend_the_lifetime_of_the_response() {
     ));
     let stored_at = Instant::now();
     routes.cache.lock().put(key.clone(), &response, stored_at);
-    assert_eq!(ask(&resolver, "example.org", RecordType::A).await.answers.len(), 1);
+    assert_eq!(resolve(&resolver, "example.org", RecordType::A).await.answers.len(), 1);
     assert!(
         routes.cache.lock().get(&key, stored_at + std::time::Duration::from_secs(30)).is_none()
     );

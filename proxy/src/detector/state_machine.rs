@@ -15,34 +15,34 @@ use std::{
     time::Duration,
 };
 
+use kontiki_backoff::Exponential;
 use rand::{SeedableRng, rngs::SmallRng};
 
 use super::{Verdicts, ring::Ring};
 
-/// The interval between calls to [`Detector::tick`]. The integer `*_PERIOD` constants are measured
-/// in ticks.
-pub const TICK: Duration = Duration::from_millis(100);
-const MONITOR_PERIOD: u64 = 2;
+/// The interval between calls to [`Detector::tick`].
+pub const TICK_INTERVAL: Duration = Duration::from_millis(100);
+const MONITOR_PERIOD_TICKS: u64 = 2;
 /// Probe period for peers that are unreachable or have never responded, and for the sweep over all
 /// peers.
-const SLOW_PERIOD: u64 = 5;
-const FULL_SIZE_PERIOD: u64 = 10;
+const SLOW_PERIOD_TICKS: u64 = 5;
+const FULL_SIZE_PERIOD_TICKS: u64 = 10;
 
 /// Number of responsive successors that a node monitors. `MONITORED_MAX` is the limit including
 /// unresponsive successors.
-const MONITORED: usize = 4;
+const MONITORED_RESPONSIVE: usize = 4;
 const MONITORED_MAX: usize = 16;
-/// Consecutive missed probes after which a peer is reported by gossip. After `VERDICT_MISSES`, the
-/// peer is declared unreachable.
+/// Consecutive missed probes after which a peer is reported by gossip. After `UNREACHABLE_MISSES`,
+/// the peer is declared unreachable.
 const REPORT_MISSES: u32 = 4;
-const VERDICT_MISSES: u32 = 8;
+const UNREACHABLE_MISSES: u32 = 8;
 /// Number of consecutive lost full-size probes after which the path to a peer is considered failed.
-const PATH_MISSES: u32 = 8;
+const PATH_FAILURE_MISSES: u32 = 8;
 
-/// Maximum number of unmonitored peers probed per tick. `FIRST_PROBES_MAX` limits the unverified
-/// peers probed per sweep step.
+/// Maximum number of unmonitored peers probed per tick. `UNVERIFIED_PROBES_MAX` limits the
+/// unverified peers probed per sweep step.
 const PROBES_MAX: usize = 64;
-const FIRST_PROBES_MAX: usize = 25;
+const UNVERIFIED_PROBES_MAX: usize = 25;
 /// The number of nodes that receive a report or a request for an indirect probe.
 const FANOUT: usize = 6;
 const HOPS_MAX: u8 = 12;
@@ -54,17 +54,15 @@ const INDIRECT_TTL: Duration = Duration::from_secs(5);
 
 /// A gap between two ticks that exceeds this duration means that this node is overloaded or was
 /// paused.
-const LATE: Duration = Duration::from_millis(400);
-const LATE_TTL: Duration = Duration::from_secs(2);
-/// Initial hold-down time: how long an unreachable peer must keep responding before it receives
-/// traffic again. The time doubles, up to `HOLD_MAX`, each time the peer fails within [`FLAP_TTL`]
-/// of a recovery.
-const HOLD_MIN: Duration = Duration::from_secs(2);
-const HOLD_MAX: Duration = Duration::from_secs(16);
+const TICK_GAP_MAX: Duration = Duration::from_millis(400);
+const OVERLOAD_TTL: Duration = Duration::from_secs(2);
+/// The hold-down time: how long an unreachable peer must keep responding before it receives traffic
+/// again. The time doubles each time the peer fails within [`FLAP_TTL`] of a recovery.
+const HOLD_DOWN: Exponential = Exponential::new(Duration::from_secs(2), Duration::from_secs(16));
 const FLAP_TTL: Duration = Duration::from_secs(30);
 /// Upper limit on the reported time that a peer has been unresponsive. The time is rounded down to
 /// a power of two, because each change causes an API write.
-const SILENCE_SECONDS_MAX: u64 = 64;
+const UNRESPONSIVE_SECONDS_MAX: u64 = 64;
 
 /// A message between nodes. An outgoing probe is an ICMP echo request; an incoming probe is the
 /// echo reply from the peer's kernel.
@@ -76,10 +74,11 @@ pub enum Packet {
     Report(Ipv4Addr, u8),
     /// Requests an indirect probe of the given node. When sent to that node itself, it acts as a
     /// UDP probe, which still succeeds if a firewall starts dropping ICMP.
-    Check(Ipv4Addr),
-    /// The response to a successful `Check`.
-    Reached(Ipv4Addr),
-    /// A node's response to a `Check` of itself when it has booted but is not running its pods yet.
+    IndirectProbe(Ipv4Addr),
+    /// The response to a successful `IndirectProbe`.
+    IndirectAck(Ipv4Addr),
+    /// A node's response to an `IndirectProbe` of itself when it has booted but is not running its
+    /// pods yet.
     Booting,
 }
 
@@ -89,46 +88,49 @@ pub enum Packet {
 struct Peer {
     /// Whether the peer is suspected to be down. A suspected peer is probed until it responds.
     is_suspected: bool,
-    is_awaited: bool,
+    is_probe_pending: bool,
     misses: u32,
     full_size_misses: u32,
     probed_at: Duration,
-    silent_since: Duration,
+    unresponsive_since: Duration,
     is_unreachable: bool,
     responsive_since: Option<Duration>,
-    hold: Duration,
+    /// Consecutive failures that followed a recovery within [`FLAP_TTL`].
+    flaps: u32,
     flaps_until: Duration,
     reported_until: Duration,
     reached_indirectly_until: Duration,
-    /// The nodes that sent a `Check` for this peer and are waiting for the result.
+    /// The nodes that sent an `IndirectProbe` for this peer and are waiting for the result.
     requesters: BTreeSet<Ipv4Addr>,
 }
 
 impl Peer {
     fn declare_unreachable(&mut self, now: Duration) {
-        self.hold = if now < self.flaps_until { HOLD_MAX.min(2 * self.hold) } else { HOLD_MIN };
+        self.flaps = if now < self.flaps_until { self.flaps.saturating_add(1) } else { 0 };
         self.is_unreachable = true;
     }
 
     fn is_down(&self) -> bool {
-        self.is_unreachable && self.misses >= VERDICT_MISSES
+        self.is_unreachable && self.misses >= UNREACHABLE_MISSES
     }
 }
 
 pub struct Detector {
-    own: Ipv4Addr,
+    self_address: Ipv4Addr,
     ring: Ring,
     /// The peers that have never responded.
     unverified: BTreeSet<Ipv4Addr>,
     peers: BTreeMap<Ipv4Addr, Peer>,
     monitored: Vec<Ipv4Addr>,
-    /// The current positions of the sweep over all peers and of the sweep over unverified peers.
-    cursors: [Ipv4Addr; 2],
-    own_misses: u32,
+    /// The position of the sweep over all peers.
+    sweep_cursor: Ipv4Addr,
+    /// The position of the sweep over unverified peers.
+    unverified_cursor: Ipv4Addr,
+    self_probe_misses: u32,
     ticks: u64,
     now: Duration,
-    late_until: Duration,
-    random: SmallRng,
+    overloaded_until: Duration,
+    rng: SmallRng,
     /// See [`Packet::Booting`].
     pub is_booting: bool,
     /// The packets to send, with their destinations.
@@ -138,20 +140,26 @@ pub struct Detector {
 impl Detector {
     /// Creates a detector from the previous process's state: `verified` holds the peers that had
     /// responded, and `unreachable` holds the peers that were declared unreachable.
-    pub fn new(own: Ipv4Addr, verified: Ring, unreachable: &BTreeSet<Ipv4Addr>, seed: u64) -> Self {
-        let down = || Peer { is_unreachable: true, hold: HOLD_MIN, ..Peer::default() };
+    pub fn new(
+        self_address: Ipv4Addr,
+        verified: Ring,
+        unreachable: &BTreeSet<Ipv4Addr>,
+        seed: u64,
+    ) -> Self {
+        let down = || Peer { is_unreachable: true, ..Peer::default() };
         Self {
-            own,
+            self_address,
             ring: verified,
             unverified: BTreeSet::new(),
             peers: unreachable.iter().map(|address| (*address, down())).collect(),
             monitored: Vec::new(),
-            cursors: [own; 2],
-            own_misses: 0,
+            sweep_cursor: self_address,
+            unverified_cursor: self_address,
+            self_probe_misses: 0,
             ticks: 0,
             now: Duration::ZERO,
-            late_until: Duration::ZERO,
-            random: SmallRng::seed_from_u64(seed),
+            overloaded_until: Duration::ZERO,
+            rng: SmallRng::seed_from_u64(seed),
             is_booting: false,
             outbox: Vec::new(),
         }
@@ -159,7 +167,7 @@ impl Detector {
 
     pub fn set_members(&mut self, ring: Ring) {
         self.unverified = ring
-            .after(self.own)
+            .after(self.self_address)
             .filter(|peer| self.unverified.contains(peer) || !self.ring.contains(*peer))
             .collect();
         self.peers.retain(|peer, _| ring.contains(*peer));
@@ -168,20 +176,20 @@ impl Detector {
 
     /// Returns the peers that have responded at least once.
     pub fn verified(&self) -> impl Iterator<Item = Ipv4Addr> {
-        self.ring.after(self.own).filter(|peer| !self.unverified.contains(peer))
+        self.ring.after(self.self_address).filter(|peer| !self.unverified.contains(peer))
     }
 
     /// Advances the detector by one tick. The caller must first deliver all received packets. `now`
     /// is monotonic and starts at zero.
     pub fn tick(&mut self, now: Duration) {
-        let is_late = now > std::mem::replace(&mut self.now, now) + LATE;
+        let is_late = now > std::mem::replace(&mut self.now, now) + TICK_GAP_MAX;
         if is_late {
-            self.late_until = now + LATE_TTL;
+            self.overloaded_until = now + OVERLOAD_TTL;
         } else {
             self.count_misses();
         }
         self.select_monitored();
-        if self.ticks.is_multiple_of(SLOW_PERIOD) {
+        if self.ticks.is_multiple_of(SLOW_PERIOD_TICKS) {
             self.sweep();
         }
         self.send_probes();
@@ -190,26 +198,28 @@ impl Detector {
 
     pub fn receive(&mut self, sender: Ipv4Addr, packet: Packet) {
         match packet {
-            Packet::Probe if sender == self.own => self.own_misses = 0,
+            Packet::Probe if sender == self.self_address => self.self_probe_misses = 0,
             _ if !self.ring.contains(sender) => {}
             Packet::Probe | Packet::FullSizeProbe => {
                 self.unverified.remove(&sender);
                 self.record_response(sender, packet);
             }
             Packet::Booting => self.record_response(sender, packet),
-            Packet::Reached(subject) if subject == sender => self.record_response(sender, packet),
-            Packet::Reached(subject) => {
+            Packet::IndirectAck(subject) if subject == sender => {
+                self.record_response(sender, packet)
+            }
+            Packet::IndirectAck(subject) => {
                 self.peers
                     .entry(subject)
                     .and_modify(|peer| peer.reached_indirectly_until = self.now + INDIRECT_TTL);
             }
-            Packet::Check(subject) if subject == self.own => {
+            Packet::IndirectProbe(subject) if subject == self.self_address => {
                 self.outbox.push((
                     sender,
-                    if self.is_booting { Packet::Booting } else { Packet::Reached(subject) },
+                    if self.is_booting { Packet::Booting } else { Packet::IndirectAck(subject) },
                 ));
             }
-            Packet::Check(subject) => {
+            Packet::IndirectProbe(subject) => {
                 if let Some(peer) =
                     self.suspect(subject).filter(|peer| peer.requesters.len() < MONITORED_MAX)
                 {
@@ -229,12 +239,13 @@ impl Detector {
     }
 
     pub fn verdicts(&self) -> Verdicts {
-        if self.own_misses > 2 {
+        if self.self_probe_misses > 2 {
             return Verdicts::default();
         }
         let is_confident = !self.suspects_most_peers();
-        let silence = |peer: &Peer| {
-            let seconds = (self.now - peer.silent_since).as_secs().min(SILENCE_SECONDS_MAX);
+        let unresponsive_for = |peer: &Peer| {
+            let seconds =
+                (self.now - peer.unresponsive_since).as_secs().min(UNRESPONSIVE_SECONDS_MAX);
             is_confident.then(|| {
                 Duration::from_secs(seconds.checked_ilog2().map_or(0, |exponent| 1 << exponent))
             })
@@ -242,7 +253,8 @@ impl Detector {
         let lost = self
             .monitored()
             .filter(|(_, peer)| peer.is_down() && peer.reached_indirectly_until <= self.now);
-        let failed = self.monitored().filter(|(_, peer)| peer.full_size_misses > PATH_MISSES);
+        let failed =
+            self.monitored().filter(|(_, peer)| peer.full_size_misses > PATH_FAILURE_MISSES);
         Verdicts {
             echo: true,
             unreachable: self
@@ -251,7 +263,7 @@ impl Detector {
                 .filter(|(_, peer)| peer.is_unreachable)
                 .map(|(address, _)| *address)
                 .collect(),
-            lost: lost.map(|(address, peer)| (address, silence(peer))).collect(),
+            lost: lost.map(|(address, peer)| (address, unresponsive_for(peer))).collect(),
             failed_paths: failed
                 .map(|(address, peer)| (address, peer.misses < REPORT_MISSES))
                 .collect(),
@@ -268,14 +280,14 @@ impl Detector {
     fn suspects_most_peers(&self) -> bool {
         let verified =
             || self.monitored().filter(|(address, _)| !self.unverified.contains(address));
-        let silent = verified().filter(|(_, peer)| peer.misses >= REPORT_MISSES).count();
-        silent > 1 && 2 * silent > verified().count()
+        let unresponsive = verified().filter(|(_, peer)| peer.misses >= REPORT_MISSES).count();
+        unresponsive > 1 && 2 * unresponsive > verified().count()
     }
 
     /// Marks a peer as suspected and returns its state. Returns `None` for this node, a non-member
     /// or a peer that has never responded.
     fn suspect(&mut self, address: Ipv4Addr) -> Option<&mut Peer> {
-        let is_verified = address != self.own
+        let is_verified = address != self.self_address
             && self.ring.contains(address)
             && !self.unverified.contains(&address);
         let peer = is_verified.then(|| self.peers.entry(address).or_default())?;
@@ -284,7 +296,7 @@ impl Detector {
     }
 
     fn gossip(&mut self, subject: Ipv4Addr, packet: Packet) {
-        let receivers = self.ring.sample(&mut self.random, FANOUT, [self.own, subject]);
+        let receivers = self.ring.sample(&mut self.rng, FANOUT, [self.self_address, subject]);
         self.outbox.extend(receivers.into_iter().map(|receiver| (receiver, packet)));
     }
 
@@ -292,34 +304,39 @@ impl Detector {
         let Some(peer) = self.peers.get_mut(&sender) else { return };
         // Lost full-size probes do not indicate an MTU problem if small probes were lost too.
         if packet == Packet::FullSizeProbe
-            || peer.misses >= VERDICT_MISSES
-            || matches!(packet, Packet::Reached(_))
+            || peer.misses >= UNREACHABLE_MISSES
+            || matches!(packet, Packet::IndirectAck(_))
         {
             peer.full_size_misses = 0;
         }
-        (peer.is_suspected, peer.is_awaited, peer.misses) = (false, false, 0);
+        peer.is_suspected = false;
+        peer.is_probe_pending = false;
+        peer.misses = 0;
         self.outbox.extend(
             std::mem::take(&mut peer.requesters)
                 .into_iter()
-                .map(|to| (to, Packet::Reached(sender))),
+                .map(|to| (to, Packet::IndirectAck(sender))),
         );
         peer.responsive_since.take_if(|_| packet == Packet::Booting);
         if peer.is_unreachable
-            && *peer.responsive_since.get_or_insert(self.now) + peer.hold <= self.now
+            && *peer.responsive_since.get_or_insert(self.now) + HOLD_DOWN.delay(peer.flaps)
+                <= self.now
         {
-            (peer.is_unreachable, peer.flaps_until) = (false, self.now + FLAP_TTL);
+            peer.is_unreachable = false;
+            peer.flaps_until = self.now + FLAP_TTL;
         }
     }
 
     fn count_misses(&mut self) {
-        let suspects_itself = self.suspects_most_peers() || self.now < self.late_until;
-        let limit = if suspects_itself { VERDICT_MISSES * 3 / 2 } else { VERDICT_MISSES };
+        let suspects_itself = self.suspects_most_peers() || self.now < self.overloaded_until;
+        let limit = if suspects_itself { UNREACHABLE_MISSES * 3 / 2 } else { UNREACHABLE_MISSES };
         let mut reports = Vec::new();
-        for (address, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.is_awaited) {
+        for (address, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.is_probe_pending) {
             if peer.misses == 0 {
-                peer.silent_since = peer.probed_at;
+                peer.unresponsive_since = peer.probed_at;
             }
-            (peer.is_awaited, peer.misses) = (false, peer.misses.saturating_add(1));
+            peer.is_probe_pending = false;
+            peer.misses = peer.misses.saturating_add(1);
             peer.is_suspected = !self.unverified.contains(address);
             if peer.misses >= REPORT_MISSES {
                 peer.responsive_since = None;
@@ -343,11 +360,11 @@ impl Detector {
     fn select_monitored(&mut self) {
         self.monitored.clear();
         let mut responsive = 0;
-        for address in self.ring.after(self.own).take(MONITORED_MAX) {
+        for address in self.ring.after(self.self_address).take(MONITORED_MAX) {
             self.monitored.push(address);
             responsive +=
                 usize::from(self.peers.entry(address).or_default().misses < REPORT_MISSES);
-            if responsive == MONITORED {
+            if responsive == MONITORED_RESPONSIVE {
                 break;
             }
         }
@@ -363,32 +380,32 @@ impl Detector {
     /// Advances a round-robin sweep over all peers. The sweep verifies new peers and finds broken
     /// paths to peers that this node does not monitor.
     fn sweep(&mut self) {
-        let [any, unverified] = self.cursors;
-        let next = self.ring.after(any).next().unwrap_or(any);
+        let next = self.ring.after(self.sweep_cursor).next().unwrap_or(self.sweep_cursor);
         self.suspect(next);
-        self.cursors[0] = next;
+        self.sweep_cursor = next;
+        let start = self.unverified_cursor;
         for address in self
             .unverified
-            .range(unverified..)
-            .chain(self.unverified.range(..unverified))
-            .take(FIRST_PROBES_MAX)
+            .range(start..)
+            .chain(self.unverified.range(..start))
+            .take(UNVERIFIED_PROBES_MAX)
         {
             self.outbox.push((*address, Packet::Probe));
-            self.cursors[1] = *address;
+            self.unverified_cursor = *address;
         }
-        self.own_misses = self.own_misses.saturating_add(1);
-        self.outbox.push((self.own, Packet::Probe));
+        self.self_probe_misses = self.self_probe_misses.saturating_add(1);
+        self.outbox.push((self.self_address, Packet::Probe));
     }
 
     /// Returns the peers to probe in this tick, in priority order: monitored peers, then suspected
     /// peers with the most missed probes first, then peers that are already down.
-    fn due(&self) -> Vec<Ipv4Addr> {
+    fn due_peers(&self) -> Vec<Ipv4Addr> {
         let priority = |(address, peer): (&Ipv4Addr, &Peer)| {
             let is_monitored = self.monitored.contains(address);
             let (period, progress) = match () {
-                () if peer.is_down() || self.unverified.contains(address) => (SLOW_PERIOD, 0),
+                () if peer.is_down() || self.unverified.contains(address) => (SLOW_PERIOD_TICKS, 0),
                 () if peer.is_suspected || peer.is_unreachable => (1, 1 + peer.misses),
-                () if is_monitored => (MONITOR_PERIOD, 0),
+                () if is_monitored => (MONITOR_PERIOD_TICKS, 0),
                 () => return None,
             };
             self.ticks.is_multiple_of(period).then_some((
@@ -407,22 +424,24 @@ impl Detector {
     }
 
     fn send_probes(&mut self) {
-        for address in self.due() {
+        for address in self.due_peers() {
             let peer = self.peers.entry(address).or_default();
-            (peer.is_awaited, peer.probed_at) = (true, self.now);
+            peer.is_probe_pending = true;
+            peer.probed_at = self.now;
             self.outbox.push((address, Packet::Probe));
             let misses = if peer.is_suspected { peer.misses } else { 0 };
             if misses > 0 && !peer.is_down() {
                 self.outbox.push((address, Packet::Probe));
             }
             if misses > 1 || peer.is_unreachable {
-                self.outbox.push((address, Packet::Check(address)));
+                self.outbox.push((address, Packet::IndirectProbe(address)));
             }
             if misses >= REPORT_MISSES && self.monitored.contains(&address) {
-                self.gossip(address, Packet::Check(address));
+                self.gossip(address, Packet::IndirectProbe(address));
             }
         }
-        for address in self.monitored.iter().filter(|_| self.ticks.is_multiple_of(FULL_SIZE_PERIOD))
+        for address in
+            self.monitored.iter().filter(|_| self.ticks.is_multiple_of(FULL_SIZE_PERIOD_TICKS))
         {
             self.peers
                 .entry(*address)

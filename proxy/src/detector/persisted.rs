@@ -10,6 +10,7 @@ use std::{
 use serde::{Serialize, de::DeserializeOwned};
 
 /// A value that is persisted in a file. Dereferences to the value.
+#[deprecated(note = "Saved=>Persisted")]
 pub struct Saved<T> {
     path: PathBuf,
     value: T,
@@ -17,6 +18,7 @@ pub struct Saved<T> {
 
 impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
     /// Loads the value that the previous process saved, or the default value.
+    #[deprecated(note = "read=>load")]
     pub fn read(path: &Path) -> Self {
         let value = fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         Self { path: path.to_owned(), value: value.unwrap_or_default() }
