@@ -5,6 +5,7 @@
 //! until its scheduling gates are removed, or in flight while it is scheduled and bound. Invariant:
 //! a pod is in exactly one of these states.
 
+use kontiki_backoff::Exponential;
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, HashSet},
@@ -18,12 +19,12 @@ use crate::{
     model::Pod,
 };
 
-/// Initial and maximum backoff.
-const BACK_OFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
-/// The shortened backoff for a pod that an event requeues, and the backoff queue length below which
-/// the shortened backoff applies. A pod should be retried soon after a relevant event, but
-/// thousands of pods must not be retried every time one pod terminates.
-const EARLY: (Duration, usize) = (Duration::from_millis(100), 256);
+const BACKOFF: Exponential = Exponential::new(Duration::from_secs(1), Duration::from_secs(10));
+/// The backoff of a pod that an event requeues, which should be retried soon.
+const SHORT_BACKOFF: Duration = Duration::from_millis(100);
+/// The backoff queue length below which `SHORT_BACKOFF` applies. Thousands of pods must not be
+/// retried every time one pod terminates.
+const SHORT_BACKOFF_PODS_MAX: usize = 256;
 /// An unschedulable pod is retried after this long, even without an event.
 const UNSCHEDULABLE_FOR: Duration = Duration::from_secs(300);
 
@@ -52,6 +53,7 @@ struct Entry {
     plugins: BTreeSet<&'static str>,
 }
 
+/// Orders the active queue: by priority, then by the time and the sequence number of entry.
 type Turn = (i64, Reverse<Instant>, Reverse<u64>);
 
 #[derive(Default)]
@@ -104,10 +106,10 @@ impl Queue {
 
     /// Moves a pod to the active queue, or to the backoff queue if its backoff has not expired.
     fn wake(&mut self, uid: &str, now: Instant, event: &'static str) {
-        let is_calm = self.backing_off.len() < EARLY.1;
+        let is_calm = self.backing_off.len() < SHORT_BACKOFF_PODS_MAX;
         let Some(entry) = self.entries.get_mut(uid) else { return };
         if is_calm {
-            entry.backs_off_until = entry.backs_off_until.min(entry.since + EARLY.0);
+            entry.backs_off_until = entry.backs_off_until.min(entry.since + SHORT_BACKOFF);
         }
         let place = if entry.backs_off_until > now { State::BackingOff } else { State::Active };
         metrics::count_incoming(if place == State::Active { "active" } else { "backoff" }, event);
@@ -211,8 +213,7 @@ impl Queue {
     }
 
     fn back_off(entry: &mut Entry, times: u32, now: Instant) {
-        let doublings = times.saturating_sub(1).min(8);
-        entry.backs_off_until = now + (BACK_OFF.0 * 2_u32.pow(doublings)).min(BACK_OFF.1);
+        entry.backs_off_until = now + BACKOFF.delay(times.saturating_sub(1));
     }
 
     /// Marks a pod as unschedulable because `plugins` rejected it.
@@ -242,7 +243,7 @@ impl Queue {
     pub fn postpone(&mut self, uid: &str, now: Instant) {
         if let Some(entry) = self.entries.get_mut(uid) {
             entry.attempts = entry.attempts.saturating_sub(1);
-            entry.backs_off_until = now + EARLY.0;
+            entry.backs_off_until = now + SHORT_BACKOFF;
         }
         self.put(uid, State::BackingOff, now);
     }
@@ -368,7 +369,7 @@ mod tests {
         queue.event(&Event::Node(node("n", json!({"cpu": "4"}), json!({}))), now);
         assert!(queue.pop(now).is_none(), "the requeued pod is still in backoff");
         let mut due = queue.due().unwrap();
-        assert_eq!(due, now + EARLY.0);
+        assert_eq!(due, now + SHORT_BACKOFF);
         assert_eq!(queue.pop(due).unwrap().attempts, 2);
         for seconds in [1, 2] {
             queue.failed("a", due);
@@ -391,8 +392,11 @@ mod tests {
             queue.refused(&name, BTreeSet::from([node_resources_fit::NAME]), now);
         }
         queue.event(&Event::PodLeft(pod("gone", json!({}), json!({}))), now);
-        assert_eq!(names(&mut queue, now + EARLY.0).len(), EARLY.1);
-        assert_eq!(names(&mut queue, now + Duration::from_secs(1)).len(), 2_000 - EARLY.1);
+        assert_eq!(names(&mut queue, now + SHORT_BACKOFF).len(), SHORT_BACKOFF_PODS_MAX);
+        assert_eq!(
+            names(&mut queue, now + Duration::from_secs(1)).len(),
+            2_000 - SHORT_BACKOFF_PODS_MAX
+        );
     }
 
     #[test]

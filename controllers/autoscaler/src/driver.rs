@@ -76,7 +76,7 @@ async fn run(options: &Options, leading: &CancellationToken) -> Result<()> {
             let nodes: Vec<Arc<Node>> =
                 cluster.nodes().map(|(_, info)| Arc::clone(&info.node)).collect();
             let plan = groups.map(|groups| {
-                let groups = groups.as_ref().as_deref().map_err(String::as_str);
+                let groups = groups.as_ref().as_deref();
                 let now = Timestamp::now();
                 let jitter = rand::random_range(0.9..1.1);
                 let input = Input {

@@ -38,7 +38,7 @@ const EVICTION_DEADLINE: Duration = Duration::from_secs(5);
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The provider's groups, or why they cannot be listed.
-pub type Groups = Arc<Result<Vec<Group>, String>>;
+pub type Groups = Arc<Result<Vec<Group>>>;
 
 enum Finished {
     Polled(Result<Vec<Group>>),
@@ -58,9 +58,15 @@ pub struct Executor {
     /// Whether a call has finished since the poll of `groups` began.
     pub are_groups_outdated: bool,
     is_polling: bool,
-    /// Start time and node fingerprint of the last poll. Reset to `None` when a provider call
-    /// finishes, to force a new poll.
-    last_poll: Option<(Instant, u64)>,
+    /// Reset to `None` when a provider call finishes, to force a new poll.
+    last_poll: Option<LastPoll>,
+}
+
+#[derive(Clone, Copy)]
+struct LastPoll {
+    started_at: Instant,
+    /// Hash of the nodes that the provider received.
+    fingerprint: u64,
 }
 
 impl Executor {
@@ -109,15 +115,15 @@ impl Executor {
                 if groups.is_err() {
                     metrics::count(Count::ProviderError);
                 }
-                self.groups = Some(Arc::new(
-                    groups.map_err(|error| format!("cannot list the node groups: {error:#}")),
-                ));
-                (self.is_polling, self.are_groups_outdated) = (false, self.last_poll.is_none());
+                self.groups = Some(Arc::new(groups.context("cannot list the node groups")));
+                self.is_polling = false;
+                self.are_groups_outdated = self.last_poll.is_none();
             }
             Finished::Called(result) => {
                 self.running.retain(|id| !result.machines.contains(id));
                 self.results.push(result);
-                (self.last_poll, self.are_groups_outdated) = (None, true);
+                self.last_poll = None;
+                self.are_groups_outdated = true;
             }
         }
     }
@@ -126,11 +132,12 @@ impl Executor {
     /// finished.
     pub fn poll_provider(&mut self, fingerprint: u64, nodes: Vec<Arc<Node>>) {
         let Options { provider, settings, .. } = self.options.clone();
-        let is_due = self
-            .last_poll
-            .is_none_or(|(at, last)| last != fingerprint || at.elapsed() >= settings.scan_interval);
+        let is_due = self.last_poll.is_none_or(|last| {
+            last.fingerprint != fingerprint || last.started_at.elapsed() >= settings.scan_interval
+        });
         if is_due && !self.is_polling {
-            (self.is_polling, self.last_poll) = (true, Some((Instant::now(), fingerprint)));
+            self.is_polling = true;
+            self.last_poll = Some(LastPoll { started_at: Instant::now(), fingerprint });
             let groups =
                 spawn(POLL_DEADLINE, async move { provider.groups(&nodes, &settings.group).await });
             self.tasks.push(groups.map(Finished::Polled).boxed());

@@ -29,6 +29,7 @@ use self::provider::Provider;
 pub use self::{
     plan::TO_BE_DELETED,
     settings::{GroupSettings, Settings},
+    state::Summary,
     storage::status,
 };
 

@@ -1,6 +1,7 @@
 //! The autoscaler's persisted state: machines that are being added or removed, backoffs, and a
 //! summary of each group.
 
+use kontiki_backoff::Exponential;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -87,6 +88,9 @@ pub enum RemovalReason {
     FailedToStart,
 }
 
+/// A backoff stops growing after this many failures, even below its maximum.
+const DOUBLINGS_MAX: u32 = 20;
+
 /// Exponential backoff after failures.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -107,10 +111,8 @@ impl Backoff {
     pub fn fail(&mut self, error: &str, settings: &Settings, now: Timestamp, jitter: f64) {
         error.clone_into(&mut self.error);
         if !self.is_active(now) {
-            let delay = settings
-                .initial_backoff
-                .saturating_mul(1 << self.failures.min(20))
-                .min(settings.max_backoff);
+            let backoff = Exponential::new(settings.initial_backoff, settings.max_backoff);
+            let delay = backoff.delay(self.failures.min(DOUBLINGS_MAX));
             self.until = now.checked_add(delay.mul_f64(jitter)).ok();
             self.failures = self.failures.saturating_add(1);
         }
@@ -137,7 +139,8 @@ impl Machine {
     }
 
     pub fn enter(&mut self, phase: Phase, now: Timestamp) {
-        (self.phase, self.since) = (phase, now);
+        self.phase = phase;
+        self.since = now;
     }
 }
 
@@ -158,9 +161,17 @@ impl GroupState {
     }
 }
 
+/// The autoscaler's part of `kontiki status`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// One line for each node group.
+    pub groups: Vec<String>,
+    /// What keeps the autoscaler from adding or removing nodes.
+    pub problems: Vec<String>,
+}
+
 impl State {
-    /// One line for each group, and the current problems.
-    pub fn summary(&self, now: Timestamp) -> (Vec<String>, Vec<String>) {
+    pub fn summary(&self, now: Timestamp) -> Summary {
         let mut problems: Vec<String> = self
             .problem
             .iter()
@@ -208,6 +219,6 @@ impl State {
                 }
             }
         }
-        (lines, problems)
+        Summary { groups: lines, problems }
     }
 }

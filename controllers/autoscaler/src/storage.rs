@@ -1,11 +1,14 @@
 //! Reads and writes the [`State`] in its ConfigMap. Each write is conditional on the version that
 //! was read.
 
+use crate::state::Summary;
 use anyhow::{Context, Result};
 use jiff::Timestamp;
+use kontiki_api::object::Metadata;
 use kontiki_api::resources::{CONFIG_MAPS, LEASES};
 use kontiki_client::{Client, events::ObjectReference};
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::json;
 
 use crate::{COMPONENT, state::State};
 
@@ -23,6 +26,32 @@ pub fn reference() -> ObjectReference {
     }
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ConfigMap {
+    metadata: Metadata,
+    data: Option<ConfigMapData>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ConfigMapData {
+    /// The [`State`] as JSON.
+    state: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Lease {
+    spec: LeaseSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct LeaseSpec {
+    holder_identity: Option<String>,
+}
+
 /// The state as it was last read or written.
 #[derive(Default)]
 pub struct Stored {
@@ -33,15 +62,15 @@ pub struct Stored {
 
 impl Stored {
     pub async fn load(client: &Client) -> Result<Self> {
-        let object = match client.get::<Value>(CONFIG_MAPS, NAMESPACE, NAME).await {
+        let object = match client.get::<ConfigMap>(CONFIG_MAPS, NAMESPACE, NAME).await {
             Err(error) if error.is_not_found() => return Ok(Self::default()),
             object => object?,
         };
-        let state = serde_json::from_str(object["data"]["state"].as_str().unwrap_or_default());
+        let state = serde_json::from_str(&object.data.unwrap_or_default().state);
         let state = state.with_context(|| {
             format!("the ConfigMap {NAME} in {NAMESPACE} is damaged; delete it to start afresh")
         })?;
-        Ok(Self { state, version: version(&object) })
+        Ok(Self { state, version: Some(object.metadata.resource_version) })
     }
 
     /// Stores `state`. On a conflict, reloads the ConfigMap and returns whether it equals `state`.
@@ -60,11 +89,14 @@ impl Stored {
             "data": { "state": serde_json::to_string_pretty(state)? },
         });
         let written = match self.version {
-            Some(_) => client.update::<Value>(CONFIG_MAPS, NAMESPACE, NAME, &object).await,
-            None => client.create::<Value>(CONFIG_MAPS, NAMESPACE, &object).await,
+            Some(_) => client.update::<ConfigMap>(CONFIG_MAPS, NAMESPACE, NAME, &object).await,
+            None => client.create::<ConfigMap>(CONFIG_MAPS, NAMESPACE, &object).await,
         };
         match written {
-            Ok(written) => *self = Self { state: state.clone(), version: version(&written) },
+            Ok(written) => {
+                *self =
+                    Self { state: state.clone(), version: Some(written.metadata.resource_version) }
+            }
             Err(error) if error.is_conflict() || error.is_already_exists() => {
                 *self = Self::load(client).await?
             }
@@ -81,19 +113,15 @@ impl Stored {
     }
 }
 
-fn version(object: &Value) -> Option<String> {
-    object["metadata"]["resourceVersion"].as_str().map(str::to_owned)
-}
-
 /// For `kontiki status`: a line for each node group, and the autoscaler's problems. Both are empty
 /// if no autoscaler runs.
-pub async fn status(client: &Client) -> Result<(Vec<String>, Vec<String>)> {
-    let lease = match client.get::<Value>(LEASES, NAMESPACE, COMPONENT).await {
-        Err(error) if error.is_not_found() => Value::Null,
+pub async fn status(client: &Client) -> Result<Summary> {
+    let lease = match client.get::<Lease>(LEASES, NAMESPACE, COMPONENT).await {
+        Err(error) if error.is_not_found() => Lease::default(),
         lease => lease?,
     };
-    if lease["spec"]["holderIdentity"].as_str().is_none_or(str::is_empty) {
-        return Ok(Default::default());
+    if lease.spec.holder_identity.as_deref().is_none_or(str::is_empty) {
+        return Ok(Summary::default());
     }
     Ok(Stored::load(client).await?.state.summary(Timestamp::now()))
 }

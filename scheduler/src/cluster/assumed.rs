@@ -36,7 +36,7 @@ impl Cluster {
         for (uid, allocated) in devices
             .allocate
             .iter()
-            .map(|(claim, devices, _)| (&claim.metadata.uid, devices))
+            .map(|planned| (&planned.claim.metadata.uid, &planned.devices))
             .chain(generated)
         {
             self.devices.promise(uid, allocated.clone());

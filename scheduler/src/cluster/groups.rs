@@ -1,5 +1,6 @@
 //! The PodGroups and their pods.
 
+use crate::model::pod::PodPhase;
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -110,8 +111,9 @@ impl Cluster {
         // the same group do not.
         let controller = |pod: &Arc<Pod>| pod.metadata.controller().map(|owner| owner.uid.clone());
         let active: HashSet<_> = live().map(controller).collect();
-        let counts =
-            |pod: &&Arc<Pod>| pod.status.phase == "Succeeded" && active.contains(&controller(pod));
+        let counts = |pod: &&Arc<Pod>| {
+            pod.status.phase == PodPhase::Succeeded && active.contains(&controller(pod))
+        };
         let counted = placed.len() + all().filter(counts).count();
         Members {
             placed,
@@ -119,7 +121,7 @@ impl Cluster {
             needed: self
                 .groups
                 .get(key)
-                .map_or(usize::MAX, |group| group.minimum.saturating_sub(counted)),
+                .map_or(usize::MAX, |group| group.min_count.saturating_sub(counted)),
         }
     }
 }

@@ -9,6 +9,7 @@ mod groups;
 mod index;
 mod storage;
 
+use crate::model::requests::NonZeroRequests;
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
@@ -46,7 +47,7 @@ pub struct NodeInfo {
     /// Sum of the pods' requests.
     pub requested: Requests,
     /// Sum of the CPU and memory requests used for scoring.
-    pub scored: (i64, i64),
+    pub non_zero_requested: NonZeroRequests,
     /// Increases with every change to the node or its pods.
     pub generation: u64,
     topology: Topology,
@@ -78,7 +79,7 @@ impl NodeInfo {
             with_affinity: 0,
             with_ports: 0,
             requested,
-            scored: (0, 0),
+            non_zero_requested: NonZeroRequests::default(),
             generation: 0,
         }
     }
@@ -96,8 +97,7 @@ impl NodeInfo {
     /// Adds a pod and updates the totals.
     pub fn add(&mut self, pod: Arc<Pod>) {
         self.requested.add(&pod.spec.requests);
-        let (cpu, memory) = pod.spec.score_requests;
-        self.scored = (self.scored.0.saturating_add(cpu), self.scored.1.saturating_add(memory));
+        self.non_zero_requested.add(pod.spec.non_zero_requests);
         self.with_affinity += usize::from(pod.has_pod_affinity());
         self.with_ports += usize::from(!pod.spec.host_ports.is_empty());
         self.pods.push(pod);
@@ -120,6 +120,13 @@ impl NodeInfo {
 
 /// Selectors of Services and pod controllers, by kind, namespace and name.
 type Workloads = HashMap<(&'static str, String), BTreeMap<String, Arc<Workload>>>;
+
+/// A container image that some nodes have.
+#[derive(Clone, Copy)]
+pub struct ImageState {
+    pub size_bytes: i64,
+    pub node_count: usize,
+}
 
 /// Change counters for objects other than nodes and pods.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -144,8 +151,8 @@ pub struct Cluster {
     /// Covers the pods on the nodes in `slots`.
     pub(crate) index: PodIndex,
     generation: u64,
-    /// Size in bytes of each image, and the number of nodes that have it.
-    images: HashMap<String, (i64, usize)>,
+    /// By image name.
+    images: HashMap<String, ImageState>,
     /// Nominated pods, by node name.
     nominated: HashMap<String, Vec<Arc<Pod>>>,
     /// Nominated node by pod UID.
@@ -243,8 +250,7 @@ impl Cluster {
         self.namespaces.get(name)
     }
 
-    /// Returns an image's size in bytes and the number of nodes that have it.
-    pub fn image(&self, name: &str) -> Option<(i64, usize)> {
+    pub fn image(&self, name: &str) -> Option<ImageState> {
         self.images.get(name).copied()
     }
 
@@ -264,7 +270,10 @@ impl Cluster {
         if let Some(before) = self.node(&name) {
             self.order_is_stale |=
                 before.node.metadata.labels.get(ZONE) != node.metadata.labels.get(ZONE);
-            self.change(&name, |info| (info.topology, info.node) = (Topology::of(&node), node));
+            self.change(&name, |info| {
+                info.topology = Topology::of(&node);
+                info.node = node;
+            });
         } else {
             let mut info = NodeInfo::new(node);
             self.pods_on_unknown_nodes
@@ -304,9 +313,12 @@ impl Cluster {
         };
         for image in &info.node.status.images {
             for name in &image.names {
-                let entry = self.images.entry(name.clone()).or_insert((image.size_bytes, 0));
-                entry.1 = entry.1.saturating_add_signed(sign);
-                if entry.1 == 0 {
+                let entry = self
+                    .images
+                    .entry(name.clone())
+                    .or_insert(ImageState { size_bytes: image.size_bytes, node_count: 0 });
+                entry.node_count = entry.node_count.saturating_add_signed(sign);
+                if entry.node_count == 0 {
                     self.images.remove(name);
                 }
             }

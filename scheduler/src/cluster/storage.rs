@@ -1,6 +1,7 @@
 //! The scheduler's storage state, including the volume bindings that it has assumed before the API
 //! confirms them.
 
+use crate::model::storage::ClaimRef;
 use std::{collections::BTreeSet, sync::Arc};
 
 use super::Cluster;
@@ -55,8 +56,12 @@ impl Cluster {
     /// is reverted.
     pub fn promise(&mut self, volume: &Arc<Volume>, claim: &Claim) -> AssumedVolume {
         let meta = &claim.metadata;
-        let owner = (meta.namespace.clone(), meta.name.clone(), meta.uid.clone());
-        let promised = Arc::new(Volume { claim: Some(owner), ..(**volume).clone() });
+        let claim_ref = ClaimRef {
+            namespace: meta.namespace.clone(),
+            name: meta.name.clone(),
+            uid: meta.uid.clone(),
+        };
+        let promised = Arc::new(Volume { claim_ref: Some(claim_ref), ..(**volume).clone() });
         self.volumes.insert(volume.metadata.name.clone(), Arc::clone(&promised));
         self.touch_storage();
         AssumedVolume { before: Arc::clone(volume), assumed: promised }

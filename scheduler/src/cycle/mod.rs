@@ -107,12 +107,13 @@ impl Scheduler {
         let shape = self.shapes.of(pod, cluster);
         if let Some(refusal) = dynamic_resources::before_filters(&shape.subject) {
             ended(ExtensionPoint::PreFilter, StepStatus::UnschedulableAndUnresolvable);
-            let (why, forgets_nomination) = default_preemption::on_no_node(pod, cluster);
+            let why = default_preemption::pre_filter_message(pod, cluster);
+            let forgets_nomination = !pod.spec.never_preempts;
             let message = message::before_filters(cluster.len(), &refusal, Some(&why));
             return unresolvable(&refusal, message, forgets_nomination);
         }
         ended(ExtensionPoint::PreFilter, StepStatus::Success);
-        let Found { shape, fitting, refusals, left_out, evaluated: looked, global } =
+        let Found { shape, fitting, refusals, left_out, evaluated, global } =
             match search(pod, candidates(pod, cluster, self.start), cluster, shape) {
                 Ok(found) => found,
                 Err(refusal) => return unresolvable(&refusal, message::aborted(&refusal), true),
@@ -132,7 +133,7 @@ impl Scheduler {
             );
             return Decision::Refused(Box::new(refused));
         }
-        self.start = (self.start + looked) % cluster.len();
+        self.start = (self.start + evaluated) % cluster.len();
         let known: Vec<(&NodeInfo, &Local)> =
             fitting.iter().map(|slot| (cluster.at(*slot), shape.local(*slot))).collect();
         // Skip scoring if only one node is feasible, or if the pod's nominated node is feasible.
@@ -145,7 +146,8 @@ impl Scheduler {
             ended(ExtensionPoint::Score, StepStatus::Success);
             best
         });
-        let (name, volumes, devices) = selection(pod, &shape.subject, chosen.0, cluster);
+        let Selection { node: name, volumes, devices } =
+            selection(pod, &shape.subject, chosen.0, cluster);
         Decision::Node { name, volumes, devices }
     }
 
@@ -243,8 +245,12 @@ pub(crate) struct Misfit {
     pub release: Option<(Arc<Pod>, String)>,
 }
 
-/// A node's name, and the pod's volumes and devices on that node.
-type Selection = (String, volume_binding::Plan, devices::Plan);
+/// A selected node, and the pod's volumes and devices on that node.
+pub(crate) struct Selection {
+    pub node: String,
+    pub volumes: volume_binding::Plan,
+    pub devices: devices::Plan,
+}
 
 fn selection(pod: &Pod, subject: &PodContext, info: &NodeInfo, cluster: &Cluster) -> Selection {
     let volumes = if pod.spec.claims.is_empty() {
@@ -252,7 +258,11 @@ fn selection(pod: &Pod, subject: &PodContext, info: &NodeInfo, cluster: &Cluster
     } else {
         volume_binding::plan(pod, info, cluster).unwrap_or_default()
     };
-    (info.name().to_owned(), volumes, dynamic_resources::prepare(subject, info))
+    Selection {
+        node: info.name().to_owned(),
+        volumes,
+        devices: dynamic_resources::prepare(subject, info),
+    }
 }
 
 fn pre_filter(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {

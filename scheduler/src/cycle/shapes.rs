@@ -57,7 +57,8 @@ impl Shapes {
             used: 0,
             locals: Vec::new(),
         });
-        (shape.used, shape.workloads_generation) = (self.clock, cluster.workloads_generation());
+        shape.used = self.clock;
+        shape.workloads_generation = cluster.workloads_generation();
         if shape.locals.len() < cluster.slots() {
             shape.locals.resize_with(cluster.slots(), || None);
         }
@@ -70,7 +71,7 @@ impl Shape {
     /// workload changes do not, and discarding a shape means evaluating every node again.
     fn has_stale_spread(&self, cluster: &Cluster) -> bool {
         self.workloads_generation != cluster.workloads_generation()
-            && pod_topology_spread::soft_constraints(&self.subject.pod, cluster).0
+            && pod_topology_spread::soft_constraints(&self.subject.pod, cluster)
                 != self.subject.soft
     }
 

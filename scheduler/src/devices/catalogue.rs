@@ -109,7 +109,7 @@ mod tests {
         };
         let requests: Vec<Value> = (0..10).map(request).collect();
         claim(&mut all, "c", &json!({"requests": requests}), &json!({}));
-        assert_eq!(decide(&all, &["c"]).unwrap().1.allocate[0].1.len(), 10);
+        assert_eq!(decide(&all, &["c"]).unwrap().1.allocate[0].devices.len(), 10);
     }
 
     #[test]

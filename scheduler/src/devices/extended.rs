@@ -3,6 +3,8 @@
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/#extended-resource>
 
+use super::ResolveError;
+use crate::model::devices::AllocationMode;
 use std::{collections::BTreeSet, sync::Arc};
 
 use serde::Serialize;
@@ -40,7 +42,7 @@ pub(super) fn of(
     pod: &Pod,
     stock: &Inventory,
     chooser: &mut Chooser<'_>,
-) -> Result<Vec<Extended>, String> {
+) -> Result<Vec<Extended>, ResolveError> {
     let resources: BTreeSet<&str> =
         pod.extended.iter().map(|request| request.resource.as_str()).collect();
     let mut found = Vec::new();
@@ -50,7 +52,7 @@ pub(super) fn of(
             requests(pod.extended.iter().filter(|request| request.resource == resource).collect());
         let exact_request = ExactRequest {
             device_class_name: class.metadata.name.clone(),
-            allocation_mode: "ExactCount".to_owned(),
+            allocation_mode: AllocationMode::ExactCount,
             ..ExactRequest::default()
         };
         let any = chooser.alternative(resource, resource.to_owned(), &exact_request)?;
@@ -88,15 +90,17 @@ pub fn on(extended: &[Extended], node: &Node) -> Option<(Open, Vec<Mapping>)> {
 fn requests(requested: Vec<&ExtendedRequest>) -> (Vec<(String, i64)>, Vec<Mapping>) {
     let (passing, lasting): (Vec<&ExtendedRequest>, Vec<_>) =
         requested.into_iter().partition(|one| one.runs_to_completion);
-    let name = |one: &ExtendedRequest| format!("container-{}-request-{}", one.number, one.place);
+    let name = |one: &ExtendedRequest| {
+        format!("container-{}-request-{}", one.container_index, one.request_index)
+    };
     let mapping = |user: &ExtendedRequest, used: &ExtendedRequest| Mapping {
         container_name: user.container.clone(),
         resource_name: user.resource.clone(),
         request_name: name(used),
     };
     let later = |one: &ExtendedRequest| {
-        let number = one.number;
-        lasting.iter().copied().filter(move |other| other.number > number)
+        let number = one.container_index;
+        lasting.iter().copied().filter(move |other| other.container_index > number)
     };
     let missing =
         |one: &ExtendedRequest| one.amount - later(one).map(|other| other.amount).sum::<i64>();
@@ -141,9 +145,8 @@ mod tests {
         let (init, main): (Vec<_>, Vec<_>) =
             containers.iter().partition(|(name, _)| name.starts_with(['+', '-']));
         let list = |some: Vec<&(&str, i64)>| some.into_iter().map(container).collect::<Vec<_>>();
-        let requested = crate::model::extended::requests(
-            &json!({"initContainers": list(init), "containers": list(main)}),
-        );
+        let spec = json!({"initContainers": list(init), "containers": list(main)});
+        let requested = crate::cycle::tests::pod("p", json!({}), spec).extended.clone();
         let (requests, mappings) = requests(requested.iter().collect());
         let requests = requests.iter().map(|(name, count)| format!("{name}={count}"));
         let mappings =

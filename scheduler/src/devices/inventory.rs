@@ -75,8 +75,14 @@ pub fn only(node: &str) -> serde_json::Value {
     serde_json::json!({ "nodeSelectorTerms": [{ "matchFields": [field] }] })
 }
 
-/// Identifies a shared counter: driver, pool, counter set and counter name.
-pub type Counter = (String, String, String, String);
+/// Identifies a shared counter.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Counter {
+    driver: String,
+    pool: String,
+    counter_set: String,
+    name: String,
+}
 
 /// Device availability after existing and assumed allocations.
 #[derive(Clone, Debug, Default)]
@@ -313,12 +319,12 @@ impl Inventory {
         for slice in self.pools().into_values().flatten() {
             for set in &slice.spec.shared_counters {
                 for (name, amount) in &set.counters {
-                    let counter = (
-                        slice.spec.driver.clone(),
-                        slice.spec.pool.name.clone(),
-                        set.name.clone(),
-                        name.clone(),
-                    );
+                    let counter = Counter {
+                        driver: slice.spec.driver.clone(),
+                        pool: slice.spec.pool.name.clone(),
+                        counter_set: set.name.clone(),
+                        name: name.clone(),
+                    };
                     left.insert(counter, milli(&amount.value));
                 }
             }
@@ -338,12 +344,12 @@ impl Inventory {
 pub fn consumed(offer: &Offer) -> impl Iterator<Item = (Counter, i128)> {
     offer.device().consumes_counters.iter().flat_map(move |set| {
         set.counters.iter().map(move |(name, amount)| {
-            let counter = (
-                offer.id.driver.clone(),
-                offer.id.pool.clone(),
-                set.counter_set.clone(),
-                name.clone(),
-            );
+            let counter = Counter {
+                driver: offer.id.driver.clone(),
+                pool: offer.id.pool.clone(),
+                counter_set: set.counter_set.clone(),
+                name: name.clone(),
+            };
             (counter, milli(&amount.value))
         })
     })

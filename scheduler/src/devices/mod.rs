@@ -7,6 +7,7 @@
 //! devices that allow multiple allocations.
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/>
 
+pub mod binding_conditions;
 mod capacity;
 mod catalogue;
 pub mod extended;
@@ -18,5 +19,5 @@ pub mod search;
 
 pub use self::{
     inventory::{Inventory, Offer},
-    requests::{Alternative, DeviceRequests, Open, are_to_come},
+    requests::{AllocatedClaim, Alternative, DeviceRequests, Open, ResolveError, are_to_come},
 };

@@ -1,5 +1,6 @@
 //! A pod's device requests and their candidate devices, which are the same for all nodes.
 
+use crate::model::devices::AllocationMode;
 use std::{collections::HashMap, sync::Arc};
 
 use serde_json::Value;
@@ -29,8 +30,7 @@ const COST_LEAST: u64 = 20;
 /// A pod's resolved device requests.
 #[derive(Clone, Debug, Default)]
 pub struct DeviceRequests {
-    /// Allocated claims, each with whether the pod still has to be added to `reservedFor`.
-    pub allocated: Vec<(Arc<ResourceClaim>, bool)>,
+    pub allocated: Vec<AllocatedClaim>,
     /// Unallocated claims.
     pub open: Vec<Open>,
     /// Extended resources that need a generated claim on nodes where no device plugin provides
@@ -38,6 +38,37 @@ pub struct DeviceRequests {
     pub extended: Vec<Extended>,
     /// Device availability for the new allocations.
     pub left: Availability,
+}
+
+#[derive(Clone, Debug)]
+pub struct AllocatedClaim {
+    pub claim: Arc<ResourceClaim>,
+    /// Whether the pod still has to be added to `reservedFor`.
+    pub needs_reservation: bool,
+}
+
+/// Why a pod's claims cannot be allocated on any node.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ResolveError {
+    #[error("waiting for dynamic resource controller to create the ResourceClaim")]
+    NotCreated,
+    #[error("could not find ResourceClaim \"{namespace}/{name}\"")]
+    NotFound { namespace: String, name: String },
+    #[error("resourceclaim {name:?} is being deleted")]
+    Terminating { name: String },
+    #[error("resource claim {claim} is in the process of being allocated")]
+    BeingAllocated { claim: String },
+    #[error("resourceclaim in use")]
+    TooManyConsumers,
+    #[error(
+        "claim {claim}: number of requested devices {count} exceeds the claim limit of \
+         {DEVICES_MAX}"
+    )]
+    TooManyDevices { claim: String, count: usize },
+    #[error("request {request}: device class {class} does not exist")]
+    ClassNotFound { request: String, class: String },
+    #[error("{TIMED_OUT}: use fewer or simpler selectors")]
+    CostLimitExceeded,
 }
 
 /// An unallocated claim.
@@ -80,7 +111,7 @@ impl DeviceRequests {
     }
 
     /// Resolves a pod's claims. An error is a rejection that applies to every node.
-    pub fn of(pod: &Pod, stock: &Inventory) -> Result<Self, String> {
+    pub fn of(pod: &Pod, stock: &Inventory) -> Result<Self, ResolveError> {
         let mut wanted = Self::default();
         let has_extended = extended::any(pod, stock);
         if pod.device_claims.is_empty() && !has_extended {
@@ -90,27 +121,28 @@ impl DeviceRequests {
         let mut chooser = Chooser { inventory: stock, offers: &offers, spent: 0 };
         for name in &pod.device_claims {
             let Some(name) = name else {
-                return Err("waiting for dynamic resource controller to create the ResourceClaim"
-                    .to_owned());
+                return Err(ResolveError::NotCreated);
             };
             let claim = stock.claim(&pod.metadata.namespace, name);
-            let claim = claim.ok_or_else(|| {
-                format!("could not find ResourceClaim \"{}/{name}\"", pod.metadata.namespace)
+            let claim = claim.ok_or_else(|| ResolveError::NotFound {
+                namespace: pod.metadata.namespace.clone(),
+                name: name.clone(),
             })?;
             if claim.metadata.deletion_timestamp.is_some() {
-                return Err(format!("resourceclaim {name:?} is being deleted"));
+                return Err(ResolveError::Terminating { name: name.clone() });
             }
             if stock.is_promised(&claim.metadata.uid) {
-                let claim = claim.path();
-                return Err(format!("resource claim {claim} is in the process of being allocated"));
+                return Err(ResolveError::BeingAllocated { claim: claim.path() });
             }
             let users = &claim.status.reserved_for;
-            let is_new = users.iter().all(|user| user["uid"] != pod.metadata.uid.as_str());
-            if is_new && users.len() >= USERS_MAX {
-                return Err("resourceclaim in use".to_owned());
+            let needs_reservation = users.iter().all(|user| user.uid != pod.metadata.uid);
+            if needs_reservation && users.len() >= USERS_MAX {
+                return Err(ResolveError::TooManyConsumers);
             }
             if claim.status.allocation.is_some() {
-                wanted.allocated.push((Arc::clone(claim), is_new));
+                wanted
+                    .allocated
+                    .push(AllocatedClaim { claim: Arc::clone(claim), needs_reservation });
             } else {
                 wanted.open.push(chooser.open(claim)?);
             }
@@ -128,7 +160,7 @@ impl DeviceRequests {
 /// Returns the minimum number of devices that satisfies a claim.
 fn least(claim: &ResourceClaim) -> usize {
     let count = |exact_request: &ExactRequest| {
-        if exact_request.allocation_mode == "All" {
+        if exact_request.allocation_mode == AllocationMode::All {
             1
         } else {
             usize::try_from(exact_request.count).unwrap_or(0)
@@ -150,14 +182,11 @@ pub(super) struct Chooser<'a> {
 }
 
 impl Chooser<'_> {
-    fn open(&mut self, claim: &Arc<ResourceClaim>) -> Result<Open, String> {
+    fn open(&mut self, claim: &Arc<ResourceClaim>) -> Result<Open, ResolveError> {
         let path = claim.path();
         let least = least(claim);
         if least > DEVICES_MAX {
-            return Err(format!(
-                "claim {path}: number of requested devices {least} exceeds the claim limit of \
-                 {DEVICES_MAX}"
-            ));
+            return Err(ResolveError::TooManyDevices { claim: path, count: least });
         }
         let mut requests = Vec::new();
         for request in &claim.spec.devices.requests {
@@ -187,13 +216,11 @@ impl Chooser<'_> {
         claim: &str,
         name: String,
         exact_request: &ExactRequest,
-    ) -> Result<Alternative, String> {
+    ) -> Result<Alternative, ResolveError> {
         let class = self.inventory.classes.get(&exact_request.device_class_name);
-        let class = class.ok_or_else(|| {
-            format!(
-                "request {name}: device class {} does not exist",
-                exact_request.device_class_name
-            )
+        let class = class.ok_or_else(|| ResolveError::ClassNotFound {
+            request: name.clone(),
+            class: exact_request.device_class_name.clone(),
         })?;
         let expressions: Vec<String> = class
             .spec
@@ -230,7 +257,7 @@ impl Chooser<'_> {
         claim: &str,
         class: &DeviceClass,
         request: &ExactRequest,
-    ) -> Result<(Arc<Choice>, SelectorErrors), String> {
+    ) -> Result<(Arc<Choice>, SelectorErrors), ResolveError> {
         let of_class = class
             .spec
             .selectors
@@ -248,7 +275,7 @@ impl Chooser<'_> {
                 self.spent += COST_LEAST;
                 let answer = expression.selector.matches(&device, &mut self.spent);
                 if self.spent > COST_MAX {
-                    return Err(format!("{TIMED_OUT}: use fewer or simpler selectors"));
+                    return Err(ResolveError::CostLimitExceeded);
                 }
                 is_chosen = answer.unwrap_or_else(|error| {
                     errors.insert(

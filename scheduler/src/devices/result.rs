@@ -5,7 +5,7 @@ use std::{borrow::Cow, sync::Arc};
 use serde_json::{Value, json};
 
 use super::{
-    Alternative, DeviceRequests, Open,
+    AllocatedClaim, Alternative, DeviceRequests, Open,
     extended::{self, Mapping},
     inventory::only,
     search::{Failure, Pick, is_meant, search},
@@ -24,8 +24,7 @@ pub const OUT_OF_REACH: &str = "resourceclaim not available on the node";
 /// The ResourceClaim changes to write before a pod is bound.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
-    /// Claims to allocate, each with its devices and its `status.allocation`.
-    pub allocate: Vec<(Arc<ResourceClaim>, Vec<Allocated>, Value)>,
+    pub allocate: Vec<ClaimAllocation>,
     /// The claim to create for the pod's extended resources.
     pub make: Option<Box<Made>>,
     /// Already allocated claims whose `reservedFor` the pod is added to.
@@ -34,6 +33,15 @@ pub struct Plan {
     pub prepare: Vec<Arc<ResourceClaim>>,
     /// Node score: higher if the claims get more preferred alternatives.
     pub rank: i64,
+}
+
+/// The planned allocation of an existing claim.
+#[derive(Clone, Debug)]
+pub struct ClaimAllocation {
+    pub claim: Arc<ResourceClaim>,
+    pub devices: Vec<Allocated>,
+    /// The claim's `status.allocation`.
+    pub allocation: Value,
 }
 
 /// A generated extended resource claim and its allocation.
@@ -83,9 +91,9 @@ pub fn plan(wanted: &DeviceRequests, node: &Node) -> Result<Plan, Failure> {
     let name = &node.metadata.name;
     let mut plan = Plan::default();
     let mut is_out_of_reach = false;
-    for (claim, is_new) in &wanted.allocated {
+    for AllocatedClaim { claim, needs_reservation } in &wanted.allocated {
         is_out_of_reach |= !is_within_reach(claim, node);
-        if *is_new {
+        if *needs_reservation {
             plan.share.push(Arc::clone(claim));
         }
         if claim
@@ -126,7 +134,7 @@ pub fn plan(wanted: &DeviceRequests, node: &Node) -> Result<Plan, Failure> {
         if have_conditions(&devices) {
             plan.prepare.push(Arc::clone(&open.claim));
         }
-        plan.allocate.push((Arc::clone(&open.claim), devices, allocation));
+        plan.allocate.push(ClaimAllocation { claim: Arc::clone(&open.claim), devices, allocation });
     }
     Ok(plan)
 }
@@ -287,41 +295,6 @@ fn node_selector(picks: &[Pick<'_>], node: &str) -> Option<Value> {
     (!selectors.is_empty()).then(|| json!({ "nodeSelectorTerms": [term] }))
 }
 
-/// Whether all binding conditions of a claim's devices are true.
-///
-/// # Errors
-/// A binding failure condition is true.
-pub fn are_ready(claim: &Value) -> Result<bool, String> {
-    let list = |value: &'_ Value| value.as_array().cloned().unwrap_or_default();
-    let mut are_ready = true;
-    for result in list(&claim["status"]["allocation"]["devices"]["results"]) {
-        let is_same = |status: &&Value| {
-            ["driver", "pool", "device", "shareID"].iter().all(|part| status[part] == result[part])
-        };
-        let statuses = list(&claim["status"]["devices"]);
-        let conditions = statuses
-            .iter()
-            .find(is_same)
-            .map(|status| list(&status["conditions"]))
-            .unwrap_or_default();
-        let holds = |name: &Value| {
-            conditions.iter().any(|found| found["type"] == *name && found["status"] == "True")
-        };
-        if let Some(failure) =
-            list(&result["bindingFailureConditions"]).iter().find(|name| holds(name))
-        {
-            let part = |name: &str| result[name].as_str().unwrap_or_default().to_owned();
-            let device = format!("{}/{}/{}", part("driver"), part("pool"), part("device"));
-            return Err(format!(
-                "device binding failed: {device}: {}",
-                failure.as_str().unwrap_or_default()
-            ));
-        }
-        are_ready &= list(&result["bindingConditions"]).iter().all(holds);
-    }
-    Ok(are_ready)
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -375,32 +348,6 @@ mod tests {
                 "0/2 nodes are available: 2 cannot allocate all claims. "
             ),
             None
-        );
-    }
-
-    #[test]
-    fn device_readiness_follows_binding_conditions() {
-        let result = json!({
-            "driver": "d",
-            "pool": "p",
-            "device": "x",
-            "bindingConditions": ["Attached"],
-            "bindingFailureConditions": ["Broken"],
-        });
-        let claim = |conditions: &[&str]| {
-            let conditions: Vec<Value> =
-                conditions.iter().map(|name| json!({"type": name, "status": "True"})).collect();
-            let devices =
-                json!([{"driver": "d", "pool": "p", "device": "x", "conditions": conditions}]);
-            json!({
-                "status": {"allocation": {"devices": {"results": [result]}}, "devices": devices},
-            })
-        };
-        assert_eq!(are_ready(&claim(&[])), Ok(false));
-        assert_eq!(are_ready(&claim(&["Attached"])), Ok(true));
-        assert_eq!(
-            are_ready(&claim(&["Attached", "Broken"])),
-            Err("device binding failed: d/p/x: Broken".to_owned())
         );
     }
 }

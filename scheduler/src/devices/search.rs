@@ -1,5 +1,6 @@
 //! Searches one node for devices that satisfy all claims of a pod together.
 
+use crate::model::devices::AllocationMode;
 use std::collections::{HashMap, HashSet};
 
 use kontiki_api::taint::Taint;
@@ -44,9 +45,14 @@ impl Pick<'_> {
     }
 }
 
-/// The search state used as memoization key: the indexes of the next claim and request, and the
-/// picks so far, sorted.
-type Position<'a> = (usize, usize, Vec<PickKey<'a>>);
+/// The search state, used as memoization key.
+#[derive(PartialEq, Eq, Hash)]
+struct Position<'a> {
+    next_claim: usize,
+    next_request: usize,
+    /// The picks so far, sorted.
+    picks: Vec<PickKey<'a>>,
+}
 
 /// The parts of a pick that affect the rest of the search.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -134,7 +140,7 @@ pub fn search<'a>(
 }
 
 fn wants_all(alternative: &&Alternative) -> bool {
-    alternative.request.allocation_mode == "All"
+    alternative.request.allocation_mode == AllocationMode::All
 }
 
 /// Returns the first selector error on this node's devices for a request with
@@ -213,7 +219,7 @@ impl<'a> Search<'a> {
             let mut usable: Vec<&'a Offer> = alternative.offers.reached_from(name, labels);
             usable.retain(is_offered);
             let tolerated = |offer: &&Offer| tolerates(exact_request, &offer.device().taints);
-            let count = if exact_request.allocation_mode == "All" {
+            let count = if exact_request.allocation_mode == AllocationMode::All {
                 // `All` fails if a matching device is allocated to another claim or has an
                 // untolerated taint.
                 usable.retain(|offer| self.share(exact_request, offer).is_some());
@@ -249,7 +255,7 @@ impl<'a> Search<'a> {
         };
         let mut all: Vec<PickKey<'a>> = self.picks.iter().map(had).collect();
         all.sort_unstable();
-        Some((claim, number, all))
+        Some(Position { next_claim: claim, next_request: number, picks: all })
     }
 
     /// Picks `count` of the `usable` devices and continues with the next request, backtracking on
@@ -267,7 +273,7 @@ impl<'a> Search<'a> {
         }
         // A request may get several shares of one device, except in `All` mode.
         let may_again = |offer: &Offer| {
-            offer.device().is_shared() && alternative.request.allocation_mode != "All"
+            offer.device().is_shared() && alternative.request.allocation_mode != AllocationMode::All
         };
         for (index, offer) in usable.iter().enumerate() {
             let are_too_few = usable.len() - index < count
@@ -441,7 +447,7 @@ mod tests {
         let mut all = gpus(8);
         claim(&mut all, "one", &one(1, ""), &json!({}));
         let (node, plan) = decide(&all, &["one"]).unwrap();
-        claim(&mut all, "one", &one(1, ""), &json!({"allocation": plan.allocate[0].2}));
+        claim(&mut all, "one", &one(1, ""), &json!({"allocation": plan.allocate[0].allocation}));
         claim(&mut all, "c", &json!({"requests": singles(8)}), &json!({}));
         assert_ne!(decide(&all, &["c"]).unwrap().0, node);
     }
@@ -451,7 +457,7 @@ mod tests {
         let mut all = gpus(14);
         claim(&mut all, "one", &one(1, ""), &json!({}));
         let (node, plan) = decide(&all, &["one"]).unwrap();
-        claim(&mut all, "one", &one(1, ""), &json!({"allocation": plan.allocate[0].2}));
+        claim(&mut all, "one", &one(1, ""), &json!({"allocation": plan.allocate[0].allocation}));
         let pair = |number: usize| {
             let requests = [format!("r{}", 2 * number), format!("r{}", 2 * number + 1)];
             json!({"requests": requests, "matchAttribute": "gpu.example.com/root"})
@@ -501,7 +507,7 @@ mod tests {
         claim(&mut all, "c", &json!({"requests": singles(3), "constraints": [alike]}), &json!({}));
         let (_, plan) = decide(&all, &["c"]).unwrap();
         let names: Vec<&str> =
-            plan.allocate[0].1.iter().map(|device| device.id.device.as_str()).collect();
+            plan.allocate[0].devices.iter().map(|device| device.id.device.as_str()).collect();
         assert_eq!(names, ["2", "0", "1"]);
     }
 }

@@ -125,7 +125,8 @@ impl Attempt {
         self.recorder.record(report::pod_event(
             pod,
             EventType::Warning,
-            ("FailedScheduling", "Scheduling"),
+            "FailedScheduling",
+            "Scheduling",
             &message,
         ));
         report::write(client, pod, report::failed(pod, &message, Timestamp::now())).await;
@@ -179,8 +180,14 @@ impl Attempt {
         drop(turn);
         if !prepare.is_empty() {
             let note = format!("waiting for binding conditions for device on node {node}");
-            let why = ("BindingConditionsPending", "Scheduling");
-            self.recorder.record(report::pod_event(pod, EventType::Normal, why, &note));
+
+            self.recorder.record(report::pod_event(
+                pod,
+                EventType::Normal,
+                "BindingConditionsPending",
+                "Scheduling",
+                &note,
+            ));
             self.unless_recalled(claims::ready(client, pod, &prepare)).await?;
         }
         Ok(())

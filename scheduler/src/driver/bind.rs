@@ -1,6 +1,8 @@
 //! Binding: first volumes, then devices (`claims.rs`), then the node. Each step is a separate
 //! transaction, and many pods are bound concurrently.
 
+use crate::devices::binding_conditions::BindingConditionError;
+use kontiki_backoff::Exponential;
 use std::{sync::Arc, time::Duration};
 
 use kontiki_api::resources::{NODES, PODS, ResourceKey};
@@ -17,9 +19,9 @@ use crate::{
 
 /// How long a pod waits for its volumes.
 const VOLUMES_DEADLINE: Duration = Duration::from_secs(600);
-/// Initial and maximum interval for polling claims.
-pub const POLL_INTERVALS: (Duration, Duration) =
-    (Duration::from_millis(100), Duration::from_secs(2));
+/// The delays between two polls of a claim.
+pub const POLL_BACKOFF: Exponential =
+    Exponential::new(Duration::from_millis(100), Duration::from_secs(2));
 
 const CLAIMS: ResourceKey = ResourceKey {
     group: "",
@@ -54,20 +56,29 @@ pub enum BindError {
     #[error("ResourceClaim {0} has changed")]
     Devices(String),
     /// A device's binding conditions failed or timed out.
-    #[error("{0}")]
-    Preparation(String),
+    #[error(transparent)]
+    Preparation(BindingConditionError),
     /// The binding was cancelled while waiting, for example by preemption.
     #[error("context canceled")]
     Cancelled,
     /// The pod's gang cannot be bound.
-    #[error("{0}")]
-    Gang(String),
+    #[error(transparent)]
+    Gang(GangError),
     /// The node was deleted during the binding.
     #[error("failed to get node {0:?}: node {0:?} not found")]
     NodeGone(String),
     /// Waiting for the PVCs to be bound timed out.
     #[error("timed out waiting for the condition")]
     Volumes,
+}
+
+/// Why no pod of a gang is bound.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum GangError {
+    #[error("another pod of the gang was removed, or lacks a volume or a device")]
+    Incomplete,
+    #[error("cannot write the PodGroup's status: {0}")]
+    StatusWrite(Arc<Error>),
 }
 
 impl BindError {
@@ -156,7 +167,7 @@ async fn bound(
     let namespace = &claim.metadata.namespace;
     let name = &claim.metadata.name;
     let provisioned = plan.provision.iter().any(|other| other.metadata.uid == claim.metadata.uid);
-    let mut wait = POLL_INTERVALS.0;
+    let mut backoff = POLL_BACKOFF.start();
     loop {
         let now: Claim = client.get(CLAIMS, namespace, name).await?;
         if now.is_bound() {
@@ -167,8 +178,7 @@ async fn bound(
         if provisioned && now.selected_node() != Some(node) {
             return Err(BindError::Provisioning(name.clone()));
         }
-        tokio::time::sleep(wait.mul_f64(rand::random_range(0.5..1.0))).await;
-        wait = (wait * 2).min(POLL_INTERVALS.1);
+        tokio::time::sleep(backoff.next_delay().mul_f64(rand::random_range(0.5..1.0))).await;
     }
 }
 

@@ -2,27 +2,50 @@
 //! node. Also creates the claim for a pod's extended resources, and deletes it if the pod is not
 //! bound.
 
+use serde::{Deserialize, de::IgnoredAny};
 use std::{sync::Arc, time::Duration};
 
 use jiff::Timestamp;
 use kontiki_api::{
-    object::meta,
+    object::Metadata,
     resources::{PODS, RESOURCE_CLAIMS},
 };
 use kontiki_client::{Client, DeleteOptions, Error, ListParams, Patch};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, MutexGuard};
 
-use super::bind::{BindError, POLL_INTERVALS};
+use super::bind::{BindError, POLL_BACKOFF};
 use crate::{
-    devices::result::{Made, Plan, are_ready},
-    model::{EXTENDED_RESOURCE_CLAIM, Meta, Pod, devices::ResourceClaim},
+    devices::{
+        binding_conditions::{BindingConditionError, ClaimConditions},
+        result::{ClaimAllocation, Made, Plan},
+    },
+    model::{
+        EXTENDED_RESOURCE_CLAIM, Meta, Pod,
+        devices::{Consumer, ResourceClaim},
+    },
 };
 
 /// Protects an allocated claim from deletion.
 const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 /// Timeout for a claim's binding conditions.
 const READY_DEADLINE: Duration = Duration::from_secs(600);
+
+/// The fields of a ResourceClaim that a write of its status depends on.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct StoredClaim {
+    metadata: Metadata,
+    status: StoredClaimStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct StoredClaimStatus {
+    allocation: Option<IgnoredAny>,
+    #[serde(deserialize_with = "crate::model::list")]
+    reserved_for: Vec<Consumer>,
+}
 
 /// Striped locks that serialize writes to each claim. Hundreds of pods may share a claim, and all
 /// but one of their concurrent patches would conflict and be recomputed.
@@ -49,18 +72,18 @@ pub async fn allocate(
 ) -> Result<Vec<Arc<ResourceClaim>>, BindError> {
     let user =
         json!({ "resource": PODS.plural, "name": pod.metadata.name, "uid": pod.metadata.uid });
-    for (claim, _, allocation) in &plan.allocate {
+    for ClaimAllocation { claim, allocation, .. } in &plan.allocate {
         let _turn = turns.of(claim).await;
         let meta = &claim.metadata;
         // The finalizer keeps the claim until it is deallocated.
         let finalizers = json!({ "metadata": { "uid": meta.uid, "finalizers": [FINALIZER] } });
-        let kept: Value = client
+        let stored: StoredClaim = client
             .patch(RESOURCE_CLAIMS, &meta.namespace, &meta.name, None, Patch::Strategic(finalizers))
             .await?;
-        if !kept["status"]["allocation"].is_null() {
+        if stored.status.allocation.is_some() {
             return Err(BindError::Devices(format!("{}/{}", meta.namespace, meta.name)));
         }
-        let written = write_allocation(client, &kept, allocation, &user).await?;
+        let written = write_allocation(client, &stored, allocation, &user).await?;
         given.lock().push(written.metadata);
     }
     for claim in &plan.share {
@@ -69,10 +92,10 @@ pub async fn allocate(
         let patch = Patch::Strategic(
             json!({ "metadata": { "uid": meta.uid }, "status": { "reservedFor": [user] } }),
         );
-        let shared: Value = client
+        let stored: StoredClaim = client
             .patch(RESOURCE_CLAIMS, &meta.namespace, &meta.name, Some("status"), patch)
             .await?;
-        if shared["status"]["allocation"].is_null() {
+        if stored.status.allocation.is_none() {
             return Err(BindError::Devices(format!("{}/{}", meta.namespace, meta.name)));
         }
     }
@@ -87,18 +110,16 @@ pub async fn allocate(
 /// Writes a claim's `allocation` and `reservedFor`, and returns the updated claim.
 async fn write_allocation(
     client: &Client,
-    claim: &Value,
+    claim: &StoredClaim,
     allocation: &Value,
     user: &Value,
 ) -> Result<ResourceClaim, Error> {
-    let meta = &claim["metadata"];
+    let meta = &claim.metadata;
     let status = json!({ "allocation": complete(allocation.clone()), "reservedFor": [user] });
     let patch = Patch::Merge(
-        json!({ "metadata": { "resourceVersion": meta["resourceVersion"] }, "status": status }),
+        json!({ "metadata": { "resourceVersion": meta.resource_version }, "status": status }),
     );
-    let namespace = meta::namespace(claim);
-    let name = meta::name(claim);
-    client.patch(RESOURCE_CLAIMS, namespace, name, Some("status"), patch).await
+    client.patch(RESOURCE_CLAIMS, &meta.namespace, &meta.name, Some("status"), patch).await
 }
 
 /// Creates and allocates a pod's extended resource claim, and records it in the pod's status.
@@ -127,7 +148,7 @@ async fn make(
         },
         "spec": { "devices": { "requests": made.requests } },
     });
-    let claim: Value = client.create(RESOURCE_CLAIMS, &meta.namespace, &body).await?;
+    let claim: StoredClaim = client.create(RESOURCE_CLAIMS, &meta.namespace, &body).await?;
     let claim = write_allocation(client, &claim, &made.allocation, user).await?;
     let claim_status =
         json!({ "resourceClaimName": claim.metadata.name, "requestMappings": made.mappings });
@@ -183,7 +204,7 @@ pub async fn withdraw(client: &Client, pod: &Pod) -> Result<(), Error> {
 
 /// Adds the non-deterministic fields: the allocation timestamp and a unique ID for each share.
 fn complete(mut allocation: Value) -> Value {
-    allocation["allocationTimestamp"] = json!(meta::time(Timestamp::now()));
+    allocation["allocationTimestamp"] = json!(kontiki_api::object::meta::time(Timestamp::now()));
     let results = allocation["devices"]["results"].as_array_mut().into_iter().flatten();
     for result in results.filter(|result| result["shareID"].is_string()) {
         result["shareID"] = json!(uuid::Uuid::new_v4().to_string());
@@ -204,7 +225,7 @@ pub async fn ready(
             Ok(Ok(())) => continue,
             Ok(Err(BindError::Preparation(why))) => why,
             Ok(Err(error)) => return Err(error),
-            Err(_) => format!("device binding timeout: claim={}", claim.metadata.name),
+            Err(_) => BindingConditionError::TimedOut { claim: claim.metadata.name.clone() },
         };
         for name in pod.device_claims.iter().flatten() {
             release(client, pod, name).await?;
@@ -233,16 +254,15 @@ pub async fn give_back(client: &Client, pod: &Pod) {
 /// consumer remains.
 pub async fn release(client: &Client, pod: &Pod, claim: &str) -> Result<(), Error> {
     let namespace = &pod.metadata.namespace;
-    let now: Value = client.get(RESOURCE_CLAIMS, namespace, claim).await?;
-    let users = now["status"]["reservedFor"].as_array().into_iter().flatten();
-    let others: Vec<&Value> =
-        users.filter(|user| user["uid"] != pod.metadata.uid.as_str()).collect();
+    let stored: StoredClaim = client.get(RESOURCE_CLAIMS, namespace, claim).await?;
+    let mut others = stored.status.reserved_for;
+    others.retain(|consumer| consumer.uid != pod.metadata.uid);
     let status = match others.is_empty() {
         true => json!({ "allocation": null, "reservedFor": null, "devices": null }),
         false => json!({ "reservedFor": others }),
     };
     let patch = json!({
-        "metadata": { "resourceVersion": now["metadata"]["resourceVersion"] },
+        "metadata": { "resourceVersion": stored.metadata.resource_version },
         "status": status,
     });
     client
@@ -252,14 +272,13 @@ pub async fn release(client: &Client, pod: &Pod, claim: &str) -> Result<(), Erro
 }
 
 async fn until_ready(client: &Client, claim: &ResourceClaim) -> Result<(), BindError> {
-    let mut wait = POLL_INTERVALS.0;
+    let mut backoff = POLL_BACKOFF.start();
     loop {
-        let now: Value =
+        let conditions: ClaimConditions =
             client.get(RESOURCE_CLAIMS, &claim.metadata.namespace, &claim.metadata.name).await?;
-        if are_ready(&now).map_err(BindError::Preparation)? {
+        if conditions.are_met().map_err(BindError::Preparation)? {
             return Ok(());
         }
-        tokio::time::sleep(wait.mul_f64(rand::random_range(0.5..1.0))).await;
-        wait = (wait * 2).min(POLL_INTERVALS.1);
+        tokio::time::sleep(backoff.next_delay().mul_f64(rand::random_range(0.5..1.0))).await;
     }
 }

@@ -1,5 +1,7 @@
 //! Carries out the decisions of [`crate::gang`], with one task at a time for each gang.
 
+use super::bind::GangError;
+use crate::model::condition::{ConditionReason, ConditionStatus};
 use std::{
     sync::Arc,
     time::{Duration, Instant},
@@ -25,10 +27,7 @@ use crate::{
     cluster::GroupKey,
     gang::{Action, Report},
     metrics::{self, Outcome},
-    model::{
-        Pod,
-        pod_group::{BINDING, PodGroup},
-    },
+    model::{Pod, pod_group::PodGroup},
     plugins::default_preemption::Preemption,
 };
 
@@ -147,8 +146,8 @@ impl GangTask {
     /// Writes the PodGroup's condition. Fails if the decision was based on an outdated PodGroup.
     async fn set_condition(
         &mut self,
-        status: &str,
-        reason: &str,
+        status: ConditionStatus,
+        reason: ConditionReason,
         message: &str,
     ) -> Result<(), Error> {
         let Some(group) = self.group.clone() else { return Ok(()) };
@@ -185,7 +184,7 @@ impl GangTask {
     /// Records a warning on the PodGroup, from the scheduler of `pod`.
     fn warn(&self, pod: &Pod, reason: &'static str, message: &str) {
         let Some(group) = &self.group else { return };
-        let mut event = report::pod_event(pod, EventType::Warning, (reason, "Scheduling"), message);
+        let mut event = report::pod_event(pod, EventType::Warning, reason, "Scheduling", message);
         let name = group.metadata.name.clone();
         let uid = group.metadata.uid.clone();
         event.regarding = ObjectReference {
@@ -199,7 +198,14 @@ impl GangTask {
     }
 
     async fn confirm(mut self) -> Self {
-        drop(self.set_condition("True", "Scheduled", "The group's minimum is placed.").await);
+        drop(
+            self.set_condition(
+                ConditionStatus::True,
+                ConditionReason::Scheduled,
+                "The group's minimum is placed.",
+            )
+            .await,
+        );
         self
     }
 
@@ -219,13 +225,16 @@ impl GangTask {
         let prepared = join_all(attempts.iter().map(|attempt| prepare(attempt, &attempts))).await;
         let is_ready = prepared.iter().all(Result::is_ok)
             && attempts.iter().all(|attempt| attempt.cancellation.commit());
-        let mut obstacle = (!is_ready).then(|| {
-            "another pod of the gang was removed, or lacks a volume or a device".to_owned()
-        });
+        let mut obstacle = (!is_ready).then_some(GangError::Incomplete);
         if is_ready && is_start {
-            let marked = self.set_condition("False", BINDING, "The pods are being bound.").await;
-            obstacle =
-                marked.err().map(|error| format!("cannot write the PodGroup's status: {error}"));
+            let marked = self
+                .set_condition(
+                    ConditionStatus::False,
+                    ConditionReason::Binding,
+                    "The pods are being bound.",
+                )
+                .await;
+            obstacle = marked.err().map(|error| GangError::StatusWrite(Arc::new(error)));
         }
         let bound = join_all(
             attempts
@@ -251,14 +260,12 @@ impl GangTask {
         let first = &waiting.pending[0];
         let message = &waiting.message;
         self.warn(first, "FailedScheduling", message);
-        drop(
-            self.set_condition(
-                "False",
-                if waiting.is_interrupted { BINDING } else { "Unschedulable" },
-                message,
-            )
-            .await,
-        );
+        let reason = if waiting.is_interrupted {
+            ConditionReason::Binding
+        } else {
+            ConditionReason::Unschedulable
+        };
+        drop(self.set_condition(ConditionStatus::False, reason, message).await);
         // Half of the permits stay available to the scheduling loop, which waits for them.
         for pods in waiting.pending.chunks(REPORTS_MAX / 2) {
             join_all(pods.iter().map(|pod| self.mark_unschedulable(pod, &waiting))).await;
@@ -280,7 +287,8 @@ impl GangTask {
         self.recorder.record(report::pod_event(
             pod,
             EventType::Warning,
-            ("FailedScheduling", "Scheduling"),
+            "FailedScheduling",
+            "Scheduling",
             &waiting.message,
         ));
         let nominated = waiting.nominated.get(&pod.metadata.uid).map(String::as_str);
@@ -301,7 +309,11 @@ impl GangTask {
         );
         // The backoff lets the cache observe the deletions.
         self.backs_off = true;
-        if self.set_condition("False", BINDING, &message).await.is_ok() {
+        if self
+            .set_condition(ConditionStatus::False, ConditionReason::Binding, &message)
+            .await
+            .is_ok()
+        {
             self.warn(&pods[0], "RolledBack", &message);
             for pod in &pods {
                 if let Err(error) = report::evict(&self.client, pod, &message).await {
@@ -331,7 +343,7 @@ async fn prepare(attempt: &Attempt, gang: &[Attempt]) -> Result<(), BindError> {
 async fn complete(
     attempt: &Attempt,
     prepared: Result<(), BindError>,
-    obstacle: Option<String>,
+    obstacle: Option<GangError>,
 ) -> bool {
     let _permit = attempt.outer_permit().await;
     let result = match (prepared, obstacle) {

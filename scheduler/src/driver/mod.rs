@@ -13,6 +13,7 @@ mod report;
 #[cfg(test)]
 mod tests;
 
+use crate::model::condition::ConditionType;
 use std::{
     collections::HashMap,
     sync::Arc,
@@ -91,7 +92,8 @@ impl BindResult {
             recorder.record(report::pod_event(
                 &pod,
                 EventType::Normal,
-                ("Scheduled", "Binding"),
+                "Scheduled",
+                "Binding",
                 &note,
             ));
             metrics::observe_bound(first.elapsed(), attempts);
@@ -465,8 +467,14 @@ impl Driver {
             );
         }
         self.queue.refused(&pod.metadata.uid, refused.plugins, Instant::now());
-        let why = ("FailedScheduling", "Scheduling");
-        self.recorder.record(report::pod_event(&pod, EventType::Warning, why, &refused.message));
+
+        self.recorder.record(report::pod_event(
+            &pod,
+            EventType::Warning,
+            "FailedScheduling",
+            "Scheduling",
+            &refused.message,
+        ));
         let mut withdrawn = Vec::new();
         let nominated = match &refused.preemption {
             Some(preemption) => {
@@ -548,6 +556,6 @@ impl Driver {
 
 /// Returns the message of a pod's `PodScheduled` condition, or `otherwise`.
 fn message_of(pod: &Pod, otherwise: &str) -> String {
-    pod.condition("PodScheduled")
+    pod.condition(ConditionType::PodScheduled)
         .map_or_else(|| otherwise.to_owned(), |condition| condition.message.clone())
 }

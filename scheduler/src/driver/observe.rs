@@ -57,7 +57,9 @@ pub struct Observed {
     /// In a process without gang scheduling, opened when a pod names a group: the API server may
     /// not serve the resource.
     groups: Option<Inbox<PodGroup>>,
-    connection: (Client, Arc<Notify>, CancellationToken),
+    client: Client,
+    notify: Arc<Notify>,
+    cancel: CancellationToken,
     workloads: Vec<(&'static str, Inbox<Workload>)>,
     known_pods: HashMap<ObjectKey, Arc<Pod>>,
 }
@@ -118,7 +120,9 @@ impl Observed {
             ),
             groups: kontiki_api::gates::gang_scheduling()
                 .then(|| Inbox::open(client, POD_GROUPS, notify, cancel)),
-            connection: (client.clone(), Arc::clone(notify), cancel.clone()),
+            client: client.clone(),
+            notify: Arc::clone(notify),
+            cancel: cancel.clone(),
             workloads: workloads
                 .into_iter()
                 .map(|key| (key.kind, Inbox::open(client, key, notify, cancel)))
@@ -201,8 +205,7 @@ impl Observed {
             change(before, pod, cluster, queue, schedulers, now, &mut events);
         }
         if self.groups.is_none() && !cluster.groups.changed.is_empty() {
-            let (client, notify, cancel) = &self.connection;
-            self.groups = Some(Inbox::open(client, POD_GROUPS, notify, cancel));
+            self.groups = Some(Inbox::open(&self.client, POD_GROUPS, &self.notify, &self.cancel));
         }
         for (key, group) in self.groups.iter().flat_map(Inbox::take) {
             cluster.groups.set((key.namespace, key.name), group);

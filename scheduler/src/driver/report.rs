@@ -1,5 +1,6 @@
 //! Reports unschedulable pods through status and events, and evicts their preemption victims.
 
+use crate::model::condition::{ConditionReason, ConditionType};
 use std::{sync::Arc, time::Duration};
 
 use jiff::Timestamp;
@@ -13,10 +14,7 @@ use kontiki_client::{
 };
 use serde_json::{Value, json};
 
-use crate::{
-    model::Pod,
-    plugins::default_preemption::{self, Preemption},
-};
+use crate::{model::Pod, plugins::default_preemption::Preemption};
 
 /// Maximum size of an event's note, in bytes.
 const NOTE_MAX: usize = 1024;
@@ -43,7 +41,8 @@ fn reference(pod: &Pod) -> ObjectReference {
 pub fn pod_event(
     pod: &Pod,
     type_: EventType,
-    (reason, action): (&'static str, &'static str),
+    reason: &'static str,
+    action: &'static str,
     note: &str,
 ) -> SeriesEvent {
     let note = if note.len() > NOTE_MAX {
@@ -64,7 +63,7 @@ pub fn pod_event(
 
 /// Builds the `Preempted` event for a victim.
 pub fn preempted(victim: &Pod, preemptor: &Pod, note: &str) -> SeriesEvent {
-    let event = pod_event(victim, EventType::Normal, ("Preempted", "Preempting"), note);
+    let event = pod_event(victim, EventType::Normal, "Preempted", "Preempting", note);
     SeriesEvent {
         by: preemptor.scheduler().to_owned(),
         related: Some(reference(preemptor)),
@@ -85,9 +84,9 @@ pub fn unschedulable(
     nominated: Option<Option<&str>>,
     now: Timestamp,
 ) -> Option<Value> {
-    let is_reported = pod.condition("PodScheduled").is_some_and(|condition| {
-        condition.status == "False"
-            && condition.reason == "Unschedulable"
+    let is_reported = pod.condition(ConditionType::PodScheduled).is_some_and(|condition| {
+        condition.is_false()
+            && condition.reason == ConditionReason::Unschedulable
             && condition.message == message
     });
     let nominated =
@@ -95,13 +94,13 @@ pub fn unschedulable(
     if is_reported && nominated.is_none() {
         return None;
     }
-    Some(unscheduled(pod, "Unschedulable", message, nominated, now))
+    Some(unscheduled(pod, ConditionReason::Unschedulable, message, nominated, now))
 }
 
 /// Builds the `SchedulerError` status patch for a failed scheduling or binding cycle.
 #[must_use]
 pub fn failed(pod: &Pod, message: &str, now: Timestamp) -> Value {
-    unscheduled(pod, "SchedulerError", message, Some(None), now)
+    unscheduled(pod, ConditionReason::SchedulerError, message, Some(None), now)
 }
 
 /// Builds a patch that sets `nominatedNodeName` while a pod waits for volumes or devices, so that
@@ -113,12 +112,13 @@ pub fn expected(pod: &Pod, node: Option<&str>) -> Value {
 
 fn unscheduled(
     pod: &Pod,
-    reason: &str,
+    reason: ConditionReason,
     message: &str,
     nominated: Option<Option<&str>>,
     now: Timestamp,
 ) -> Value {
-    let before = pod.condition("PodScheduled").filter(|condition| condition.status == "False");
+    let before =
+        pod.condition(ConditionType::PodScheduled).filter(|condition| condition.is_false());
     let since = before
         .and_then(|condition| condition.last_transition_time.clone())
         .unwrap_or_else(|| time(now));
@@ -176,7 +176,7 @@ pub async fn evict(client: &Client, victim: &Pod, message: &str) -> Result<(), E
     let condition = json!({
         "type": "DisruptionTarget",
         "status": "True",
-        "reason": default_preemption::REASON,
+        "reason": ConditionReason::PreemptionByScheduler,
         "message": message,
         "lastTransitionTime": time(Timestamp::now()),
         "observedGeneration": meta.generation,

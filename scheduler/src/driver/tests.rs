@@ -537,11 +537,11 @@ async fn repeated_failed_scheduling_events_form_a_series() {
     let cancel = CancellationToken::new();
     let recorder = SeriesRecorder::start(client, "server-1", cancel.clone());
     for _ in 0..3 {
-        let why = ("FailedScheduling", "Scheduling");
         recorder.record(report::pod_event(
             &pod("p", json!({}), json!({})),
             EventType::Warning,
-            why,
+            "FailedScheduling",
+            "Scheduling",
             &"é".repeat(1000),
         ));
     }

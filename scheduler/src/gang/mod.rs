@@ -10,6 +10,7 @@
 mod tests;
 mod trial;
 
+use crate::model::condition::ConditionReason;
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, HashMap, HashSet, VecDeque},
@@ -24,10 +25,7 @@ use crate::{
     cluster::{Assumed, Cluster, GroupKey, Members},
     cycle::Scheduler,
     hints::Event,
-    model::{
-        Pod,
-        pod_group::{BINDING, RESERVED},
-    },
+    model::{Pod, pod_group::RESERVED},
     queue::Queue,
 };
 
@@ -52,7 +50,8 @@ const LONG_RUNNING: [&str; 5] =
 
 /// The API requests for one gang. The gang gets no other action until [`Gangs::finish`].
 pub enum Action {
-    /// Binds assumed pods. With `is_start`, the PodGroup is first marked as [`BINDING`].
+    /// Binds assumed pods. With `is_start`, the PodGroup is first marked as
+    /// [`ConditionReason::Binding`].
     Bind {
         pods: Vec<Assumed>,
         is_start: bool,
@@ -75,7 +74,7 @@ pub struct Report {
     pub victims: Assignment,
     /// A pod's ResourceClaim to deallocate.
     pub release: Option<(Arc<Pod>, String)>,
-    /// Whether the PodGroup must stay marked as [`BINDING`].
+    /// Whether the PodGroup must stay marked as [`ConditionReason::Binding`].
     pub is_interrupted: bool,
 }
 
@@ -91,8 +90,13 @@ struct Gang {
     stalled: Vec<Arc<Pod>>,
     reserved: Assignment,
     victims: Assignment,
-    /// Time, message and pod UIDs of the last report.
-    reported: Option<(Instant, String, Vec<String>)>,
+    last_report: Option<LastReport>,
+}
+
+struct LastReport {
+    time: Instant,
+    message: String,
+    pod_uids: Vec<String>,
 }
 
 /// The groups that have changed, wait for capacity or have an action in progress.
@@ -145,8 +149,8 @@ impl Gangs {
     pub fn unschedulable(&self) -> usize {
         self.gangs
             .values()
-            .filter_map(|gang| gang.reported.as_ref())
-            .map(|(_, _, pods)| pods.len())
+            .filter_map(|gang| gang.last_report.as_ref())
+            .map(|report| report.pod_uids.len())
             .sum()
     }
 
@@ -169,8 +173,9 @@ impl Gangs {
         let Some(gang) = self.gangs.get_mut(key) else { return };
         nominate(cluster, &unbound, true);
         gang.reserved.extend(unbound);
-        (gang.is_busy, gang.backoff_until) = (false, backoff.map(|backoff| now + backoff));
-        gang.reported.take_if(|_| backoff.is_some());
+        gang.is_busy = false;
+        gang.backoff_until = backoff.map(|backoff| now + backoff);
+        gang.last_report.take_if(|_| backoff.is_some());
     }
 
     /// Returns the gang to pass to [`Gangs::step`] next, starting a round if one is due.
@@ -241,10 +246,10 @@ impl Gangs {
         members.placed.retain(is_own);
         let condition =
             cluster.groups.get(key).map(|group| group.scheduled.clone()).unwrap_or_default();
-        let is_interrupted = members.is_partial() && condition.reason == BINDING;
+        let is_interrupted = members.is_partial() && condition.reason == ConditionReason::Binding;
         let partial_since = gang.partial_since.unwrap_or(now);
-        (gang.partial_since, gang.stalled) =
-            (members.is_partial().then_some(partial_since), Vec::new());
+        gang.partial_since = members.is_partial().then_some(partial_since);
+        gang.stalled = Vec::new();
         let before = take(&mut gang.reserved);
         nominate(cluster, &before, false);
         for pod in &members.pending {
@@ -268,7 +273,7 @@ impl Gangs {
                 action => action,
             }
         } else {
-            (members.needed == 0 && !members.placed.is_empty() && condition.status != "True")
+            (members.needed == 0 && !members.placed.is_empty() && !condition.is_true())
                 .then_some(Action::Confirm)
         };
         nominate(cluster, &gang.reserved, true);
@@ -345,17 +350,19 @@ impl Gangs {
     /// Drops a report that is unchanged or too early.
     fn throttle(&mut self, gang: &mut Gang, report: Report, now: Instant) -> Option<Action> {
         let pods: Vec<String> = report.pending.iter().map(|pod| pod.metadata.uid.clone()).collect();
-        if let Some((time, message, before)) = &gang.reported {
-            let is_same = *message == report.message
-                && *before == pods
+        if let Some(last) = &gang.last_report {
+            let is_same = last.message == report.message
+                && last.pod_uids == pods
                 && report.victims.is_empty()
                 && report.release.is_none();
-            if !self.has_reached(*time + if is_same { REPORT_REPEAT } else { REPORT_INTERVAL }, now)
+            if !self
+                .has_reached(last.time + if is_same { REPORT_REPEAT } else { REPORT_INTERVAL }, now)
             {
                 return None;
             }
         }
-        gang.reported = Some((now, report.message.clone(), pods));
+        gang.last_report =
+            Some(LastReport { time: now, message: report.message.clone(), pod_uids: pods });
         Some(Action::Wait(report))
     }
 }
@@ -373,10 +380,11 @@ impl Gang {
     ) -> Action {
         let victims = take(&mut self.victims);
         if trial.fit(preferred) {
-            self.reported = None;
+            self.last_report = None;
             return Action::Bind { pods: trial.keep(), is_start: members.placed.is_empty() };
         }
-        let (fitting, misfit) = take(&mut trial.best);
+        let fitting = take(&mut trial.max_placed);
+        let misfit = take(&mut trial.fit_error);
         let priority = members.priority();
         let may_preempt = members.pending.iter().all(|pod| !pod.spec.never_preempts);
         // A pod that controls members, such as a Spark driver, finishes only after them.
@@ -392,7 +400,7 @@ impl Gang {
                 let is_protected = cluster
                     .budgets
                     .values()
-                    .any(|budget| budget.allowed < 1 && budget.protects(pod));
+                    .any(|budget| budget.disruptions_allowed < 1 && budget.protects(pod));
                 pod.metadata.deletion_timestamp.is_none().then_some((
                     is_protected,
                     pod.spec.priority,
@@ -437,7 +445,8 @@ impl Gang {
         let mut report = Report { message, release: misfit.release, ..Report::default() };
         self.stalled.clone_from(&members.placed);
         if preempts {
-            (self.reserved, self.victims) = (trial.assignment(), trial.removed.clone());
+            self.reserved = trial.assignment();
+            self.victims.clone_from(&trial.removed);
             report.nominated = self
                 .reserved
                 .iter()

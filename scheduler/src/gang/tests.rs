@@ -2,6 +2,7 @@
 //! CPUs.
 #![allow(clippy::unwrap_used)]
 
+use crate::model::{condition::ConditionStatus, pod::PodPhase};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
 
@@ -91,7 +92,7 @@ impl World {
     }
 
     fn add_gang(&mut self, name: &str, cpus: &[usize], mut extra: Value) {
-        self.edit_group(name, |group| group.minimum = cpus.len());
+        self.edit_group(name, |group| group.min_count = cpus.len());
         extra["schedulingGroup"] = json!({"podGroupName": name});
         cpus.iter()
             .enumerate()
@@ -107,8 +108,9 @@ impl World {
     }
 
     fn change_leader(&mut self) {
-        (self.cluster, self.queue, self.gangs) =
-            (cluster(self.nodes.clone()), Queue::default(), Gangs::default());
+        self.cluster = cluster(self.nodes.clone());
+        self.queue = Queue::default();
+        self.gangs = Gangs::default();
         take(&mut self.pods).into_iter().for_each(|(name, pod)| self.set(&name, Some(pod)));
         take(&mut self.groups)
             .into_iter()
@@ -128,7 +130,7 @@ impl World {
                 Action::Bind { pods, is_start } => {
                     if is_start {
                         self.edit_group(&key.1, |group| {
-                            group.scheduled.reason = BINDING.to_owned()
+                            group.scheduled.reason = ConditionReason::Binding;
                         });
                     }
                     for Assumed { pod, node, .. } in
@@ -141,8 +143,8 @@ impl World {
                     }
                 }
                 Action::Confirm => self.edit_group(&key.1, |group| {
-                    (group.scheduled.status, group.scheduled.reason) =
-                        ("True".into(), String::new());
+                    group.scheduled.status = ConditionStatus::True;
+                    group.scheduled.reason = ConditionReason::Other;
                 }),
                 Action::RollBack(pods) => {
                     pods.iter().for_each(|pod| self.set(&pod.metadata.name, None))
@@ -342,13 +344,13 @@ fn pods_wait_for_their_group_and_those_beyond_the_minimum_are_scheduled_singly()
     });
     world.after(0);
     assert!(world.bound("g").is_empty());
-    world.edit_group("g", |group| group.minimum = 3);
+    world.edit_group("g", |group| group.min_count = 3);
     world.after(1);
     assert_eq!(world.bound("g").len(), 4);
     world
         .bound("g")
         .iter()
-        .for_each(|name| world.edit(name, |pod| pod.status.phase = "Succeeded".to_owned()));
+        .for_each(|name| world.edit(name, |pod| pod.status.phase = PodPhase::Succeeded));
     world.after(1);
     assert_eq!(world.bound("g").len(), 5);
 }

@@ -2,6 +2,7 @@
 //!
 //! Invariant: dropping a trial restores the cache.
 
+use crate::cycle::Selection;
 use std::{
     collections::{BTreeMap, HashSet},
     sync::Arc,
@@ -27,8 +28,10 @@ pub struct Trial<'a> {
     assumed: Vec<Assumed>,
     /// The other pods that were taken off their nodes, least important first.
     pub removed: Assignment,
-    /// The most pods that fitted together, and why one more did not.
-    pub best: (usize, Misfit),
+    /// The largest number of pods that fitted together.
+    pub max_placed: usize,
+    /// Why one more pod than `max_placed` did not fit.
+    pub fit_error: Misfit,
 }
 
 impl<'a> Trial<'a> {
@@ -43,7 +46,8 @@ impl<'a> Trial<'a> {
             members,
             assumed: Vec::new(),
             removed: Vec::new(),
-            best: Default::default(),
+            max_placed: 0,
+            fit_error: Misfit::default(),
         }
     }
 
@@ -73,7 +77,8 @@ impl<'a> Trial<'a> {
     /// Assumes a pod, unless it is placed or not needed.
     fn add(&mut self, pod: &Arc<Pod>, choice: Choice<'_>) -> Result<(), Misfit> {
         if !self.is_complete() && self.cluster.place_of(&pod.metadata.uid).is_none() {
-            let (node, volumes, devices) = self.scheduler.select(pod, self.cluster, choice)?;
+            let Selection { node, volumes, devices } =
+                self.scheduler.select(pod, self.cluster, choice)?;
             self.assumed.push(self.cluster.assume(Arc::clone(pod), node, volumes, devices));
         }
         Ok(())
@@ -91,8 +96,9 @@ impl<'a> Trial<'a> {
                     failed = Some((pod, misfit));
                 }
             }
-            if let Some((_, misfit)) = failed.filter(|_| self.assumed.len() >= self.best.0) {
-                self.best = (self.assumed.len(), misfit);
+            if let Some((_, misfit)) = failed.filter(|_| self.assumed.len() >= self.max_placed) {
+                self.max_placed = self.assumed.len();
+                self.fit_error = misfit;
             }
             // A pod may have an affinity to one that comes later.
             if self.is_complete() || self.assumed.len() == before {

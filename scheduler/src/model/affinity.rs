@@ -6,61 +6,140 @@ use kontiki_api::{
     node_selector::NodeSelectorTerm,
     selector::{LabelSelector, Requirement},
 };
+use serde::Deserialize;
 use serde_json::Value;
 
-use super::{HOSTNAME, Labels, Node, ZONE, pod::Pod};
+use super::{
+    HOSTNAME, Labels, Node, ZONE,
+    decode::{label_selector, lenient},
+    pod::Pod,
+};
 
-fn list<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
-    value.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
+/// A pod's `spec.affinity`.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct RawAffinity {
+    #[serde(deserialize_with = "lenient")]
+    pub node_affinity: RawNodeAffinity,
+    #[serde(deserialize_with = "lenient")]
+    pub pod_affinity: RawPodAffinity,
+    #[serde(deserialize_with = "lenient")]
+    pub pod_anti_affinity: RawPodAffinity,
 }
 
-fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct RawNodeAffinity {
+    #[serde(
+        rename = "preferredDuringSchedulingIgnoredDuringExecution",
+        deserialize_with = "lenient"
+    )]
+    preferred: Vec<RawPreferredTerm>,
 }
 
-fn texts(value: &Value) -> Vec<String> {
-    value.as_array().into_iter().flatten().map(text).collect()
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct RawPreferredTerm {
+    #[serde(deserialize_with = "lenient")]
+    weight: i64,
+    preference: Value,
 }
 
-/// Reads the preferences of a pod's `affinity.nodeAffinity`, with their weights.
-pub fn preferred_nodes(affinity: &Value) -> Vec<(i64, NodeSelectorTerm)> {
-    let preferred = list(affinity, "/preferredDuringSchedulingIgnoredDuringExecution");
-    preferred
-        .map(|one| {
-            (one["weight"].as_i64().unwrap_or(0), NodeSelectorTerm::parse(&one["preference"]))
-        })
-        .collect()
+impl RawNodeAffinity {
+    /// The preferred terms, with their weights.
+    pub fn preferred_terms(&self) -> Vec<(i64, NodeSelectorTerm)> {
+        self.preferred
+            .iter()
+            .map(|term| (term.weight, NodeSelectorTerm::parse(&term.preference)))
+            .collect()
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct RawPodAffinity {
+    #[serde(
+        rename = "requiredDuringSchedulingIgnoredDuringExecution",
+        deserialize_with = "lenient"
+    )]
+    required: Vec<PodTerm>,
+    #[serde(
+        rename = "preferredDuringSchedulingIgnoredDuringExecution",
+        deserialize_with = "lenient"
+    )]
+    preferred: Vec<RawWeightedTerm>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct RawWeightedTerm {
+    #[serde(deserialize_with = "lenient")]
+    weight: i64,
+    #[serde(deserialize_with = "lenient")]
+    pod_affinity_term: PodTerm,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct RawSpreadConstraint {
+    #[serde(deserialize_with = "lenient")]
+    max_skew: Option<i64>,
+    #[serde(deserialize_with = "lenient")]
+    topology_key: String,
+    #[serde(deserialize_with = "lenient")]
+    when_unsatisfiable: UnsatisfiableAction,
+    #[serde(deserialize_with = "label_selector")]
+    label_selector: Option<LabelSelector>,
+    #[serde(deserialize_with = "lenient")]
+    match_label_keys: Vec<String>,
+    #[serde(deserialize_with = "lenient")]
+    min_domains: Option<usize>,
+    #[serde(deserialize_with = "lenient")]
+    node_affinity_policy: Option<NodeInclusionPolicy>,
+    #[serde(deserialize_with = "lenient")]
+    node_taints_policy: Option<NodeInclusionPolicy>,
+}
+
+#[derive(Default, PartialEq, Deserialize)]
+enum UnsatisfiableAction {
+    ScheduleAnyway,
+    #[default]
+    #[serde(other)]
+    DoNotSchedule,
+}
+
+#[derive(PartialEq, Deserialize)]
+enum NodeInclusionPolicy {
+    Honor,
+    Ignore,
 }
 
 /// A parsed `PodAffinityTerm`.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 pub struct PodTerm {
     /// Selects the other pods. `None` matches no pods.
+    #[serde(rename = "labelSelector", deserialize_with = "label_selector")]
     pub selector: Option<LabelSelector>,
     /// Namespaces of the pods to match. Defaults to the namespace of the pod that has the term, if
     /// there is no namespace selector.
+    #[serde(deserialize_with = "lenient")]
     pub namespaces: Vec<String>,
     /// Selects additional namespaces.
+    #[serde(deserialize_with = "label_selector")]
     pub namespace_selector: Option<LabelSelector>,
     /// The node label whose value defines a topology domain.
+    #[serde(deserialize_with = "lenient")]
     pub topology_key: String,
 }
 
 impl PodTerm {
-    /// Reads a `PodAffinityTerm` of a pod in `namespace`.
-    pub fn parse(term: &Value, namespace: &str) -> Self {
-        let selector = |value: &Value| value.is_object().then(|| LabelSelector::from_value(value));
-        let mut namespaces = texts(&term["namespaces"]);
-        let namespace_selector = selector(&term["namespaceSelector"]);
-        if namespaces.is_empty() && namespace_selector.is_none() {
-            namespaces.push(namespace.to_owned());
+    /// Restricts a term that selects no namespaces to `namespace`, that of its pod.
+    fn with_default_namespace(mut self, namespace: &str) -> Self {
+        if self.namespaces.is_empty() && self.namespace_selector.is_none() {
+            self.namespaces.push(namespace.to_owned());
         }
-        Self {
-            selector: selector(&term["labelSelector"]),
-            namespaces,
-            namespace_selector,
-            topology_key: text(&term["topologyKey"]),
-        }
+        self
     }
 
     /// Whether the term matches a pod's namespace and labels. `labels_of` returns a namespace's
@@ -92,19 +171,17 @@ pub struct PodAffinity {
 
 impl PodAffinity {
     /// Reads `affinity.podAffinity` or `affinity.podAntiAffinity` of a pod in `namespace`.
-    pub fn parse(affinity: &Value, namespace: &str) -> Self {
-        let preferred = list(affinity, "/preferredDuringSchedulingIgnoredDuringExecution");
-        let required = list(affinity, "/requiredDuringSchedulingIgnoredDuringExecution");
+    pub(super) fn new(raw: RawPodAffinity, namespace: &str) -> Self {
+        let weighted = |term: RawWeightedTerm| {
+            (term.weight, term.pod_affinity_term.with_default_namespace(namespace))
+        };
         Self {
-            required: required.map(|term| PodTerm::parse(term, namespace)).collect(),
-            preferred: preferred
-                .map(|one| {
-                    (
-                        one["weight"].as_i64().unwrap_or(0),
-                        PodTerm::parse(&one["podAffinityTerm"], namespace),
-                    )
-                })
+            required: raw
+                .required
+                .into_iter()
+                .map(|term| term.with_default_namespace(namespace))
                 .collect(),
+            preferred: raw.preferred.into_iter().map(weighted).collect(),
         }
     }
 
@@ -134,25 +211,21 @@ pub struct SpreadConstraint {
 
 impl SpreadConstraint {
     /// Reads a `TopologySpreadConstraint` of a pod with these labels.
-    pub fn parse(constraint: &Value, labels: &Labels) -> Self {
+    pub(super) fn new(raw: RawSpreadConstraint, labels: &Labels) -> Self {
         let mut requirements = Vec::new();
-        for key in texts(&constraint["matchLabelKeys"]) {
+        for key in raw.match_label_keys {
             if let Some(value) = labels.get(&key) {
                 requirements.push(Requirement::In(key, vec![value.clone()]));
             }
         }
-        let selector = LabelSelector::from_value(&constraint["labelSelector"]);
         Self {
-            max_skew: constraint["maxSkew"].as_i64().unwrap_or(1),
-            topology_key: text(&constraint["topologyKey"]),
-            soft: constraint["whenUnsatisfiable"] == "ScheduleAnyway",
-            selector: selector.and(requirements),
-            min_domains: constraint["minDomains"]
-                .as_u64()
-                .and_then(|count| usize::try_from(count).ok())
-                .unwrap_or(1),
-            honors_affinity: constraint["nodeAffinityPolicy"] != "Ignore",
-            honors_taints: constraint["nodeTaintsPolicy"] == "Honor",
+            max_skew: raw.max_skew.unwrap_or(1),
+            topology_key: raw.topology_key,
+            soft: raw.when_unsatisfiable == UnsatisfiableAction::ScheduleAnyway,
+            selector: raw.label_selector.unwrap_or_default().and(requirements),
+            min_domains: raw.min_domains.unwrap_or(1),
+            honors_affinity: raw.node_affinity_policy != Some(NodeInclusionPolicy::Ignore),
+            honors_taints: raw.node_taints_policy == Some(NodeInclusionPolicy::Honor),
         }
     }
 
@@ -172,7 +245,7 @@ impl SpreadConstraint {
     }
 
     /// Whether a node is eligible under the constraint's affinity and taint policies.
-    pub fn counts(&self, pod: &Pod, node: &Node) -> bool {
+    pub fn is_node_eligible(&self, pod: &Pod, node: &Node) -> bool {
         (!self.honors_affinity || pod.selects(node))
             && (!self.honors_taints || pod.untolerated(node).is_none())
     }

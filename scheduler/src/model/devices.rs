@@ -10,10 +10,13 @@ use kontiki_api::{
     node_selector::NodeSelector,
     taint::{Taint, Toleration},
 };
-use serde::{Deserialize, Deserializer};
-use serde_json::Value;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Map, Value};
 
-use super::{EXTENDED_RESOURCE_CLAIM, Labels, Meta};
+use super::{
+    EXTENDED_RESOURCE_CLAIM, Labels, Meta,
+    decode::{decode, lenient},
+};
 
 /// Part of a resource pool, published by a driver.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -279,8 +282,7 @@ pub struct ExactRequest {
     /// Applied in addition to the class's selectors.
     #[serde(deserialize_with = "selectors")]
     pub selectors: Vec<Arc<Expression>>,
-    /// `ExactCount` or `All`.
-    pub allocation_mode: String,
+    pub allocation_mode: AllocationMode,
     /// Number of devices in `ExactCount` mode.
     pub count: i64,
     /// Admin access does not exclude other claims from the devices.
@@ -289,6 +291,14 @@ pub struct ExactRequest {
     pub capacity: Requirements,
     #[serde(deserialize_with = "super::list")]
     pub tolerations: Vec<Toleration>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AllocationMode {
+    All,
+    #[default]
+    #[serde(other)]
+    ExactCount,
 }
 
 /// Capacity requirements for a device.
@@ -318,7 +328,17 @@ pub struct ClaimStatus {
     pub allocation: Option<Allocation>,
     /// The consumers that may use the claim.
     #[serde(deserialize_with = "super::list")]
-    pub reserved_for: Vec<Value>,
+    pub reserved_for: Vec<Consumer>,
+}
+
+/// An entry of a claim's `reservedFor`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Consumer {
+    pub uid: String,
+    /// Kept, so that the entry is written back unchanged.
+    #[serde(flatten)]
+    other_fields: Map<String, Value>,
 }
 
 /// The allocation result of a claim.
@@ -376,11 +396,25 @@ pub struct Expression {
     pub selector: Selector,
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct RawSelector {
+    #[serde(deserialize_with = "lenient")]
+    cel: RawCelSelector,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct RawCelSelector {
+    #[serde(deserialize_with = "lenient")]
+    expression: String,
+}
+
 fn selectors<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Arc<Expression>>, D::Error> {
     let all = Option::<Vec<Value>>::deserialize(deserializer)?.unwrap_or_default();
     let expression = |selector: &Value| {
-        let text = selector["cel"]["expression"].as_str().unwrap_or_default();
-        Arc::new(Expression { text: text.to_owned(), selector: Selector::new(text) })
+        let text = decode::<RawSelector>(selector).cel.expression;
+        Arc::new(Expression { selector: Selector::new(&text), text })
     };
     Ok(all.iter().map(expression).collect())
 }

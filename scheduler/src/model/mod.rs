@@ -1,6 +1,8 @@
 //! Projections of API objects to the fields that the scheduler uses, parsed once per change.
 
 pub mod affinity;
+pub mod condition;
+mod decode;
 pub mod devices;
 pub mod extended;
 pub mod node;
@@ -34,18 +36,18 @@ pub struct Meta {
     pub namespace: String,
     pub uid: String,
     /// Increases with every change.
-    #[serde(deserialize_with = "number")]
+    #[serde(deserialize_with = "resource_version")]
     pub resource_version: u64,
     /// Incremented when the spec changes.
     pub generation: i64,
     pub labels: Shared<Labels>,
     /// Only the annotations that the scheduler uses; others are dropped.
-    #[serde(deserialize_with = "known_annotations")]
+    #[serde(deserialize_with = "relevant_annotations")]
     pub annotations: Shared<Labels>,
     pub creation_timestamp: Option<Timestamp>,
     pub deletion_timestamp: Option<Timestamp>,
     /// Only the controller reference is used.
-    #[serde(deserialize_with = "owners")]
+    #[serde(deserialize_with = "owner_references")]
     pub owner_references: Shared<Vec<Owner>>,
 }
 
@@ -54,7 +56,7 @@ pub const EXTENDED_RESOURCE_CLAIM: &str = "resource.kubernetes.io/extended-resou
 
 /// Keeps only volume, claim and cluster autoscaler annotations, so that large ones such as the last
 /// applied configuration use no memory.
-fn known_annotations<'de, D: serde::Deserializer<'de>>(
+fn relevant_annotations<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Shared<Labels>, D::Error> {
     let mut all = Option::<Labels>::deserialize(deserializer)?.unwrap_or_default();
@@ -65,14 +67,14 @@ fn known_annotations<'de, D: serde::Deserializer<'de>>(
     Ok(all.into())
 }
 
-fn owners<'de, D: serde::Deserializer<'de>>(
+fn owner_references<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Shared<Vec<Owner>>, D::Error> {
     list::<D, Owner>(deserializer).map(Shared::from)
 }
 
-/// Parses a number from a string; 0 if the string is not a number.
-fn number<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+/// Parses a resource version; 0 if it is not a number.
+fn resource_version<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     Ok(Option::<String>::deserialize(deserializer)?.and_then(|text| text.parse().ok()).unwrap_or(0))
 }
 

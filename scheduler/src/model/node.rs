@@ -5,7 +5,11 @@ use std::collections::BTreeMap;
 use kontiki_api::{kinds::pod::resources::Amounts, quantity::Quantity, taint::Taint};
 use serde::{Deserialize, Deserializer};
 
-use super::{Meta, pod::Condition, requests::Requests};
+use super::{
+    Meta,
+    condition::{Condition, ConditionType},
+    requests::Requests,
+};
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -43,7 +47,9 @@ pub struct NodeStatus {
 
 fn is_ready<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
     let conditions: Vec<Condition> = super::list(deserializer)?;
-    Ok(conditions.iter().any(|condition| condition.r#type == "Ready" && condition.status == "True"))
+    Ok(conditions
+        .iter()
+        .any(|condition| condition.r#type == ConditionType::Ready && condition.is_true()))
 }
 
 /// The node's resources that are available to pods.

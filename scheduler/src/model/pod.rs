@@ -1,6 +1,7 @@
 //! The fields of a Pod that the scheduler uses.
 
 mod projection;
+pub(super) mod raw_spec;
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -22,11 +23,14 @@ use kontiki_client::projection::Shared;
 use serde::Deserialize;
 use serde_json::Value;
 
+use self::raw_spec::{ContainerPort, PreemptionPolicy, RawSpec, Volume};
 use super::{
     Meta, Node,
-    affinity::{self, PodAffinity, SpreadConstraint},
+    affinity::{PodAffinity, SpreadConstraint},
+    condition::{Condition, ConditionReason, ConditionType},
+    decode::decode,
     extended::{self, ExtendedRequest},
-    requests::Requests,
+    requests::{NonZeroRequests, Requests},
     resized::{self, ContainerStatus, Texts},
 };
 
@@ -62,12 +66,12 @@ pub struct HostPort {
     pub protocol: String,
     /// Address; `0.0.0.0` for all.
     pub address: String,
-    pub number: u64,
+    pub port: u64,
 }
 
 impl HostPort {
     /// The wildcard address.
-    pub const ALL: &str = "0.0.0.0";
+    pub const ANY_ADDRESS: &str = "0.0.0.0";
 }
 
 /// An in-tree disk volume declared inline in the pod spec.
@@ -127,13 +131,12 @@ pub struct CommonSpec {
     pub tolerations: Vec<Toleration>,
     /// Effective resource requests of the whole pod.
     pub requests: Requests,
-    /// CPU and memory requests for scoring, with non-zero defaults for containers without requests.
-    pub score_requests: (i64, i64),
+    pub non_zero_requests: NonZeroRequests,
     pub host_ports: Vec<HostPort>,
     /// Images of the pod's containers and image volumes.
     pub images: Vec<String>,
-    /// Number of containers, including init containers.
-    pub containers: usize,
+    /// Includes init containers.
+    pub container_count: usize,
     /// Names of the pod's PVCs.
     pub claims: Vec<String>,
     /// The subset of `claims` that belongs to generic ephemeral volumes.
@@ -149,7 +152,7 @@ pub struct CommonSpec {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodStatus {
-    pub phase: String,
+    pub phase: PodPhase,
     /// Without those that report the pod's startup and readiness.
     #[serde(deserialize_with = "conditions")]
     pub conditions: Vec<Condition>,
@@ -168,6 +171,17 @@ pub struct PodStatus {
     resource_claim_statuses: Vec<ResourceClaimStatus>,
 }
 
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum PodPhase {
+    Pending,
+    Running,
+    Succeeded,
+    Failed,
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
 /// A ResourceClaim generated from a template. `resource_claim_name` is `None` if no claim was
 /// needed.
 #[derive(Clone, Debug, Default, PartialEq, Hash, Deserialize)]
@@ -177,23 +191,17 @@ struct ResourceClaimStatus {
     resource_claim_name: Option<String>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct Condition {
-    pub r#type: String,
-    /// `True`, `False` or `Unknown`.
-    pub status: String,
-    pub reason: String,
-    pub message: String,
-    pub last_transition_time: Option<String>,
-}
-
 fn conditions<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<Condition>, D::Error> {
-    let unused = ["PodReadyToStartContainers", "Initialized", "ContainersReady", "Ready"];
+    let unused = [
+        ConditionType::PodReadyToStartContainers,
+        ConditionType::Initialized,
+        ConditionType::ContainersReady,
+        ConditionType::Ready,
+    ];
     let mut all = Option::<Vec<Condition>>::deserialize(deserializer)?.unwrap_or_default();
-    all.retain(|condition| !unused.contains(&condition.r#type.as_str()));
+    all.retain(|condition| !unused.contains(&condition.r#type));
     all.shrink_to_fit();
     Ok(all)
 }
@@ -211,9 +219,12 @@ impl PodStatus {
     fn take_allocations(&mut self) -> Allocations {
         let mut containers = std::mem::take(&mut self.container_statuses);
         containers.extend(std::mem::take(&mut self.init_container_statuses));
-        let pending =
-            self.conditions.iter().find(|condition| condition.r#type == "PodResizePending");
-        let is_infeasible = pending.is_some_and(|pending| pending.reason == "Infeasible");
+        let pending = self
+            .conditions
+            .iter()
+            .find(|condition| condition.r#type == ConditionType::PodResizePending);
+        let is_infeasible =
+            pending.is_some_and(|pending| pending.reason == ConditionReason::Infeasible);
         let claims = std::mem::take(&mut self.resource_claim_statuses);
         Allocations { pod: self.allocated_resources.take(), containers, claims, is_infeasible }
     }
@@ -228,8 +239,9 @@ impl From<Raw> for Pod {
 
 impl Pod {
     fn new(Raw { metadata, mut spec, status }: Raw, allocations: Allocations) -> Self {
-        let device_claims = device_claims(&spec, &allocations.claims);
-        let extended = extended::requests(&spec);
+        let raw_spec: RawSpec = decode(&spec);
+        let device_claims = device_claims(&raw_spec, &allocations.claims);
+        let extended = extended::requests(&raw_spec);
         let shape = shape(&metadata, &spec, &device_claims, &extended);
         resized::settle(
             &mut spec,
@@ -237,27 +249,33 @@ impl Pod {
             &allocations.containers,
             allocations.is_infeasible,
         );
-        Self { spec: parse(&spec, &metadata), metadata, status, device_claims, extended, shape }
+        Self {
+            spec: pod_spec(raw_spec, &spec, &metadata),
+            metadata,
+            status,
+            device_claims,
+            extended,
+            shape,
+        }
     }
 }
 
-fn device_claims(spec: &Value, made: &[ResourceClaimStatus]) -> Vec<Option<String>> {
-    let claims = spec["resourceClaims"].as_array().into_iter().flatten();
-    let name = |claim: &Value| match claim["resourceClaimName"].as_str() {
-        Some(name) => Some(Some(name.to_owned())),
-        None => match made.iter().find(|made| claim["name"] == made.name.as_str()) {
-            Some(made) => made.resource_claim_name.clone().map(Some),
+fn device_claims(spec: &RawSpec, statuses: &[ResourceClaimStatus]) -> Vec<Option<String>> {
+    let names = spec.resource_claims.iter().filter_map(|claim| match &claim.resource_claim_name {
+        Some(name) => Some(Some(name.clone())),
+        None => match statuses.iter().find(|status| status.name == claim.name) {
+            Some(status) => status.resource_claim_name.clone().map(Some),
             None => Some(None),
         },
-    };
+    });
     // A pod may reference the same claim under several names.
     let mut known = HashSet::new();
-    claims.filter_map(name).filter(|claim| claim.is_none() || known.insert(claim.clone())).collect()
+    names.filter(|claim| claim.is_none() || known.insert(claim.clone())).collect()
 }
 
 /// Two hashers with random per-process keys, so that shape collisions cannot be crafted and
 /// accidental ones are negligible.
-static KEYS: LazyLock<(RandomState, RandomState)> = LazyLock::new(Default::default);
+static HASHERS: LazyLock<[RandomState; 2]> = LazyLock::new(Default::default);
 
 fn shape(
     metadata: &Meta,
@@ -304,7 +322,8 @@ fn shape(
 }
 
 fn digest(value: &impl Hash) -> u128 {
-    (u128::from(KEYS.0.hash_one(value)) << 64) | u128::from(KEYS.1.hash_one(value))
+    let [high, low] = &*HASHERS;
+    (u128::from(high.hash_one(value)) << 64) | u128::from(low.hash_one(value))
 }
 
 fn relevant_parts(container: &Value) -> (&Value, [&Value; 4]) {
@@ -326,103 +345,47 @@ static SCORE_DEFAULTS: LazyLock<Amounts> = LazyLock::new(|| {
     Amounts::from([("cpu".to_owned(), quantity), ("memory".to_owned(), memory)])
 });
 
-fn parse(spec: &Value, metadata: &Meta) -> PodSpec {
-    let text = |name: &str| spec[name].as_str().unwrap_or_default().to_owned();
-    let list = |name: &str| spec[name].as_array().into_iter().flatten();
-    let namespace = &metadata.namespace;
-    let sidecars =
-        list("initContainers").filter(|container| container["restartPolicy"] == "Always");
-    let ports = list("containers")
-        .chain(sidecars)
-        .flat_map(|container| container["ports"].as_array().into_iter().flatten());
-    let images = list("containers")
-        .chain(list("initContainers"))
-        .filter_map(|container| container["image"].as_str());
-    let volumes = || list("volumes");
-    let scored = Requests::from(&pod_requests_or(spec, &SCORE_DEFAULTS));
+/// `spec` is the JSON of `raw`, with the requests that apply during a resize.
+fn pod_spec(raw: RawSpec, spec: &Value, metadata: &Meta) -> PodSpec {
+    let Meta { name, namespace, labels, .. } = metadata;
+    let RawSpec { affinity, containers, init_containers, volumes, .. } = raw;
+    let sidecars = init_containers.iter().filter(|container| container.is_sidecar());
+    let ports = containers.iter().chain(sidecars).flat_map(|container| &container.ports);
+    let container_images =
+        containers.iter().chain(&init_containers).map(|container| &container.image);
+    let images = container_images.chain(volumes.iter().map(|volume| &volume.image.reference));
+    let non_zero = Requests::from(&pod_requests_or(spec, &SCORE_DEFAULTS));
     let common = CommonSpec {
-        scheduler_name: text("schedulerName"),
-        group: spec["schedulingGroup"]["podGroupName"].as_str().map(str::to_owned),
-        priority: spec["priority"].as_i64().unwrap_or(0),
-        never_preempts: spec["preemptionPolicy"] == "Never",
-        gated: list("schedulingGates").next().is_some(),
+        scheduler_name: raw.scheduler_name,
+        group: raw.scheduling_group.pod_group_name,
+        priority: raw.priority,
+        never_preempts: raw.preemption_policy == PreemptionPolicy::Never,
+        gated: !raw.scheduling_gates.is_empty(),
         node_affinity: RequiredNodeAffinity::of(spec),
-        preferred_nodes: affinity::preferred_nodes(&spec["affinity"]["nodeAffinity"]),
-        pod_affinity: PodAffinity::parse(&spec["affinity"]["podAffinity"], namespace),
-        pod_anti_affinity: PodAffinity::parse(&spec["affinity"]["podAntiAffinity"], namespace),
-        spread: list("topologySpreadConstraints")
-            .map(|one| SpreadConstraint::parse(one, &metadata.labels))
+        preferred_nodes: affinity.node_affinity.preferred_terms(),
+        pod_affinity: PodAffinity::new(affinity.pod_affinity, namespace),
+        pod_anti_affinity: PodAffinity::new(affinity.pod_anti_affinity, namespace),
+        spread: raw
+            .topology_spread_constraints
+            .into_iter()
+            .map(|constraint| SpreadConstraint::new(constraint, labels))
             .collect(),
-        tolerations: super::list(&spec["tolerations"]).unwrap_or_default(),
+        tolerations: raw.tolerations,
         requests: Requests::from(&pod_requests(spec)),
-        score_requests: (scored.milli_cpu, scored.memory),
-        host_ports: ports.filter_map(host_port).collect(),
-        images: images
-            .chain(volumes().filter_map(|volume| volume["image"]["reference"].as_str()))
-            .map(str::to_owned)
-            .collect(),
-        containers: list("containers").count() + list("initContainers").count(),
-        claims: volumes()
-            .filter_map(|volume| own_claim(volume, &metadata.name).or_else(|| claim(volume)))
-            .collect(),
-        own_claims: volumes().filter_map(|volume| own_claim(volume, &metadata.name)).collect(),
-        disks: volumes().filter_map(disk).collect(),
-        local_volumes: volumes().filter_map(local_volume).collect(),
+        non_zero_requests: NonZeroRequests {
+            milli_cpu: non_zero.milli_cpu,
+            memory: non_zero.memory,
+        },
+        host_ports: ports.filter_map(ContainerPort::host_port).collect(),
+        images: images.flatten().cloned().collect(),
+        container_count: containers.len() + init_containers.len(),
+        claims: volumes.iter().filter_map(|volume| volume.claim_name(name)).collect(),
+        own_claims: volumes.iter().filter_map(|volume| volume.ephemeral_claim_name(name)).collect(),
+        disks: volumes.iter().filter_map(Volume::disk).collect(),
+        local_volumes: volumes.iter().filter_map(Volume::local_volume_name).collect(),
         features: features::needed(spec),
     };
-    PodSpec { node_name: text("nodeName"), common: common.into() }
-}
-
-fn host_port(port: &Value) -> Option<HostPort> {
-    let number = port["hostPort"].as_u64().filter(|number| *number > 0)?;
-    let address = port["hostIP"]
-        .as_str()
-        .filter(|address| !address.is_empty())
-        .unwrap_or(HostPort::ALL)
-        .to_owned();
-    Some(HostPort {
-        protocol: port["protocol"].as_str().unwrap_or("TCP").to_owned(),
-        address,
-        number,
-    })
-}
-
-/// The name of the PVC that a volume references.
-fn claim(volume: &Value) -> Option<String> {
-    volume.pointer("/persistentVolumeClaim/claimName")?.as_str().map(str::to_owned)
-}
-
-/// The name of the PVC generated for an ephemeral volume.
-fn own_claim(volume: &Value, pod: &str) -> Option<String> {
-    volume.get("ephemeral")?;
-    Some(format!("{pod}-{}", volume["name"].as_str()?))
-}
-
-fn local_volume(volume: &Value) -> Option<String> {
-    let is_local = volume.get("hostPath").is_some()
-        || volume.get("emptyDir").is_some_and(|empty| empty["medium"] != "Memory");
-    volume["name"].as_str().filter(|_| is_local).map(str::to_owned)
-}
-
-fn disk(volume: &Value) -> Option<Disk> {
-    let read_only = |source: &Value| source["readOnly"] == true;
-    let disk = |kind: &str, parts: &[&str], exclusive| {
-        let source = volume.get(kind)?;
-        let parts: Vec<String> = parts.iter().map(|part| source[*part].to_string()).collect();
-        let monitors =
-            source["monitors"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        let monitors = monitors.map(str::to_owned).collect();
-        Some(Disk {
-            name: format!("{kind}/{}", parts.join("/")),
-            monitors,
-            read_only: read_only(source),
-            exclusive,
-        })
-    };
-    disk("gcePersistentDisk", &["pdName"], false)
-        .or_else(|| disk("awsElasticBlockStore", &["volumeID"], true))
-        .or_else(|| disk("iscsi", &["iqn"], false))
-        .or_else(|| disk("rbd", &["pool", "image"], false))
+    PodSpec { node_name: raw.node_name, common: common.into() }
 }
 
 impl Pod {
@@ -445,7 +408,7 @@ impl Pod {
 
     /// Whether the pod is in a terminal phase and so uses no node resources.
     pub fn has_ended(&self) -> bool {
-        matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
+        matches!(self.status.phase, PodPhase::Succeeded | PodPhase::Failed)
     }
 
     /// Whether the pod has inter-pod affinity or anti-affinity terms.
@@ -468,8 +431,8 @@ impl Pod {
     }
 
     /// Looks up a status condition by type.
-    pub fn condition(&self, kind: &str) -> Option<&Condition> {
-        self.status.conditions.iter().find(|condition| condition.r#type == kind)
+    pub fn condition(&self, type_: ConditionType) -> Option<&Condition> {
+        self.status.conditions.iter().find(|condition| condition.r#type == type_)
     }
 
     /// The start time. A pod that its node has not started yet sorts last.

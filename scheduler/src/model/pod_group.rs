@@ -1,13 +1,14 @@
 //! The fields of a PodGroup that the scheduler uses.
 
-use kontiki_api::kinds::gang::SCHEDULED;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Meta, pod::Condition};
+use super::{
+    Meta,
+    condition::{Condition, ConditionType},
+    decode::{Object, decode, lenient},
+};
 
-/// Reason of the condition while a gang's first pods are being bound.
-pub const BINDING: &str = "Binding";
 /// End of the condition's message while a gang waits for other pods to finish.
 pub const RESERVED: &str = " Capacity is reserved as other pods finish.";
 
@@ -16,25 +17,50 @@ pub const RESERVED: &str = " Capacity is reserved as other pods finish.";
 pub struct PodGroup {
     pub metadata: Meta,
     /// The gang's `minCount`; 0 with the basic policy.
-    pub minimum: usize,
+    pub min_count: usize,
     /// The `PodGroupScheduled` condition; empty if it is absent.
     pub scheduled: Condition,
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PodGroupSpec {
+    #[serde(deserialize_with = "lenient")]
+    scheduling_policy: SchedulingPolicy,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct SchedulingPolicy {
+    #[serde(deserialize_with = "lenient")]
+    gang: GangPolicy,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct GangPolicy {
+    #[serde(deserialize_with = "lenient")]
+    min_count: usize,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PodGroupStatus {
+    #[serde(deserialize_with = "lenient")]
+    conditions: Vec<Condition>,
+}
+
 impl From<Value> for PodGroup {
     fn from(value: Value) -> Self {
-        let scheduled = value["status"]["conditions"]
-            .as_array()
+        let Object::<PodGroupSpec, PodGroupStatus> { metadata, spec, status } = decode(&value);
+        let scheduled = status
+            .conditions
             .into_iter()
-            .flatten()
-            .find(|one| one["type"] == SCHEDULED);
+            .find(|condition| condition.r#type == ConditionType::PodGroupScheduled);
         Self {
-            metadata: Meta::deserialize(&value["metadata"]).unwrap_or_default(),
-            minimum: usize::deserialize(&value["spec"]["schedulingPolicy"]["gang"]["minCount"])
-                .unwrap_or(0),
-            scheduled: scheduled
-                .and_then(|condition| Condition::deserialize(condition).ok())
-                .unwrap_or_default(),
+            metadata,
+            min_count: spec.scheduling_policy.gang.min_count,
+            scheduled: scheduled.unwrap_or_default(),
         }
     }
 }

@@ -17,6 +17,22 @@ pub struct Requests {
     pub others: BTreeMap<String, i64>,
 }
 
+/// CPU and memory requests for scoring, with non-zero defaults for containers without requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NonZeroRequests {
+    pub milli_cpu: i64,
+    /// In bytes.
+    pub memory: i64,
+}
+
+impl NonZeroRequests {
+    /// Saturates, like [`Requests::add`].
+    pub fn add(&mut self, other: Self) {
+        self.milli_cpu = self.milli_cpu.saturating_add(other.milli_cpu);
+        self.memory = self.memory.saturating_add(other.memory);
+    }
+}
+
 impl From<&Amounts> for Requests {
     fn from(amounts: &Amounts) -> Self {
         let mut requests = Self::default();

@@ -9,17 +9,75 @@ use kontiki_api::{
     node_selector::NodeSelector, node_volume::NodeVolume, quantity::Quantity,
     selector::LabelSelector,
 };
-use serde::Deserialize;
+use serde::{Deserialize, de::IgnoredAny};
 use serde_json::Value;
 
-use super::{Labels, Meta};
+use super::{
+    Labels, Meta,
+    decode::{Object, decode, label_selector, lenient},
+};
 
 /// Annotation that marks a PVC as fully bound to its volume.
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 /// Annotation that names the node to provision a volume for.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// Legacy annotation for `storageClassName`.
-const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+const BETA_STORAGE_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub enum AccessMode {
+    ReadWriteOnce,
+    ReadOnlyMany,
+    ReadWriteMany,
+    ReadWriteOncePod,
+    #[serde(other)]
+    Other,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum VolumeMode {
+    Block,
+    #[default]
+    #[serde(other)]
+    Filesystem,
+}
+
+/// The phases of a PVC or a PV that the scheduler distinguishes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum StoragePhase {
+    /// The PV is not bound to a PVC.
+    Available,
+    /// The PVC's PV does not exist.
+    Lost,
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct StorageStatus {
+    #[serde(deserialize_with = "lenient")]
+    phase: StoragePhase,
+}
+
+/// The `storage` entry of a resource list.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct StorageResources {
+    #[serde(deserialize_with = "lenient")]
+    storage: String,
+}
+
+/// Returns 0 for an invalid quantity.
+fn parse_bytes(quantity: &str) -> i64 {
+    quantity.parse().map_or(0, Quantity::whole)
+}
+
+/// The legacy annotation takes precedence over `spec.storageClassName`.
+fn storage_class(metadata: &Meta, storage_class_name: String) -> String {
+    metadata.annotations.get(BETA_STORAGE_CLASS).cloned().unwrap_or(storage_class_name)
+}
 
 /// A PersistentVolumeClaim.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -28,70 +86,60 @@ pub struct Claim {
     pub metadata: Meta,
     /// Empty while the claim is unbound.
     pub volume_name: String,
-    /// StorageClass name; empty for none.
-    pub class: String,
-    pub access_modes: Vec<String>,
-    /// Requested size in bytes.
-    pub size: i64,
+    /// Empty for none.
+    pub storage_class: String,
+    pub access_modes: Vec<AccessMode>,
+    pub requested_bytes: i64,
     /// Selects the PVs that the claim may bind to.
     pub selector: LabelSelector,
-    /// `Block` or `Filesystem`.
-    pub mode: String,
+    pub volume_mode: VolumeMode,
     /// VolumeAttributesClass name; empty for none.
-    pub attributes: String,
+    pub attributes_class: String,
     /// Whether the volume must start with the data of another object, such as a snapshot.
     pub has_data_source: bool,
-    pub phase: String,
+    pub phase: StoragePhase,
 }
 
-fn text(value: &Value, pointer: &str) -> String {
-    value.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned()
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ClaimSpec {
+    #[serde(deserialize_with = "lenient")]
+    volume_name: String,
+    #[serde(deserialize_with = "lenient")]
+    storage_class_name: String,
+    #[serde(deserialize_with = "lenient")]
+    access_modes: Vec<AccessMode>,
+    #[serde(deserialize_with = "lenient")]
+    resources: ClaimResources,
+    #[serde(deserialize_with = "label_selector")]
+    selector: Option<LabelSelector>,
+    #[serde(deserialize_with = "lenient")]
+    volume_mode: VolumeMode,
+    #[serde(deserialize_with = "lenient")]
+    volume_attributes_class_name: String,
+    data_source_ref: Option<IgnoredAny>,
 }
 
-fn texts(value: &Value, pointer: &str) -> Vec<String> {
-    let list = value.pointer(pointer).and_then(Value::as_array).into_iter().flatten();
-    list.filter_map(Value::as_str).map(str::to_owned).collect()
-}
-
-fn size(value: &Value, pointer: &str) -> i64 {
-    text(value, pointer).parse::<Quantity>().map_or(0, Quantity::whole)
-}
-
-fn meta(value: &Value) -> Meta {
-    serde_json::from_value(value["metadata"].clone()).unwrap_or_default()
-}
-
-fn class(value: &Value, metadata: &Meta) -> String {
-    metadata
-        .annotations
-        .get(CLASS)
-        .cloned()
-        .unwrap_or_else(|| text(value, "/spec/storageClassName"))
-}
-
-fn mode(value: &Value) -> String {
-    if value.pointer("/spec/volumeMode").is_some_and(|mode| mode == "Block") {
-        "Block".into()
-    } else {
-        "Filesystem".into()
-    }
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ClaimResources {
+    #[serde(deserialize_with = "lenient")]
+    requests: StorageResources,
 }
 
 impl From<Value> for Claim {
     fn from(value: Value) -> Self {
-        let metadata = meta(&value);
+        let Object::<ClaimSpec, StorageStatus> { metadata, spec, status } = decode(&value);
         Self {
-            volume_name: text(&value, "/spec/volumeName"),
-            class: class(&value, &metadata),
-            access_modes: texts(&value, "/spec/accessModes"),
-            size: size(&value, "/spec/resources/requests/storage"),
-            selector: LabelSelector::from_value(
-                value.pointer("/spec/selector").unwrap_or(&Value::Null),
-            ),
-            mode: mode(&value),
-            attributes: text(&value, "/spec/volumeAttributesClassName"),
-            has_data_source: value.pointer("/spec/dataSourceRef").is_some_and(Value::is_object),
-            phase: text(&value, "/status/phase"),
+            volume_name: spec.volume_name,
+            storage_class: storage_class(&metadata, spec.storage_class_name),
+            access_modes: spec.access_modes,
+            requested_bytes: parse_bytes(&spec.resources.requests.storage),
+            selector: spec.selector.unwrap_or_default(),
+            volume_mode: spec.volume_mode,
+            attributes_class: spec.volume_attributes_class_name,
+            has_data_source: spec.data_source_ref.is_some(),
+            phase: status.phase,
             metadata,
         }
     }
@@ -113,9 +161,8 @@ impl Claim {
         self.metadata.annotations.get(SELECTED_NODE).map(String::as_str)
     }
 
-    /// Whether the claim has the `ReadWriteOncePod` access mode.
     pub fn is_for_one_pod(&self) -> bool {
-        self.access_modes.iter().any(|mode| mode == "ReadWriteOncePod")
+        self.access_modes.contains(&AccessMode::ReadWriteOncePod)
     }
 }
 
@@ -128,44 +175,82 @@ pub struct Volume {
     pub node_affinity: Option<NodeSelector>,
     /// Set if the volume's data is stored on a node's own disks.
     pub on_node: Option<NodeVolume>,
-    /// StorageClass name; empty for none.
-    pub class: String,
-    pub access_modes: Vec<String>,
-    /// Capacity in bytes.
-    pub size: i64,
-    /// `Block` or `Filesystem`.
-    pub mode: String,
+    /// Empty for none.
+    pub storage_class: String,
+    pub access_modes: Vec<AccessMode>,
+    pub capacity_bytes: i64,
+    pub volume_mode: VolumeMode,
     /// VolumeAttributesClass name; empty for none.
-    pub attributes: String,
-    /// The `claimRef`: namespace, name and UID.
-    pub claim: Option<(String, String, String)>,
-    pub phase: String,
-    /// CSI driver name and volume handle.
-    pub csi: Option<(String, String)>,
+    pub attributes_class: String,
+    pub claim_ref: Option<ClaimRef>,
+    pub phase: StoragePhase,
+    pub csi: Option<CsiSource>,
     pub resource_version: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct ClaimRef {
+    #[serde(deserialize_with = "lenient")]
+    pub namespace: String,
+    #[serde(deserialize_with = "lenient")]
+    pub name: String,
+    /// Empty if the PV is reserved for any PVC of this name.
+    #[serde(deserialize_with = "lenient")]
+    pub uid: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct CsiSource {
+    #[serde(deserialize_with = "lenient")]
+    pub driver: String,
+    #[serde(deserialize_with = "lenient")]
+    pub volume_handle: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct VolumeSpec {
+    #[serde(deserialize_with = "lenient")]
+    node_affinity: VolumeNodeAffinity,
+    #[serde(deserialize_with = "lenient")]
+    storage_class_name: String,
+    #[serde(deserialize_with = "lenient")]
+    access_modes: Vec<AccessMode>,
+    #[serde(deserialize_with = "lenient")]
+    capacity: StorageResources,
+    #[serde(deserialize_with = "lenient")]
+    volume_mode: VolumeMode,
+    #[serde(deserialize_with = "lenient")]
+    volume_attributes_class_name: String,
+    #[serde(deserialize_with = "lenient")]
+    claim_ref: Option<ClaimRef>,
+    #[serde(deserialize_with = "lenient")]
+    csi: Option<CsiSource>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct VolumeNodeAffinity {
+    required: Value,
 }
 
 impl From<Value> for Volume {
     fn from(value: Value) -> Self {
-        let metadata = meta(&value);
-        let claim = value.pointer("/spec/claimRef").filter(|claim| claim.is_object());
-        let csi = value.pointer("/spec/csi").filter(|csi| csi.is_object());
+        let Object::<VolumeSpec, StorageStatus> { metadata, spec, status } = decode(&value);
         Self {
             on_node: NodeVolume::of(&value),
-            node_affinity: value
-                .pointer("/spec/nodeAffinity/required")
-                .and_then(NodeSelector::parse),
-            class: class(&value, &metadata),
-            access_modes: texts(&value, "/spec/accessModes"),
-            size: size(&value, "/spec/capacity/storage"),
-            mode: mode(&value),
-            attributes: text(&value, "/spec/volumeAttributesClassName"),
-            claim: claim.map(|claim| {
-                (text(claim, "/namespace"), text(claim, "/name"), text(claim, "/uid"))
-            }),
-            phase: text(&value, "/status/phase"),
-            resource_version: text(&value, "/metadata/resourceVersion"),
-            csi: csi.map(|csi| (text(csi, "/driver"), text(csi, "/volumeHandle"))),
+            node_affinity: NodeSelector::parse(&spec.node_affinity.required),
+            storage_class: storage_class(&metadata, spec.storage_class_name),
+            access_modes: spec.access_modes,
+            capacity_bytes: parse_bytes(&spec.capacity.storage),
+            volume_mode: spec.volume_mode,
+            attributes_class: spec.volume_attributes_class_name,
+            claim_ref: spec.claim_ref,
+            phase: status.phase,
+            resource_version: decode(&value["metadata"]["resourceVersion"]),
+            csi: spec.csi,
             metadata,
         }
     }
@@ -179,7 +264,7 @@ impl Volume {
 
     /// Whether the volume's `claimRef` refers to `claim`.
     pub fn belongs_to(&self, claim: &Claim) -> bool {
-        self.claim.as_ref().is_some_and(|(namespace, name, uid)| {
+        self.claim_ref.as_ref().is_some_and(|ClaimRef { namespace, name, uid }| {
             *namespace == claim.metadata.namespace
                 && *name == claim.metadata.name
                 && (uid.is_empty() || *uid == claim.metadata.uid)
@@ -192,11 +277,18 @@ impl Volume {
 pub struct StorageClass {
     pub metadata: Meta,
     pub provisioner: String,
-    /// `Immediate` or `WaitForFirstConsumer`.
-    pub volume_binding_mode: String,
+    pub volume_binding_mode: VolumeBindingMode,
     /// Topologies in which volumes may be provisioned; empty means any.
     #[serde(deserialize_with = "super::list")]
     pub allowed_topologies: Vec<TopologyTerm>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum VolumeBindingMode {
+    WaitForFirstConsumer,
+    #[default]
+    #[serde(other)]
+    Immediate,
 }
 
 /// Requirements on a node's labels.
@@ -218,8 +310,8 @@ pub struct TopologyRequirement {
 
 impl StorageClass {
     /// Whether binding is delayed until a pod uses the claim.
-    pub fn waits(&self) -> bool {
-        self.volume_binding_mode == "WaitForFirstConsumer"
+    pub fn delays_binding(&self) -> bool {
+        self.volume_binding_mode == VolumeBindingMode::WaitForFirstConsumer
     }
 
     /// Whether volumes may be provisioned for a node with these labels.
@@ -244,14 +336,34 @@ pub struct CsiNode {
     pub limits: BTreeMap<String, i64>,
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct CsiNodeSpec {
+    #[serde(deserialize_with = "lenient")]
+    drivers: Vec<CsiNodeDriver>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct CsiNodeDriver {
+    #[serde(deserialize_with = "lenient")]
+    name: String,
+    #[serde(deserialize_with = "lenient")]
+    allocatable: VolumeNodeResources,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct VolumeNodeResources {
+    #[serde(deserialize_with = "lenient")]
+    count: Option<i64>,
+}
+
 impl From<Value> for CsiNode {
     fn from(value: Value) -> Self {
-        let drivers =
-            value.pointer("/spec/drivers").and_then(Value::as_array).into_iter().flatten();
-        let limit = |driver: &Value| {
-            Some((text(driver, "/name"), driver.pointer("/allocatable/count")?.as_i64()?))
-        };
-        Self { limits: drivers.filter_map(limit).collect(), metadata: meta(&value) }
+        let Object::<CsiNodeSpec> { metadata, spec, .. } = decode(&value);
+        let limit = |driver: CsiNodeDriver| Some((driver.name, driver.allocatable.count?));
+        Self { metadata, limits: spec.drivers.into_iter().filter_map(limit).collect() }
     }
 }
 
@@ -265,12 +377,32 @@ pub struct Attachment {
     pub volume: String,
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct AttachmentSpec {
+    #[serde(deserialize_with = "lenient")]
+    attacher: String,
+    #[serde(deserialize_with = "lenient")]
+    node_name: String,
+    #[serde(deserialize_with = "lenient")]
+    source: AttachmentSource,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct AttachmentSource {
+    #[serde(deserialize_with = "lenient")]
+    persistent_volume_name: String,
+}
+
 impl From<Value> for Attachment {
     fn from(value: Value) -> Self {
-        let [driver, node, volume] =
-            ["/spec/attacher", "/spec/nodeName", "/spec/source/persistentVolumeName"]
-                .map(|pointer| text(&value, pointer));
-        Self { driver, node, volume }
+        let Object::<AttachmentSpec> { spec, .. } = decode(&value);
+        Self {
+            driver: spec.attacher,
+            node: spec.node_name,
+            volume: spec.source.persistent_volume_name,
+        }
     }
 }
 
@@ -283,14 +415,17 @@ pub struct CsiDriver {
     pub reports_capacity: bool,
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct CsiDriverSpec {
+    #[serde(deserialize_with = "lenient")]
+    storage_capacity: bool,
+}
+
 impl From<Value> for CsiDriver {
     fn from(value: Value) -> Self {
-        Self {
-            reports_capacity: value
-                .pointer("/spec/storageCapacity")
-                .and_then(Value::as_bool)
-                .unwrap_or_default(),
-        }
+        let Object::<CsiDriverSpec> { spec, .. } = decode(&value);
+        Self { reports_capacity: spec.storage_capacity }
     }
 }
 
@@ -303,21 +438,29 @@ pub struct StorageCapacity {
     class: String,
     /// The nodes that can access the storage; `None` matches no node.
     topology: Option<LabelSelector>,
-    /// Maximum volume size in bytes.
-    largest: i64,
+    max_volume_bytes: i64,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct RawStorageCapacity {
+    #[serde(deserialize_with = "lenient")]
+    storage_class_name: String,
+    #[serde(deserialize_with = "label_selector")]
+    node_topology: Option<LabelSelector>,
+    #[serde(deserialize_with = "lenient")]
+    capacity: String,
+    #[serde(deserialize_with = "lenient")]
+    maximum_volume_size: Option<String>,
 }
 
 impl From<Value> for StorageCapacity {
     fn from(value: Value) -> Self {
-        let largest =
-            if value["maximumVolumeSize"].is_null() { "/capacity" } else { "/maximumVolumeSize" };
+        let raw: RawStorageCapacity = decode(&value);
         Self {
-            class: text(&value, "/storageClassName"),
-            topology: value
-                .get("nodeTopology")
-                .filter(|topology| topology.is_object())
-                .map(LabelSelector::from_value),
-            largest: size(&value, largest),
+            class: raw.storage_class_name,
+            topology: raw.node_topology,
+            max_volume_bytes: parse_bytes(&raw.maximum_volume_size.unwrap_or(raw.capacity)),
         }
     }
 }
@@ -326,7 +469,7 @@ impl StorageCapacity {
     /// Whether a volume of this class and size can be provisioned for a node with these labels.
     pub fn has_capacity(&self, class: &str, bytes: i64, labels: &Labels) -> bool {
         self.class == class
-            && self.largest >= bytes
+            && self.max_volume_bytes >= bytes
             && self.topology.as_ref().is_some_and(|topology| topology.matches(labels))
     }
 }

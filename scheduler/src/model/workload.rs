@@ -1,12 +1,16 @@
 //! The fields of Namespaces, workloads and PodDisruptionBudgets that the scheduler uses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_api::selector::LabelSelector;
-use serde::Deserialize;
+use serde::{Deserialize, de::IgnoredAny};
 use serde_json::Value;
 
-use super::{Meta, pod::Pod};
+use super::{
+    Meta,
+    decode::{Object, decode, label_selector, lenient},
+    pod::Pod,
+};
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -23,18 +27,23 @@ pub struct Workload {
     pub selector: Option<LabelSelector>,
 }
 
-fn meta(value: &Value) -> Meta {
-    serde_json::from_value(value["metadata"].clone()).unwrap_or_default()
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct SelectorSpec {
+    #[serde(deserialize_with = "label_selector")]
+    selector: Option<LabelSelector>,
 }
 
-fn selector(value: &Value) -> Option<LabelSelector> {
-    let selector = value.pointer("/spec/selector").filter(|selector| selector.is_object())?;
-    Some(LabelSelector::from_value(selector)).filter(|selector| !selector.is_empty())
+impl SelectorSpec {
+    fn into_non_empty(self) -> Option<LabelSelector> {
+        self.selector.filter(|selector| !selector.is_empty())
+    }
 }
 
 impl From<Value> for Workload {
     fn from(value: Value) -> Self {
-        Self { metadata: meta(&value), selector: selector(&value) }
+        let Object::<SelectorSpec> { metadata, spec, .. } = decode(&value);
+        Self { metadata, selector: spec.into_non_empty() }
     }
 }
 
@@ -45,23 +54,28 @@ pub struct DisruptionBudget {
     pub metadata: Meta,
     /// `None` selects no pods.
     pub selector: Option<LabelSelector>,
-    /// Number of disruptions currently allowed.
-    pub allowed: i64,
+    pub disruptions_allowed: i64,
     /// Pods that are already being evicted, by name.
-    pub disrupted: BTreeMap<String, Value>,
+    pub disrupted_pods: BTreeSet<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct BudgetStatus {
+    #[serde(deserialize_with = "lenient")]
+    disruptions_allowed: i64,
+    #[serde(deserialize_with = "lenient")]
+    disrupted_pods: BTreeMap<String, IgnoredAny>,
 }
 
 impl From<Value> for DisruptionBudget {
     fn from(value: Value) -> Self {
-        let disrupted = value.pointer("/status/disruptedPods").cloned().unwrap_or_default();
+        let Object::<SelectorSpec, BudgetStatus> { metadata, spec, status } = decode(&value);
         Self {
-            metadata: meta(&value),
-            selector: selector(&value),
-            allowed: value
-                .pointer("/status/disruptionsAllowed")
-                .and_then(Value::as_i64)
-                .unwrap_or(0),
-            disrupted: serde_json::from_value(disrupted).unwrap_or_default(),
+            metadata,
+            selector: spec.into_non_empty(),
+            disruptions_allowed: status.disruptions_allowed,
+            disrupted_pods: status.disrupted_pods.into_keys().collect(),
         }
     }
 }
@@ -71,6 +85,6 @@ impl DisruptionBudget {
     pub fn protects(&self, pod: &Pod) -> bool {
         self.metadata.namespace == pod.metadata.namespace
             && self.selector.as_ref().is_some_and(|selector| selector.matches(&pod.metadata.labels))
-            && !self.disrupted.contains_key(&pod.metadata.name)
+            && !self.disrupted_pods.contains(&pod.metadata.name)
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/pod-priority-preemption/>
 
+use crate::model::condition::{ConditionReason, ConditionType};
 use std::{cmp::Reverse, sync::Arc};
 
 use super::{
@@ -18,13 +19,11 @@ use crate::{
 
 /// Plugin name.
 pub const NAME: &str = "DefaultPreemption";
-/// Minimum number of candidate nodes to find: a percentage of the nodes where preemption might
-/// help, and an absolute count.
-const MIN_CANDIDATES: (usize, usize) = (10, 100);
-/// Condition type of a pod that is about to be evicted.
-const DISRUPTION_TARGET: &str = "DisruptionTarget";
-/// Reason of the `DisruptionTarget` condition on a preemption victim.
-pub const REASON: &str = "PreemptionByScheduler";
+/// Minimum number of candidate nodes to find, as a percentage of the nodes where preemption might
+/// help.
+const MIN_CANDIDATE_NODES_PERCENTAGE: usize = 10;
+const MIN_CANDIDATE_NODES_ABSOLUTE: usize = 100;
+const NO_VICTIMS: &str = "No preemption victims found for incoming pod";
 
 /// The node and victims chosen for preemption.
 #[derive(Clone, Debug, PartialEq)]
@@ -61,16 +60,15 @@ pub fn preempt(
         return Outcome::NotEligible(why.to_owned());
     }
     let potential: Vec<_> = refused.iter().filter(|(_, _, refusal)| refusal.resolvable).collect();
-    let most = (potential.len() * MIN_CANDIDATES.0 / 100).max(MIN_CANDIDATES.1);
+    let most =
+        (potential.len() * MIN_CANDIDATE_NODES_PERCENTAGE / 100).max(MIN_CANDIDATE_NODES_ABSOLUTE);
     let mut found: Vec<Candidate<'_>> = Vec::new();
     let mut failed: Vec<Vec<String>> = Vec::new();
     for offset in 0..potential.len() {
         let (info, local, _) = potential[(turn + offset) % potential.len()];
-        match victims(pod, subject, info, local, cluster, global) {
-            Ok((victims, violations)) => {
-                found.push(Candidate { node: info.name(), victims, violations })
-            }
-            Err(reasons) => failed.push(reasons),
+        match select_victims(pod, subject, info, local, cluster, global) {
+            Ok(candidate) => found.push(candidate),
+            Err(refusal) => failed.push(refusal.reasons),
         }
         if found.len() >= most && found.iter().any(|candidate| candidate.violations == 0) {
             break;
@@ -87,13 +85,12 @@ pub fn preempt(
     }
 }
 
-/// For a pod rejected in PreFilter, returns the preemption message and whether to clear its
-/// nominated node.
-pub fn on_no_node(pod: &Pod, cluster: &Cluster) -> (String, bool) {
+/// Why preemption cannot help a pod that was rejected in PreFilter.
+pub fn pre_filter_message(pod: &Pod, cluster: &Cluster) -> String {
     if pod.spec.never_preempts {
-        return (NEVER.to_owned(), false);
+        return NEVER.to_owned();
     }
-    (message::no_preemption(cluster.len(), std::iter::empty()), true)
+    message::no_preemption(cluster.len(), std::iter::empty())
 }
 
 fn not_eligible(
@@ -111,11 +108,12 @@ fn not_eligible(
         return None;
     }
     let leaves = |victim: &Arc<Pod>| {
-        let condition = victim.condition(DISRUPTION_TARGET);
+        let condition = victim.condition(ConditionType::DisruptionTarget);
         victim.spec.priority < pod.spec.priority
             && victim.metadata.deletion_timestamp.is_some()
-            && condition
-                .is_some_and(|condition| condition.status == "True" && condition.reason == REASON)
+            && condition.is_some_and(|condition| {
+                condition.is_true() && condition.reason == ConditionReason::PreemptionByScheduler
+            })
     };
     let waits = cluster.node(nominated).is_some_and(|info| info.pods.iter().any(leaves));
     waits.then_some("not eligible due to a terminating pod on the nominated node.")
@@ -178,18 +176,18 @@ pub fn refusal(
 
 /// Returns a minimal set of the least important pods to evict from a node and the number of PDB
 /// violations, or the reasons why preemption would not help.
-fn victims(
+fn select_victims<'a>(
     pod: &Arc<Pod>,
     subject: &PodContext,
-    info: &NodeInfo,
+    info: &'a NodeInfo,
     local: &Local,
     cluster: &Cluster,
     global: &Global<'_>,
-) -> Result<(Vec<Arc<Pod>>, usize), Vec<String>> {
+) -> Result<Candidate<'a>, Rejection> {
     let (mut potential, others): (Vec<_>, Vec<_>) =
         info.pods.iter().cloned().partition(|other| other.spec.priority < pod.spec.priority);
     if potential.is_empty() {
-        return Err(vec!["No preemption victims found for incoming pod".to_owned()]);
+        return Err(Rejection::unresolvable(NAME, NO_VICTIMS));
     }
     let mut changed = NodeInfo::new(Arc::clone(&info.node));
     others.into_iter().for_each(|other| changed.add(other));
@@ -203,7 +201,7 @@ fn victims(
             .or_else(|| ask(changed))
     };
     if let Some(refusal) = fits(&changed) {
-        return Err(refusal.reasons);
+        return Err(refusal);
     }
     potential.sort_by_key(|victim| (Reverse(victim.spec.priority), victim.started()));
     let (violating, harmless) = by_budget(potential, cluster);
@@ -223,15 +221,16 @@ fn victims(
     }
     victims.sort_by_key(|victim| (Reverse(victim.spec.priority), victim.started()));
     if victims.is_empty() {
-        Err(vec!["No preemption victims found for incoming pod".to_owned()])
+        Err(Rejection::unresolvable(NAME, NO_VICTIMS))
     } else {
-        Ok((victims, violations))
+        Ok(Candidate { node: info.name(), victims, violations })
     }
 }
 
 /// Splits pods into those whose eviction violates a PDB and the rest, preserving order.
 fn by_budget(pods: Vec<Arc<Pod>>, cluster: &Cluster) -> (Vec<Arc<Pod>>, Vec<Arc<Pod>>) {
-    let mut allowed: Vec<i64> = cluster.budgets.values().map(|budget| budget.allowed).collect();
+    let mut allowed: Vec<i64> =
+        cluster.budgets.values().map(|budget| budget.disruptions_allowed).collect();
     pods.into_iter().partition(|pod| {
         let mut violates = false;
         for (allowed, budget) in allowed.iter_mut().zip(cluster.budgets.values()) {

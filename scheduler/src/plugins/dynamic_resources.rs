@@ -20,7 +20,7 @@ pub const WEIGHT: i64 = 2;
 
 /// PreFilter: returns a rejection that applies to every node, if any.
 pub fn before_filters(subject: &PodContext) -> Option<Rejection> {
-    subject.devices.as_ref().err().map(|reason| Rejection::unresolvable(NAME, reason.clone()))
+    subject.devices.as_ref().err().map(|error| Rejection::unresolvable(NAME, error.to_string()))
 }
 
 /// Filters and scores a node. The score is higher if earlier `firstAvailable` subrequests can be
@@ -49,9 +49,13 @@ pub fn claim_to_deallocate<'a>(
     let wanted = subject.devices.as_ref().ok().filter(|wanted| !wanted.allocated.is_empty())?;
     let uid = subject.pod.metadata.uid.as_str();
     let is_own =
-        |claim: &ResourceClaim| claim.status.reserved_for.iter().all(|user| user["uid"] == uid);
-    let own: Vec<_> =
-        wanted.allocated.iter().map(|(claim, _)| claim).filter(|claim| is_own(claim)).collect();
+        |claim: &ResourceClaim| claim.status.reserved_for.iter().all(|user| user.uid == uid);
+    let own: Vec<_> = wanted
+        .allocated
+        .iter()
+        .map(|allocated| &allocated.claim)
+        .filter(|claim| is_own(claim))
+        .collect();
     refused.find_map(|(info, refusal)| {
         let out_of_reach = own.iter().find(|claim| {
             refusal.reasons == [OUT_OF_REACH] && !is_within_reach(claim, &info.node)
@@ -83,7 +87,7 @@ pub(crate) mod tests {
             Decision, Scheduler,
             tests::{cluster, node, pod},
         },
-        devices::result::Plan,
+        devices::result::{ClaimAllocation, Plan},
         model::devices::{DeviceClass, ResourceClaim, ResourceSlice},
     };
 
@@ -190,7 +194,7 @@ pub(crate) mod tests {
                         .join("+")
                 };
                 let devices: Vec<_> =
-                    plan.allocate.iter().map(|(_, devices, _)| names(devices)).collect();
+                    plan.allocate.iter().map(|claim| names(&claim.devices)).collect();
                 format!("{node} {}", devices.join(" "))
             }
             Err(message) => message,
@@ -202,7 +206,7 @@ pub(crate) mod tests {
         let mut all = gpus(2);
         claim(&mut all, "c", &one(2, ""), &json!({}));
         let (node, plan) = decide(&all, &["c"]).unwrap();
-        let (_, devices, allocation) = &plan.allocate[0];
+        let ClaimAllocation { devices, allocation, .. } = &plan.allocate[0];
         assert_eq!(devices.len(), 2);
         assert_eq!(
             allocation["devices"]["results"][1],
@@ -280,7 +284,7 @@ pub(crate) mod tests {
         });
         claim(&mut all, "c", &devices, &json!({}));
         let (_, plan) = decide(&all, &["c"]).unwrap();
-        let allocation = &plan.allocate[0].2["devices"];
+        let allocation = &plan.allocate[0].allocation["devices"];
         assert_eq!(allocation["results"][0]["request"], "r/few");
         let configs: Vec<_> = allocation["config"]
             .as_array()
@@ -341,7 +345,7 @@ pub(crate) mod tests {
         ]);
         claim(&mut all, "c", &json!({"requests": requests}), &json!({}));
         let (_, plan) = decide(&all, &["c"]).unwrap();
-        let devices = &plan.allocate[0].2["devices"];
+        let devices = &plan.allocate[0].allocation["devices"];
         let of_class = json!({
             "source": "FromClass",
             "requests": ["first", "second"],
@@ -417,7 +421,7 @@ pub(crate) mod tests {
         };
         claim(&mut all, "c", &part(2, "2Gi"), &json!({}));
         let (node, plan) = decide(&all, &["c"]).unwrap();
-        let allocation = &plan.allocate[0].2;
+        let allocation = &plan.allocate[0].allocation;
         let share = json!({
             "request": "r",
             "driver": DRIVER,
@@ -547,7 +551,8 @@ pub(crate) mod tests {
         );
         let mut first = exact_request(1, "");
         let mut second = exact_request(1, mistaken);
-        (first["name"], second["name"]) = (json!("first"), json!("second"));
+        first["name"] = json!("first");
+        second["name"] = json!("second");
         claim(
             &mut all,
             "c",
@@ -637,7 +642,7 @@ pub(crate) mod tests {
     fn claim_that_blocks_scheduling_is_deallocated_unless_shared() {
         let mut all = gpus(1);
         claim(&mut all, "c", &one(1, ""), &json!({}));
-        let allocation = decide(&all, &["c"]).unwrap().1.allocate[0].2.clone();
+        let allocation = decide(&all, &["c"]).unwrap().1.allocate[0].allocation.clone();
         let held = allocation["devices"]["results"][0]["pool"].as_str().unwrap().to_owned();
         all.set_node(node(&held, json!({}), json!({"unschedulable": true})));
         all.reorder();

@@ -31,11 +31,11 @@ pub fn score(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> i64 {
     let nodes = cluster.len().max(1) as f64;
     let there = |name: &String| {
         let name = whole_name(name);
-        let (bytes, spread) = cluster.image(&name)?;
+        let state = cluster.image(&name)?;
         info.node.status.images.iter().find(|image| image.names.contains(&name))?;
-        Some((bytes as f64 * spread as f64 / nodes) as i64)
+        Some((state.size_bytes as f64 * state.node_count as f64 / nodes) as i64)
     };
     let sum: i64 = pod.spec.images.iter().filter_map(there).sum();
-    let most = MOST * i64::try_from(pod.spec.containers.max(1)).unwrap_or(1);
+    let most = MOST * i64::try_from(pod.spec.container_count.max(1)).unwrap_or(1);
     SCORE_MAX * (sum.clamp(LEAST, most) - LEAST) / (most - LEAST)
 }

@@ -1,6 +1,7 @@
 //! The plugin results of one node for one pod shape: computed once per change of the node and
 //! reused for all such pods.
 
+use crate::devices::ResolveError;
 use std::sync::Arc;
 
 use super::{
@@ -30,12 +31,14 @@ pub struct PodContext {
     /// Whether the pod matches all of its own required affinity terms.
     pub meets_itself: bool,
     /// The pod's device requests, or the reason why no node can satisfy them.
-    pub devices: Result<DeviceRequests, String>,
+    pub devices: Result<DeviceRequests, ResolveError>,
 }
 
 impl PodContext {
     pub fn new(pod: Arc<Pod>, cluster: &Cluster) -> Self {
-        let (soft, soft_wants_all) = pod_topology_spread::soft_constraints(&pod, cluster);
+        let soft = pod_topology_spread::soft_constraints(&pod, cluster);
+        // The system defaults also apply to nodes that lack a topology label.
+        let soft_wants_all = !pod.spec.spread.is_empty();
         let hard = pod.spec.spread.iter().filter(|constraint| !constraint.soft).cloned().collect();
         let exclusive = volume_restrictions::exclusive_claims(&pod, cluster);
         let exclusive_claims = exclusive.into_iter().map(str::to_owned).collect();

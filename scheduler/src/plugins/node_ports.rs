@@ -21,12 +21,12 @@ pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejectio
     // Index the pod's ports, because it may list thousands.
     let mut own: BTreeMap<(u64, &str), BTreeSet<&str>> = BTreeMap::new();
     for port in &pod.spec.host_ports {
-        own.entry((port.number, port.protocol.as_str())).or_default().insert(port.address.as_str());
+        own.entry((port.port, port.protocol.as_str())).or_default().insert(port.address.as_str());
     }
     let meets = taken.any(|port| {
-        own.get(&(port.number, port.protocol.as_str())).is_some_and(|addresses| {
-            port.address == HostPort::ALL
-                || addresses.contains(HostPort::ALL)
+        own.get(&(port.port, port.protocol.as_str())).is_some_and(|addresses| {
+            port.address == HostPort::ANY_ADDRESS
+                || addresses.contains(HostPort::ANY_ADDRESS)
                 || addresses.contains(port.address.as_str())
         })
     });

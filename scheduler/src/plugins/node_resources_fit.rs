@@ -60,8 +60,12 @@ pub fn score(pod: &Pod, info: &NodeInfo) -> i64 {
         (all > 0)
             .then(|| if after > all { 0 } else { (all - after).saturating_mul(SCORE_MAX) / all })
     };
-    let (cpu, memory) = pod.spec.score_requests;
-    let parts = [free(cpu, info.scored.0, all.milli_cpu), free(memory, info.scored.1, all.memory)];
+    let request = pod.spec.non_zero_requests;
+    let used = info.non_zero_requested;
+    let parts = [
+        free(request.milli_cpu, used.milli_cpu, all.milli_cpu),
+        free(request.memory, used.memory, all.memory),
+    ];
     let known = i64::try_from(parts.iter().flatten().count()).unwrap_or(0);
     if known == 0 { 0 } else { parts.iter().flatten().sum::<i64>() / known }
 }

@@ -17,11 +17,11 @@ fn volumes<'a>(pod: &'a Pod, cluster: &'a Cluster) -> impl Iterator<Item = (&'a 
         pod.spec.claims.iter().filter_map(|name| cluster.claim(&pod.metadata.namespace, name));
     claims.filter_map(|claim| match cluster.volumes.get(&claim.volume_name) {
         Some(volume) => {
-            volume.csi.as_ref().map(|(driver, handle)| (driver.as_str(), handle.as_str()))
+            volume.csi.as_ref().map(|csi| (csi.driver.as_str(), csi.volume_handle.as_str()))
         }
         // A volume that is not provisioned yet counts against the StorageClass's driver.
         None => {
-            let class = cluster.classes.get(&claim.class)?;
+            let class = cluster.classes.get(&claim.storage_class)?;
             Some((class.provisioner.as_str(), claim.metadata.uid.as_str()))
         }
     })
@@ -40,8 +40,8 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection
     let mut there: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     // Volumes of deleted pods count against the limit until they are detached.
     let attached = cluster.attachments(info.name()).filter_map(|attachment| {
-        let (_, handle) = cluster.volumes.get(&attachment.volume)?.csi.as_ref()?;
-        Some((attachment.driver.as_str(), handle.as_str()))
+        let csi = cluster.volumes.get(&attachment.volume)?.csi.as_ref()?;
+        Some((attachment.driver.as_str(), csi.volume_handle.as_str()))
     });
     for (driver, handle) in
         info.pods.iter().flat_map(|other| volumes(other, cluster)).chain(attached)

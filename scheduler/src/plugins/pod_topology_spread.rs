@@ -23,19 +23,14 @@ pub const NAME: &str = "PodTopologySpread";
 /// Weight of the score.
 pub const WEIGHT: i64 = 2;
 
-/// Returns the pod's soft constraints, and whether a node needs all of their topology labels. A pod
-/// without constraints gets the system defaults if it belongs to a Service or controller.
-pub fn soft_constraints(pod: &Pod, cluster: &Cluster) -> (Vec<SpreadConstraint>, bool) {
+/// Returns the pod's soft constraints. A pod without constraints gets the system defaults if it
+/// belongs to a Service or controller.
+pub fn soft_constraints(pod: &Pod, cluster: &Cluster) -> Vec<SpreadConstraint> {
     if !pod.spec.spread.is_empty() {
-        return (
-            pod.spec.spread.iter().filter(|constraint| constraint.soft).cloned().collect(),
-            true,
-        );
+        return pod.spec.spread.iter().filter(|constraint| constraint.soft).cloned().collect();
     }
     let selector = default_selector(pod, cluster);
-    let constraints =
-        if selector.is_empty() { Vec::new() } else { SpreadConstraint::system_defaults(&selector) };
-    (constraints, false)
+    if selector.is_empty() { Vec::new() } else { SpreadConstraint::system_defaults(&selector) }
 }
 
 /// The selector for the default constraints: the combined selectors of the pod's Services and its
@@ -82,7 +77,7 @@ pub fn counts(
         return vec![None; constraints.len()];
     }
     let count = |constraint: &SpreadConstraint| {
-        let counts = has(constraint) && constraint.counts(pod, &info.node);
+        let counts = has(constraint) && constraint.is_node_eligible(pod, &info.node);
         counts.then(|| matching(pods, &constraint.selector, &pod.metadata.namespace))
     };
     constraints.iter().map(count).collect()

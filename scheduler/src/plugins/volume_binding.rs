@@ -3,6 +3,7 @@
 //!
 //! <https://kubernetes.io/docs/concepts/storage/storage-classes/#volume-binding-mode>
 
+use crate::model::storage::StoragePhase;
 use std::{collections::BTreeSet, sync::Arc};
 
 use super::Rejection;
@@ -18,7 +19,19 @@ use crate::{
 pub const NAME: &str = "VolumeBinding";
 /// A StorageClass with this provisioner has only statically provisioned volumes.
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
-const NONE_FREE: &str = "node(s) didn't find available persistent volumes to bind";
+
+/// Why a node cannot provide a claim's volume.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+enum ConflictReason {
+    #[error("node(s) didn't find available persistent volumes to bind")]
+    NoAvailableVolume,
+    #[error("node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)")]
+    VolumeNotFound,
+    #[error("node(s) didn't match PersistentVolume's node affinity")]
+    NodeAffinity,
+    #[error("node(s) did not have enough free storage")]
+    NotEnoughSpace,
+}
 
 /// The volume operations required before a pod is bound.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -47,7 +60,7 @@ pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
                  {name:?}"
             ));
         };
-        if claim.phase == "Lost" {
+        if claim.phase == StoragePhase::Lost {
             return refuse(format!(
                 "persistentvolumeclaim {name:?} bound to non-existent persistentvolume {:?}",
                 claim.volume_name
@@ -66,7 +79,8 @@ pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
     }
     let immediate = |name: &String| {
         let claim = cluster.claim(&pod.metadata.namespace, name)?;
-        let waits = cluster.classes.get(&claim.class).is_some_and(|class| class.waits());
+        let waits =
+            cluster.classes.get(&claim.storage_class).is_some_and(|class| class.delays_binding());
         let may_wait = waits && claim.volume_name.is_empty();
         (!claim.is_bound() && !may_wait).then_some(())
     };
@@ -82,44 +96,43 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection
     if pod.spec.claims.is_empty() {
         return None;
     }
-    plan(pod, info, cluster).err().map(|reasons| Rejection {
-        plugin: NAME,
-        reasons,
-        resolvable: false,
-        everywhere: false,
-    })
+    plan(pod, info, cluster).err()
 }
 
 /// Plans the pod's volume bindings on a node, or returns the reasons for rejecting the node.
-pub fn plan(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Result<Plan, Vec<String>> {
+pub fn plan(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Result<Plan, Rejection> {
     let claims =
         pod.spec.claims.iter().filter_map(|name| cluster.claim(&pod.metadata.namespace, name));
     let (bound, mut others): (Vec<_>, Vec<_>) = claims.partition(|claim| claim.is_bound());
-    let mut reasons: BTreeSet<_> =
-        bound.into_iter().filter_map(|claim| why_not_reached(claim, info, cluster)).collect();
+    let mut reasons: BTreeSet<_> = bound
+        .into_iter()
+        .filter_map(|claim| why_not_reached(claim, info, cluster))
+        .map(|reason| reason.to_string())
+        .collect();
     // Match the smallest claims first, so that they get the smallest volumes.
-    others.sort_by_key(|claim| claim.size);
+    others.sort_by_key(|claim| claim.requested_bytes);
     let plan = match plan_unbound(&others, info, cluster) {
         Ok(plan) => plan,
         Err(reason) => {
-            reasons.insert(reason);
+            reasons.insert(reason.to_string());
             Plan::default()
         }
     };
     if reasons.is_empty() {
         Ok(plan)
     } else {
-        Err(reasons.into_iter().map(str::to_owned).collect())
+        let reasons = reasons.into_iter().collect();
+        Err(Rejection { plugin: NAME, reasons, resolvable: false, everywhere: false })
     }
 }
 
 /// The reason why a node cannot use a claim's bound volume, if any.
-fn why_not_reached(claim: &Claim, info: &NodeInfo, cluster: &Cluster) -> Option<&'static str> {
+fn why_not_reached(claim: &Claim, info: &NodeInfo, cluster: &Cluster) -> Option<ConflictReason> {
     let Some(volume) = cluster.volumes.get(&claim.volume_name) else {
-        return Some("node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)");
+        return Some(ConflictReason::VolumeNotFound);
     };
     let is_reached = volume.is_reached_from(info.name(), &info.node.metadata.labels);
-    (!is_reached).then_some("node(s) didn't match PersistentVolume's node affinity")
+    (!is_reached).then_some(ConflictReason::NodeAffinity)
 }
 
 /// Matches unbound claims to existing PVs and plans provisioning for the rest.
@@ -127,12 +140,12 @@ fn plan_unbound(
     claims: &[&Arc<Claim>],
     info: &NodeInfo,
     cluster: &Cluster,
-) -> Result<Plan, &'static str> {
+) -> Result<Plan, ConflictReason> {
     let mut plan = Plan::default();
     let selected =
         |claim: &Claim| cluster.selected_node(claim).map(|selected| selected == info.name());
     if claims.iter().any(|claim| selected(claim) == Some(false)) {
-        return Err(NONE_FREE);
+        return Err(ConflictReason::NoAvailableVolume);
     }
     let mut taken = BTreeSet::new();
     for claim in claims {
@@ -166,11 +179,11 @@ fn find(
     for volume in cluster.volumes.values() {
         let own = volume.belongs_to(claim);
         let fits = !taken.contains(&volume.metadata.name)
-            && (volume.claim.is_none() || own)
-            && volume.size >= claim.size
-            && volume.class == claim.class
-            && volume.mode == claim.mode
-            && volume.attributes == claim.attributes
+            && (volume.claim_ref.is_none() || own)
+            && volume.capacity_bytes >= claim.requested_bytes
+            && volume.storage_class == claim.storage_class
+            && volume.volume_mode == claim.volume_mode
+            && volume.attributes_class == claim.attributes_class
             && volume.metadata.deletion_timestamp.is_none();
         if !fits {
             continue;
@@ -179,11 +192,11 @@ fn find(
             return is_reached(volume).then(|| Arc::clone(volume));
         }
         // An available PV does not have the data of a claim's data source.
-        let free = volume.phase == "Available"
+        let free = volume.phase == StoragePhase::Available
             && !claim.has_data_source
             && claim.selector.matches(&volume.metadata.labels)
             && claim.access_modes.iter().all(|mode| volume.access_modes.contains(mode))
-            && best.is_none_or(|best| volume.size < best.size)
+            && best.is_none_or(|best| volume.capacity_bytes < best.capacity_bytes)
             && is_reached(volume);
         if free {
             best = Some(volume);
@@ -193,22 +206,21 @@ fn find(
 }
 
 /// The reason why a volume cannot be provisioned for a claim on a node, if any.
-fn why_not_made(claim: &Claim, info: &NodeInfo, cluster: &Cluster) -> Option<&'static str> {
+fn why_not_made(claim: &Claim, info: &NodeInfo, cluster: &Cluster) -> Option<ConflictReason> {
     let labels = &info.node.metadata.labels;
-    let class = cluster.classes.get(&claim.class);
+    let class = cluster.classes.get(&claim.storage_class);
     let class = class.filter(|class| {
         !matches!(class.provisioner.as_str(), "" | NO_PROVISIONER) && class.allows(labels)
     });
-    let Some(class) = class else { return Some(NONE_FREE) };
+    let Some(class) = class else { return Some(ConflictReason::NoAvailableVolume) };
     let asks =
         cluster.drivers.get(&class.provisioner).is_some_and(|driver| driver.reports_capacity);
     let has_room = || {
-        cluster
-            .capacities
-            .values()
-            .any(|capacity| capacity.has_capacity(&claim.class, claim.size, labels))
+        cluster.capacities.values().any(|capacity| {
+            capacity.has_capacity(&claim.storage_class, claim.requested_bytes, labels)
+        })
     };
-    (asks && !has_room()).then_some("node(s) did not have enough free storage")
+    (asks && !has_room()).then_some(ConflictReason::NotEnoughSpace)
 }
 
 #[cfg(test)]

@@ -82,7 +82,7 @@ pub fn gang_blocker(pod: &Pod, cluster: &Cluster) -> Option<String> {
     let group = cluster
         .groups
         .get(&group_of(pod)?)
-        .filter(|group| group.minimum > 1 && safe_to_evict(pod) != Some(true))?;
+        .filter(|group| group.min_count > 1 && safe_to_evict(pod) != Some(true))?;
     blocked_by(pod, &format!("belongs to the gang {}", group.metadata.name))
 }
 
@@ -96,7 +96,7 @@ pub fn budget_blocker(pod: &Pod, cluster: &Cluster) -> Option<String> {
         .take_while(|(key, _)| key.0 == *namespace);
     let budgets: Vec<_> =
         of_namespace.map(|(_, budget)| budget).filter(|budget| budget.protects(pod)).collect();
-    if let Some(budget) = budgets.iter().find(|budget| budget.allowed < 1) {
+    if let Some(budget) = budgets.iter().find(|budget| budget.disruptions_allowed < 1) {
         return blocked_by(
             pod,
             &format!("is protected by the PodDisruptionBudget {}", budget.metadata.name),

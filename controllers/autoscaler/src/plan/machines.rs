@@ -118,7 +118,9 @@ impl Pass<'_> {
             .filter_map(|name| cluster.node(name))
             .filter(|info| info.node.status.is_ready)
             .count();
-        (state.min_size, state.max_size, state.nodes) = (group.min_size, group.max_size, nodes);
+        state.min_size = group.min_size;
+        state.max_size = group.max_size;
+        state.nodes = nodes;
         self.fail_broken_instances(group, state);
 
         let mut machines = std::mem::take(&mut state.machines);

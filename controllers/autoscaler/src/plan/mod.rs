@@ -49,7 +49,7 @@ const EXPLANATION_INTERVAL: Duration = Duration::from_mins(5);
 /// The inputs of a pass, besides the scheduler's cache.
 pub struct Input<'a> {
     /// The provider's last response. It may be older than the cache.
-    pub groups: Result<&'a [Group], &'a str>,
+    pub groups: Result<&'a [Group], &'a anyhow::Error>,
     /// Whether a provider call has finished since `groups` was polled.
     pub are_groups_outdated: bool,
     pub pods: &'a [Arc<Pod>],
@@ -108,8 +108,13 @@ pub struct Planner {
     unneeded: HashMap<String, Timestamp>,
     /// The newest started Node seen in each group, used as the template for new nodes.
     samples: HashMap<String, Arc<Node>>,
-    /// The message and time of the last event that `explain` recorded for each object, by UID.
-    explained: HashMap<String, (String, Timestamp)>,
+    /// The last event that `explain` recorded for each object, by UID.
+    explained: HashMap<String, RecordedEvent>,
+}
+
+struct RecordedEvent {
+    message: String,
+    time: Timestamp,
 }
 
 /// The context of one pass.
@@ -134,7 +139,7 @@ impl Planner {
 
     /// Runs one pass and updates `state`. Simulated changes to `cluster` are rolled back.
     pub fn plan(&mut self, input: &Input<'_>, cluster: &mut Cluster, state: &mut State) -> Plan {
-        self.explained.retain(|_, (_, at)| !has_elapsed(*at, EXPLANATION_INTERVAL, input.now));
+        self.explained.retain(|_, event| !has_elapsed(event.time, EXPLANATION_INTERVAL, input.now));
         let mut pods_by_node: BTreeMap<&str, Vec<&Arc<Pod>>> = BTreeMap::new();
         for pod in
             input.pods.iter().filter(|pod| !pod.spec.node_name.is_empty() && !pod.has_ended())
@@ -183,7 +188,7 @@ impl Pass<'_> {
             unready > UNREADY_NODES_MAX && unready * 100 > (ready + unready) * UNREADY_PERCENT_MAX;
         let outage =
             is_outage.then(|| format!("{unready} of {} nodes are not Ready", ready + unready));
-        let problem = input.groups.err().map(str::to_owned).or(outage);
+        let problem = input.groups.err().map(|error| format!("{error:#}")).or(outage);
         if let Some(problem) = problem.as_ref().filter(|_| state.problem.is_none()) {
             self.group_event(
                 EventType::Warning,
@@ -192,7 +197,7 @@ impl Pass<'_> {
             );
         }
         state.problem = problem;
-        let (Ok(groups), None) = (input.groups, &state.problem) else {
+        let Some(groups) = input.groups.ok().filter(|_| state.problem.is_none()) else {
             self.planner.unneeded.clear();
             return statistics;
         };
@@ -206,7 +211,8 @@ impl Pass<'_> {
             self.planner.last_scan = Some(now);
             self.scale_down(groups, &pending, &mut simulation, state);
         }
-        (statistics.is_safe, statistics.unneeded_nodes) = (true, self.planner.unneeded.len());
+        statistics.is_safe = true;
+        statistics.unneeded_nodes = self.planner.unneeded.len();
         statistics
     }
 
@@ -236,8 +242,11 @@ impl Pass<'_> {
     /// Records an event that explains a decision about an object, unless the same message was
     /// recorded recently.
     fn explain(&mut self, kind: &str, object: &Meta, reason: &'static str, message: String) {
-        if self.planner.explained.get(&object.uid).is_none_or(|(last, _)| *last != message) {
-            self.planner.explained.insert(object.uid.clone(), (message.clone(), self.input.now));
+        if self.planner.explained.get(&object.uid).is_none_or(|last| last.message != message) {
+            self.planner.explained.insert(
+                object.uid.clone(),
+                RecordedEvent { message: message.clone(), time: self.input.now },
+            );
             self.event(kind, object, EventType::Normal, reason, message);
         }
     }

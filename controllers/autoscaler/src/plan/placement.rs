@@ -3,6 +3,8 @@
 //! Pods and nodes are ordered deterministically, so the next pass packs the same pods onto the
 //! requested nodes and does not request more.
 
+use kontiki_scheduler::model::condition::{ConditionReason, ConditionType};
+use kontiki_scheduler::plugins::Rejection;
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use kontiki_scheduler::{
@@ -13,6 +15,15 @@ use kontiki_scheduler::{
 
 use super::{EXPENDABLE_BELOW, template::is_simulated};
 
+/// Why a pod fits on no node of a simulation.
+#[derive(Debug, thiserror::Error)]
+pub enum PlacementError {
+    #[error("{}", .0.reasons.join(", "))]
+    Rejected(Rejection),
+    #[error("the pod names other nodes")]
+    RequiresOtherNodes,
+}
+
 /// The pods for which the scheduler found no node, in the order in which they are placed.
 pub fn unschedulable(pods: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
     let is_unschedulable = |pod: &&Arc<Pod>| {
@@ -21,8 +32,8 @@ pub fn unschedulable(pods: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
             && !pod.has_ended()
             && pod.spec.priority >= EXPENDABLE_BELOW
             && pod
-                .condition("PodScheduled")
-                .is_some_and(|scheduled| scheduled.reason == "Unschedulable")
+                .condition(ConditionType::PodScheduled)
+                .is_some_and(|scheduled| scheduled.reason == ConditionReason::Unschedulable)
     };
     sorted(pods.iter().filter(is_unschedulable).cloned().collect())
 }
@@ -64,23 +75,22 @@ pub fn place(
     simulation: &mut Simulation<'_>,
     pod: &Arc<Pod>,
     explain: &str,
-) -> Result<String, String> {
+) -> Result<String, PlacementError> {
     let mut unbound = Arc::clone(pod);
     if !pod.spec.node_name.is_empty() {
         Arc::make_mut(&mut unbound).spec.node_name.clear();
     }
-    let filtered = simulation.filter(&unbound).map_err(|rejection| rejection.reasons.join(", "))?;
+    let filtered = simulation.filter(&unbound).map_err(PlacementError::Rejected)?;
     let first = filtered
         .feasible
         .iter()
         .map(|info| info.name())
         .min_by_key(|name| (is_simulated(name), *name));
     let Some(node) = first.map(str::to_owned) else {
-        let rejection = filtered.rejected.iter().find(|(info, _)| info.name() == explain);
-        return Err(rejection.map_or_else(
-            || "the pod names other nodes".to_owned(),
-            |(_, why)| why.reasons.join(", "),
-        ));
+        let rejection = filtered.rejected.into_iter().find(|(info, _)| info.name() == explain);
+        return Err(rejection.map_or(PlacementError::RequiresOtherNodes, |(_, rejection)| {
+            PlacementError::Rejected(rejection)
+        }));
     };
     simulation.place(unbound, &node, Some(pod));
     Ok(node)

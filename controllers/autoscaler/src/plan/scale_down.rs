@@ -22,6 +22,17 @@ use crate::{
 /// Maximum number of concurrent node removals. Only one of those nodes may have pods to evict.
 const REMOVALS_MAX: usize = 10;
 
+#[derive(Debug, thiserror::Error)]
+#[error("pod {}/{} fits on no other node", .0.metadata.namespace, .0.metadata.name)]
+struct UnmovablePod(Arc<Pod>);
+
+struct Utilization {
+    /// The requested fraction of a node.
+    fraction: f64,
+    /// The node is underutilized below this fraction.
+    threshold: f64,
+}
+
 struct Candidate<'a> {
     group: &'a Group,
     node: Arc<Node>,
@@ -85,7 +96,7 @@ impl Pass<'_> {
             if let Some(reason) = self
                 .blocker(&node, simulation)
                 .or(at_minimum)
-                .or_else(|| move_pods(simulation, name).err())
+                .or_else(|| move_pods(simulation, name).err().map(|error| error.to_string()))
             {
                 simulation.roll_back(checkpoint);
                 self.explain(
@@ -115,7 +126,8 @@ impl Pass<'_> {
                 self.planner.unneeded.insert(uid.clone(), since);
                 continue;
             }
-            (removals, is_evicting) = (removals + 1, is_evicting || has_pods);
+            removals += 1;
+            is_evicting |= has_pods;
             let phase =
                 Phase::Draining { tainted: None, was_cordoned: node.spec.unschedulable, reason };
             state.machines.push(Machine {
@@ -151,7 +163,7 @@ impl Pass<'_> {
                 !group.fixed_nodes.contains(*name) && state.machine_of(name).is_none()
             });
             for info in names.filter_map(|name| simulation.cluster().node(name)) {
-                let (utilization, threshold) =
+                let Utilization { fraction: utilization, threshold } =
                     utilization(&info.node, self.pods_on(info.name()), &group.settings);
                 if utilization < threshold || !info.node.status.is_ready {
                     candidates.push(Candidate { group, node: Arc::clone(&info.node), utilization });
@@ -182,12 +194,11 @@ fn spare_nodes(group: &Group, state: &GroupState) -> usize {
     state.remaining_size().saturating_sub(starting + group.min_size)
 }
 
-/// The requested fraction of a node, and the threshold that applies to it.
 fn utilization<'p>(
     node: &Node,
     pods: impl Iterator<Item = &'p Arc<Pod>>,
     settings: &GroupSettings,
-) -> (f64, f64) {
+) -> Utilization {
     let mut requested = Requests::default();
     let is_ignored =
         |pod: &Pod| settings.ignore_daemon_sets_utilization && eviction::belongs_to_node(pod);
@@ -195,28 +206,26 @@ fn utilization<'p>(
     let all = &node.status.allocatable.amounts;
     let fraction = |requested: i64, all: i64| requested as f64 / all.max(1) as f64;
     match all.others.iter().find(|(resource, _)| resource.ends_with("/gpu")) {
-        Some((resource, gpus)) => {
-            (fraction(requested.other(resource), *gpus), settings.gpu_utilization_threshold)
-        }
+        Some((resource, gpus)) => Utilization {
+            fraction: fraction(requested.other(resource), *gpus),
+            threshold: settings.gpu_utilization_threshold,
+        },
         None => {
             let cpu = fraction(requested.milli_cpu, all.milli_cpu);
             let memory = fraction(requested.memory, all.memory);
-            (cpu.max(memory), settings.utilization_threshold)
+            Utilization { fraction: cpu.max(memory), threshold: settings.utilization_threshold }
         }
     }
 }
 
 /// Removes a node from the simulation and reschedules its pods, including pods that earlier
 /// simulated removals moved onto it.
-fn move_pods(simulation: &mut Simulation<'_>, node: &str) -> Result<(), String> {
+fn move_pods(simulation: &mut Simulation<'_>, node: &str) -> Result<(), UnmovablePod> {
     let pods = simulation.cluster().node(node).into_iter().flat_map(|info| &info.pods);
     let pods = placement::sorted(pods.filter(|pod| eviction::must_move(pod)).cloned().collect());
     simulation.remove_node(node);
     pods.iter().try_for_each(|pod| match placement::place(simulation, pod, "") {
         Ok(_) => Ok(()),
-        Err(_) => Err(format!(
-            "pod {}/{} fits on no other node",
-            pod.metadata.namespace, pod.metadata.name
-        )),
+        Err(_) => Err(UnmovablePod(Arc::clone(pod))),
     })
 }

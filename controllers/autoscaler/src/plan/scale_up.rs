@@ -4,6 +4,7 @@
 //! Groups are chosen by least waste: the group whose new nodes would leave the least CPU and memory
 //! unused is scaled up first.
 
+use super::placement::PlacementError;
 use std::{collections::HashMap, sync::Arc};
 
 use kontiki_client::events::EventType;
@@ -27,13 +28,42 @@ struct Estimate {
     placed: Vec<Arc<Pod>>,
     remaining: Vec<Arc<Pod>>,
     /// Why the remaining pods were not placed.
-    reasons: HashMap<Shape, String>,
+    reasons: HashMap<Shape, NoScaleUpReason>,
     /// The unused fractions of CPU and of memory, added up and averaged over the new nodes.
     waste: f64,
 }
 
-/// A group, its node template and its [`Pass::capacity`].
-type Candidate<'a> = (&'a Group, Option<&'a Node>, Result<usize, &'static str>);
+/// Why no node can be added to a group.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+enum GroupLimit {
+    #[error("not supported")]
+    Unsupported,
+    #[error("in backoff after failed scale-up")]
+    Backoff,
+    #[error("max node group size reached")]
+    MaxSize,
+    #[error("no name is free for a new node")]
+    NoFreeName,
+}
+
+/// Why a group is not scaled up for a pod.
+#[derive(Debug, thiserror::Error)]
+enum NoScaleUpReason {
+    #[error("no node template")]
+    NoTemplate,
+    #[error(transparent)]
+    Placement(#[from] PlacementError),
+    #[error(transparent)]
+    Limit(#[from] GroupLimit),
+}
+
+#[derive(Clone, Copy)]
+struct Candidate<'a> {
+    group: &'a Group,
+    template: Option<&'a Node>,
+    /// See [`Pass::capacity`].
+    capacity: Result<usize, GroupLimit>,
+}
 
 impl Pass<'_> {
     /// Returns the pending pods to keep nodes for: all but the gangs that cannot be placed.
@@ -70,7 +100,11 @@ impl Pass<'_> {
             {
                 self.add_node(simulation, template);
             }
-            candidates.push((group, template.as_ref(), self.capacity(group, state)));
+            candidates.push(Candidate {
+                group,
+                template: template.as_ref(),
+                capacity: self.capacity(group, state),
+            });
         }
         let (gangs, mut awaited) = placement::split_gangs(simulation.cluster(), pending);
         let singles = awaited.clone();
@@ -110,7 +144,7 @@ impl Pass<'_> {
         let mut estimates = Vec::<Estimate>::new();
         while !pods.is_empty() {
             estimates.clear();
-            for (_, template, capacity) in &left {
+            for Candidate { template, capacity, .. } in &left {
                 let checkpoint = simulation.checkpoint();
                 estimates.push(self.estimate(simulation, *template, *capacity, &pods));
                 simulation.roll_back(checkpoint);
@@ -120,10 +154,11 @@ impl Pass<'_> {
             else {
                 break;
             };
-            let (_, template, capacity) = left[best];
+            let Candidate { template, capacity, .. } = left[best];
             let Estimate { nodes, placed, remaining, .. } =
                 self.estimate(simulation, template, capacity, &pods);
-            (left[best].2, pods) = (capacity.map(|capacity| capacity - nodes), remaining);
+            left[best].capacity = capacity.map(|capacity| capacity - nodes);
+            pods = remaining;
             chosen.push((best, nodes, placed));
         }
         let fitting = all.len() - pods.len();
@@ -133,7 +168,7 @@ impl Pass<'_> {
             )
         });
         for pod in &pods {
-            let reason = |((group, ..), estimate): (&Candidate<'_>, &Estimate)| {
+            let reason = |(Candidate { group, .. }, estimate): (&Candidate<'_>, &Estimate)| {
                 Some(format!("{}: {}", group.name, estimate.reasons.get(&pod.shape)?))
             };
             let reasons: Vec<String> = gang
@@ -155,7 +190,7 @@ impl Pass<'_> {
             return false;
         }
         for (index, nodes, placed) in chosen {
-            let group = candidates[index].0;
+            let group = candidates[index].group;
             let state = state.groups.entry(group.name.clone()).or_default();
             let name = &group.name;
             let size = state.size();
@@ -168,27 +203,27 @@ impl Pass<'_> {
                 self.explain("Pod", &pod.metadata, "TriggeredScaleUp", message.clone());
             }
             self.request(group, state, nodes);
-            candidates[index].2 = self.capacity(group, state);
+            candidates[index].capacity = self.capacity(group, state);
         }
         true
     }
 
     /// Returns how many machines can be added to a group (at least one), or the reason why the
     /// group cannot grow.
-    fn capacity(&self, group: &Group, state: &GroupState) -> Result<usize, &'static str> {
+    fn capacity(&self, group: &Group, state: &GroupState) -> Result<usize, GroupLimit> {
         // Do not scale up while an unregistered machine is being deleted: the deletion resets the
         // target size to the requests that existed when it started.
         let is_cleaning_up =
             state.machines.iter().any(|machine| machine.node.is_none() && machine.is_leaving());
         match group.max_size.saturating_sub(state.size()) {
-            _ if group.problem.is_some() => Err("not supported"),
+            _ if group.problem.is_some() => Err(GroupLimit::Unsupported),
             _ if state.backoff.is_active(self.input.now) || is_cleaning_up => {
-                Err("in backoff after failed scale-up")
+                Err(GroupLimit::Backoff)
             }
-            0 => Err("max node group size reached"),
+            0 => Err(GroupLimit::MaxSize),
             free => Some(free.min(free_names(group, state).count()))
                 .filter(|free| *free > 0)
-                .ok_or("no name is free for a new node"),
+                .ok_or(GroupLimit::NoFreeName),
         }
     }
 
@@ -198,7 +233,7 @@ impl Pass<'_> {
         &self,
         simulation: &mut Simulation<'_>,
         template: Option<&Node>,
-        capacity: Result<usize, &'static str>,
+        capacity: Result<usize, GroupLimit>,
         pods: &[Arc<Pod>],
     ) -> Estimate {
         let mut estimate = Estimate::default();
@@ -209,15 +244,16 @@ impl Pass<'_> {
                 continue;
             }
             let placed = placement::place(simulation, pod, "").or_else(|_| {
-                let template = template.ok_or("no node template")?;
+                let template = template.ok_or(NoScaleUpReason::NoTemplate)?;
                 let checkpoint = simulation.checkpoint();
                 let node = self.add_node(simulation, template);
                 // A filter rejection is the more useful reason, so the capacity is checked second.
-                let placed =
-                    placement::place(simulation, pod, &node).and_then(|placed| match capacity {
+                let placed = placement::place(simulation, pod, &node)
+                    .map_err(NoScaleUpReason::from)
+                    .and_then(|placed| match capacity {
                         Ok(capacity) if added.len() < capacity => Ok(placed),
-                        Ok(_) => Err("max node group size reached".to_owned()),
-                        Err(reason) => Err(reason.to_owned()),
+                        Ok(_) => Err(GroupLimit::MaxSize.into()),
+                        Err(limit) => Err(limit.into()),
                     });
                 if placed.is_ok() {
                     added.push(node);

@@ -126,7 +126,8 @@ impl World {
     /// Simulates a leader change, which keeps only the persisted state.
     fn change_leader(&mut self) {
         self.state = serde_json::from_str(&serde_json::to_string(&self.state).unwrap()).unwrap();
-        (self.planner, self.running) = (Planner::new(Settings::default()), BTreeSet::new());
+        self.planner = Planner::new(Settings::default());
+        self.running = BTreeSet::new();
     }
 
     /// Runs a pass some seconds later, and describes its actions.
@@ -225,7 +226,7 @@ fn pods_are_bin_packed_and_nodes_requested_once_across_leader_change() {
     assert_eq!(world.after(1), "");
     world.join("a2");
     assert_eq!(world.after(1), "");
-    assert_eq!(world.state.summary(world.now).0, ["a: 1 Ready, 2 starting (min 0, max 9)"]);
+    assert_eq!(world.state.summary(world.now).groups, ["a: 1 Ready, 2 starting (min 0, max 9)"]);
 }
 
 #[test]
@@ -350,7 +351,10 @@ fn a_target_size_is_raised_once_and_its_missing_machines_are_cleaned_up() {
     // Until the next poll, the target size still includes a machine that was deleted.
     world.finish("a2", false, None);
     assert_eq!(world.after(1), "");
-    assert_eq!(world.state.summary(world.now).0, ["a: 1 Ready, 1 being removed (min 0, max 9)"]);
+    assert_eq!(
+        world.state.summary(world.now).groups,
+        ["a: 1 Ready, 1 being removed (min 0, max 9)"]
+    );
 }
 
 fn two_underused_nodes(more: Value) -> World {

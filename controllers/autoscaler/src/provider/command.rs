@@ -5,6 +5,7 @@
 
 mod config;
 
+use super::JoinCredentials;
 use std::{process::Stdio, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
@@ -79,12 +80,12 @@ impl Provider for CommandProvider {
     async fn create(&self, group: &Group, ids: &[String]) -> Result<()> {
         for name in ids {
             let (mut command, config) = self.command(group, "create", name)?;
-            let (url, token) = self
+            let JoinCredentials { server_url, token } = self
                 .enrollment
-                .invite(name, group.settings.provision_time)
+                .issue_token(name, group.settings.provision_time)
                 .await
                 .context("create a join token")?;
-            command.env("KONTIKI_JOIN", url).env("KONTIKI_TOKEN", &token);
+            command.env("KONTIKI_JOIN", server_url).env("KONTIKI_TOKEN", &token);
             command
                 .env("KONTIKI_NODE_LABELS", config.kubelet_labels())
                 .env("KONTIKI_REGISTER_WITH_TAINTS", config.kubelet_taints());

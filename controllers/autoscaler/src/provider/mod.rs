@@ -111,11 +111,19 @@ pub struct Removal {
     pub expected: usize,
 }
 
+/// What a new machine needs in order to join the cluster.
+pub struct JoinCredentials {
+    /// The URL of one of the servers.
+    pub server_url: String,
+    /// A join token for a single use.
+    pub token: String,
+}
+
 /// Issues join tokens for new machines, and cleans up the API objects of deleted machines.
 #[async_trait]
 pub trait Enrollment: Send + Sync {
-    /// The URL of a server, and a token with which one machine can join under the name `node`.
-    async fn invite(&self, node: &str, valid_for: Duration) -> Result<(String, String)>;
+    /// Issues a token with which one machine can join under the name `node`.
+    async fn issue_token(&self, node: &str, valid_for: Duration) -> Result<JoinCredentials>;
 
     /// Deletes the Node, the pods and the join token of a machine that is gone.
     async fn release(&self, node: &str) -> Result<()>;
