@@ -13,27 +13,27 @@ use kontiki_scheduler::{
 };
 use serde_json::json;
 
-fn node(number: usize) -> Result<Node, serde_json::Error> {
-    let name = format!("node-{number}");
+fn node(index: usize) -> Result<Node, serde_json::Error> {
+    let name = format!("node-{index}");
     serde_json::from_value(json!({
         "metadata": {
             "name": name,
             "labels": {
                 "kubernetes.io/hostname": name,
-                "topology.kubernetes.io/zone": format!("zone-{}", number % 3),
+                "topology.kubernetes.io/zone": format!("zone-{}", index % 3),
             },
         },
         "status": {"allocatable": {"cpu": "16", "memory": "64Gi", "pods": "110"}},
     }))
 }
 
-fn pod(number: usize, shape: &str) -> Result<Pod, serde_json::Error> {
-    let set = number % 4;
+fn pod(index: usize, scenario: &str) -> Result<Pod, serde_json::Error> {
+    let set = index % 4;
     let mut pod = json!({
         "metadata": {
-            "name": format!("pod-{number}"),
+            "name": format!("pod-{index}"),
             "namespace": "default",
-            "uid": number.to_string(),
+            "uid": index.to_string(),
             "labels": {"app": format!("app-{set}")},
         },
         "spec": {
@@ -44,7 +44,7 @@ fn pod(number: usize, shape: &str) -> Result<Pod, serde_json::Error> {
         },
     });
     let selector = json!({"matchLabels": {"app": format!("app-{set}")}});
-    match shape {
+    match scenario {
         "spread" => {
             pod["spec"]["topologySpreadConstraints"] = json!([{
                 "maxSkew": 1,
@@ -65,31 +65,31 @@ fn pod(number: usize, shape: &str) -> Result<Pod, serde_json::Error> {
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let numbers: Vec<usize> =
+    let arguments: Vec<usize> =
         std::env::args().skip(1).map(|text| text.parse()).collect::<Result<_, _>>()?;
-    let nodes = numbers.first().copied().unwrap_or(1000);
-    let pods = numbers.get(1).copied().unwrap_or(10_000);
-    for shape in ["plain", "spread", "affinity"] {
+    let nodes = arguments.first().copied().unwrap_or(1000);
+    let pods = arguments.get(1).copied().unwrap_or(10_000);
+    for scenario in ["plain", "spread", "affinity"] {
         let mut cluster = Cluster::default();
-        for number in 0..nodes {
-            cluster.set_node(Arc::new(node(number)?));
+        for index in 0..nodes {
+            cluster.set_node(Arc::new(node(index)?));
         }
         cluster.reorder();
-        let waiting = (0..pods)
-            .map(|number| pod(number, shape).map(Arc::new))
+        let pending = (0..pods)
+            .map(|index| pod(index, scenario).map(Arc::new))
             .collect::<Result<Vec<_>, _>>()?;
         let mut scheduler = Scheduler::default();
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut placed = 0;
-        for pod in waiting {
+        for pod in pending {
             if let Decision::Node { name, .. } = scheduler.decide(&pod, &cluster, &mut |_, _| {}) {
                 cluster.place(pod, &name);
                 placed += 1;
             }
         }
-        let seconds = began.elapsed().as_secs_f64();
+        let seconds = started_at.elapsed().as_secs_f64();
         println!(
-            "{shape}: {placed} of {pods} pods on {nodes} nodes, {:.0} decisions/s",
+            "{scenario}: {placed} of {pods} pods on {nodes} nodes, {:.0} decisions/s",
             pods as f64 / seconds
         );
     }

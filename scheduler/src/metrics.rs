@@ -12,38 +12,38 @@ use prometheus_client::{
 
 /// Labels of attempts.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Attempt {
+struct AttemptLabels {
     profile: String,
     result: &'static str,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct QueueName {
+struct QueueLabels {
     queue: &'static str,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Incoming {
+struct IncomingLabels {
     event: &'static str,
     queue: &'static str,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Attempts {
+struct AttemptCountLabels {
     attempts: String,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Refusing {
+struct PluginLabels {
     plugin: &'static str,
     profile: String,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Step {
+struct ExtensionPointLabels {
     extension_point: ExtensionPoint,
     profile: String,
-    status: StepStatus,
+    status: StatusCode,
 }
 
 /// The scheduling framework's extension points that this scheduler has. There is no Permit, and
@@ -69,7 +69,7 @@ pub enum ExtensionPoint {
 
 /// The result of an extension point.
 #[derive(Clone, Copy, Debug, Hash, PartialEq, Eq, EncodeLabelValue)]
-pub enum StepStatus {
+pub enum StatusCode {
     Success,
     /// No node is currently feasible.
     Unschedulable,
@@ -78,28 +78,28 @@ pub enum StepStatus {
     Error,
 }
 
-impl StepStatus {
+impl StatusCode {
     /// Maps a result to `Success` or `Error`.
-    pub(crate) fn of<T, E>(result: &Result<T, E>) -> Self {
+    pub(crate) fn from_result<T, E>(result: &Result<T, E>) -> Self {
         if result.is_ok() { Self::Success } else { Self::Error }
     }
 }
 
-static ATTEMPTS: LazyLock<Family<Attempt, Counter>> = LazyLock::new(Family::default);
-static ATTEMPT_SECONDS: LazyLock<Family<Attempt, Histogram>> =
+static ATTEMPTS: LazyLock<Family<AttemptLabels, Counter>> = LazyLock::new(Family::default);
+static ATTEMPT_SECONDS: LazyLock<Family<AttemptLabels, Histogram>> =
     LazyLock::new(|| histograms(|| doubling(0.001, 15)));
-static SLI_SECONDS: LazyLock<Family<Attempts, Histogram>> =
+static SLI_SECONDS: LazyLock<Family<AttemptCountLabels, Histogram>> =
     LazyLock::new(|| histograms(|| doubling(0.01, 20)));
-static STEP_SECONDS: LazyLock<Family<Step, Histogram>> =
+static EXTENSION_POINT_SECONDS: LazyLock<Family<ExtensionPointLabels, Histogram>> =
     LazyLock::new(|| histograms(|| doubling(0.0001, 12)));
 static ALGORITHM_SECONDS: LazyLock<Histogram> = LazyLock::new(|| doubling(0.001, 15));
 static VOLUME_SECONDS: LazyLock<Histogram> = LazyLock::new(|| doubling(0.001, 20));
-static TRIES: LazyLock<Histogram> = LazyLock::new(|| doubling(1.0, 5));
-static UNSCHEDULABLE_PODS: LazyLock<Family<Refusing, Gauge>> = LazyLock::new(Family::default);
+static POD_ATTEMPTS: LazyLock<Histogram> = LazyLock::new(|| doubling(1.0, 5));
+static UNSCHEDULABLE_PODS: LazyLock<Family<PluginLabels, Gauge>> = LazyLock::new(Family::default);
 /// The label sets that [`UNSCHEDULABLE_PODS`] currently has.
-static EXPORTED_LABELS: Mutex<Vec<Refusing>> = Mutex::new(Vec::new());
-static PENDING: LazyLock<Family<QueueName, Gauge>> = LazyLock::new(Family::default);
-static INCOMING: LazyLock<Family<Incoming, Counter>> = LazyLock::new(Family::default);
+static EXPORTED_LABELS: Mutex<Vec<PluginLabels>> = Mutex::new(Vec::new());
+static PENDING: LazyLock<Family<QueueLabels, Gauge>> = LazyLock::new(Family::default);
+static INCOMING: LazyLock<Family<IncomingLabels, Counter>> = LazyLock::new(Family::default);
 static PREEMPTIONS: LazyLock<Counter> = LazyLock::new(Counter::default);
 static VICTIMS: LazyLock<Histogram> = LazyLock::new(|| doubling(1.0, 7));
 
@@ -132,12 +132,12 @@ pub fn register(registry: &mut Registry) {
     registry.register(
         "scheduler_framework_extension_point_duration_seconds",
         help,
-        STEP_SECONDS.clone(),
+        EXTENSION_POINT_SECONDS.clone(),
     );
     registry.register(
         "scheduler_pod_scheduling_attempts",
         "Attempts until a pod was bound",
-        TRIES.clone(),
+        POD_ATTEMPTS.clone(),
     );
     registry.register(
         "scheduler_unschedulable_pods",
@@ -166,66 +166,72 @@ pub enum Outcome {
     Error,
 }
 
-pub(crate) fn count_attempt(profile: &str, outcome: Outcome, took: Duration) {
+pub(crate) fn count_attempt(profile: &str, outcome: Outcome, duration: Duration) {
     let result = match outcome {
         Outcome::Scheduled => "scheduled",
         Outcome::Unschedulable => "unschedulable",
         Outcome::Error => "error",
     };
-    let labels = Attempt { profile: profile.to_owned(), result };
+    let labels = AttemptLabels { profile: profile.to_owned(), result };
     ATTEMPTS.get_or_create(&labels).inc();
-    ATTEMPT_SECONDS.get_or_create(&labels).observe(took.as_secs_f64());
+    ATTEMPT_SECONDS.get_or_create(&labels).observe(duration.as_secs_f64());
     if outcome != Outcome::Error {
-        ALGORITHM_SECONDS.observe(took.as_secs_f64());
+        ALGORITHM_SECONDS.observe(duration.as_secs_f64());
     }
 }
 
-pub(crate) fn observe_volumes(took: Duration) {
-    VOLUME_SECONDS.observe(took.as_secs_f64());
+pub(crate) fn observe_volumes(duration: Duration) {
+    VOLUME_SECONDS.observe(duration.as_secs_f64());
 }
 
 /// Records a bound pod's end-to-end latency and number of attempts.
-pub(crate) fn observe_bound(since_first: Duration, attempts: u32) {
+pub(crate) fn observe_bound(latency: Duration, attempts: u32) {
     let label = if attempts < 15 { attempts.to_string() } else { "15+".to_owned() };
-    SLI_SECONDS.get_or_create(&Attempts { attempts: label }).observe(since_first.as_secs_f64());
-    TRIES.observe(attempts.into());
+    SLI_SECONDS
+        .get_or_create(&AttemptCountLabels { attempts: label })
+        .observe(latency.as_secs_f64());
+    POD_ATTEMPTS.observe(attempts.into());
 }
 
 /// Records the latency of an extension point.
-pub(crate) fn observe_step(
+pub(crate) fn observe_extension_point(
     extension_point: ExtensionPoint,
     profile: &str,
-    status: StepStatus,
-    took: Duration,
+    status: StatusCode,
+    duration: Duration,
 ) {
-    STEP_SECONDS
-        .get_or_create(&Step { extension_point, profile: profile.to_owned(), status })
-        .observe(took.as_secs_f64());
+    EXTENSION_POINT_SECONDS
+        .get_or_create(&ExtensionPointLabels {
+            extension_point,
+            profile: profile.to_owned(),
+            status,
+        })
+        .observe(duration.as_secs_f64());
 }
 
 /// Sets the number of pods that each plugin rejects, by profile. Only stale series are removed, so
 /// a concurrent scrape sees no gap.
-pub(crate) fn set_refusing(counts: BTreeMap<(&'static str, String), i64>) {
-    let mut now = Vec::with_capacity(counts.len());
+pub(crate) fn set_unschedulable_pods(counts: BTreeMap<(&'static str, String), i64>) {
+    let mut current = Vec::with_capacity(counts.len());
     for ((plugin, profile), count) in counts {
-        let labels = Refusing { plugin, profile };
+        let labels = PluginLabels { plugin, profile };
         UNSCHEDULABLE_PODS.get_or_create(&labels).set(count);
-        now.push(labels);
+        current.push(labels);
     }
     let mut exported = EXPORTED_LABELS.lock();
-    for gone in exported.iter().filter(|labels| !now.contains(labels)) {
-        UNSCHEDULABLE_PODS.remove(gone);
+    for stale in exported.iter().filter(|labels| !current.contains(labels)) {
+        UNSCHEDULABLE_PODS.remove(stale);
     }
-    *exported = now;
+    *exported = current;
 }
 
 pub(crate) fn count_incoming(queue: &'static str, event: &'static str) {
-    INCOMING.get_or_create(&Incoming { event, queue }).inc();
+    INCOMING.get_or_create(&IncomingLabels { event, queue }).inc();
 }
 
 pub(crate) fn set_pending(counts: [(&'static str, i64); 4]) {
     for (queue, count) in counts {
-        PENDING.get_or_create(&QueueName { queue }).set(count);
+        PENDING.get_or_create(&QueueLabels { queue }).set(count);
     }
 }
 
@@ -249,7 +255,7 @@ mod tests {
         count_attempt("dashboard", Outcome::Scheduled, Duration::ZERO);
         observe_volumes(Duration::ZERO);
         observe_bound(Duration::ZERO, 1);
-        let page = kontiki_metrics::text(&registry).unwrap_or_default();
+        let exposition = kontiki_metrics::text(&registry).unwrap_or_default();
         for name in [
             "scheduling_attempt",
             "scheduling_algorithm",
@@ -258,8 +264,8 @@ mod tests {
         ] {
             let count = format!("scheduler_{name}_duration_seconds_count");
             assert!(
-                page.lines().any(|line| line.starts_with(&count) && !line.ends_with(" 0")),
-                "{name}: {page}"
+                exposition.lines().any(|line| line.starts_with(&count) && !line.ends_with(" 0")),
+                "{name}: {exposition}"
             );
         }
     }
@@ -268,34 +274,41 @@ mod tests {
     fn extension_point_metrics_use_kubernetes_names() {
         let mut registry = Registry::default();
         register(&mut registry);
-        let status = StepStatus::of::<(), _>(&Err("no volume"));
-        observe_step(ExtensionPoint::PreBind, "steps", status, Duration::from_micros(150));
-        let page = kontiki_metrics::text(&registry).unwrap_or_default();
+        let status = StatusCode::from_result::<(), _>(&Err("no volume"));
+        observe_extension_point(
+            ExtensionPoint::PreBind,
+            "steps",
+            status,
+            Duration::from_micros(150),
+        );
+        let exposition = kontiki_metrics::text(&registry).unwrap_or_default();
         let bucket = "scheduler_framework_extension_point_duration_seconds_bucket{le=\"0.0002\"";
         let line = format!(
             "{bucket},extension_point=\"PreBind\",profile=\"steps\",status=\"Error\"}} 1\n"
         );
-        assert!(page.contains(&line), "{page}");
+        assert!(exposition.contains(&line), "{exposition}");
     }
 
     #[test]
     fn unschedulable_pods_gauge_has_no_gaps_and_drops_stale_series() {
         let mut registry = Registry::default();
         register(&mut registry);
-        let page = || kontiki_metrics::text(&registry).unwrap_or_default();
-        let refuse = |plugins: &[&'static str]| {
-            set_refusing(plugins.iter().map(|plugin| ((*plugin, "mine".to_owned()), 3)).collect());
+        let exposition = || kontiki_metrics::text(&registry).unwrap_or_default();
+        let set_rejecting = |plugins: &[&'static str]| {
+            set_unschedulable_pods(
+                plugins.iter().map(|plugin| ((*plugin, "mine".to_owned()), 3)).collect(),
+            );
         };
         let line = |plugin: &str| {
             format!("scheduler_unschedulable_pods{{plugin=\"{plugin}\",profile=\"mine\"}} 3\n")
         };
-        refuse(&["NodeName", "NodePorts"]);
+        set_rejecting(&["NodeName", "NodePorts"]);
         thread::scope(|scope| {
-            let looks = scope.spawn(|| (0..10_000).for_each(|_| refuse(&["NodePorts"])));
-            while !looks.is_finished() {
-                assert!(page().contains(&line("NodePorts")), "{}", page());
+            let updater = scope.spawn(|| (0..10_000).for_each(|_| set_rejecting(&["NodePorts"])));
+            while !updater.is_finished() {
+                assert!(exposition().contains(&line("NodePorts")), "{}", exposition());
             }
         });
-        assert!(!page().contains(&line("NodeName")), "{}", page());
+        assert!(!exposition().contains(&line("NodeName")), "{}", exposition());
     }
 }

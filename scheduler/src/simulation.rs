@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     cluster::Cluster,
-    cycle::{Filtered, Scheduler},
-    driver::observe::Observed,
+    cycle::{FilterResult, Scheduler},
+    driver::event_handlers::Informers,
     model::{Node, Pod},
     plugins::Rejection,
     queue::Queue,
@@ -21,28 +21,28 @@ use crate::{
 
 /// Watches everything that scheduling depends on.
 pub struct Watcher {
-    observed: Observed,
+    informers: Informers,
     cluster: Cluster,
 }
 
 impl Watcher {
     /// Starts the watches, which run until `cancel` and signal each change on `changed`.
     pub fn start(client: &Client, changed: &Arc<Notify>, cancel: &CancellationToken) -> Self {
-        Self { observed: Observed::open(client, changed, cancel), cluster: Cluster::default() }
+        Self { informers: Informers::start(client, changed, cancel), cluster: Cluster::default() }
     }
 
     /// Waits until every kind has been listed.
     pub async fn synced(&self) {
-        self.observed.synced().await;
+        self.informers.synced().await;
     }
 
     /// Applies the pending events. Returns the cache and all pods, including unscheduled pods.
     pub fn update(&mut self) -> (&mut Cluster, Vec<Arc<Pod>>) {
         // Pass no scheduler names, so that no pod is queued.
-        self.observed.apply(&mut self.cluster, &mut Queue::default(), &[], Instant::now());
+        self.informers.apply(&mut self.cluster, &mut Queue::default(), &[], Instant::now());
         self.cluster.groups.changed.clear();
         self.cluster.reorder();
-        (&mut self.cluster, self.observed.pods().cloned().collect())
+        (&mut self.cluster, self.informers.pods().cloned().collect())
     }
 }
 
@@ -94,7 +94,7 @@ impl<'a> Simulation<'a> {
     /// `origin` is the version to restore on rollback.
     pub fn place(&mut self, pod: Arc<Pod>, node: &str, origin: Option<&Arc<Pod>>) {
         let uid = &pod.metadata.uid;
-        self.undo.push(match origin.zip(self.cluster.place_of(uid)) {
+        self.undo.push(match origin.zip(self.cluster.node_name_of(uid)) {
             Some((origin, node)) => Undo::RestorePod(Arc::clone(origin), node.to_owned()),
             None => Undo::RemovePod(uid.clone()),
         });
@@ -102,7 +102,7 @@ impl<'a> Simulation<'a> {
     }
 
     /// Runs the scheduler's filters for a pod that has no `nodeName`; see [`Scheduler::filter`].
-    pub fn filter(&mut self, pod: &Arc<Pod>) -> Result<Filtered<'_>, Rejection> {
+    pub fn filter(&mut self, pod: &Arc<Pod>) -> Result<FilterResult<'_>, Rejection> {
         self.cluster.reorder();
         self.scheduler.filter(pod, self.cluster)
     }
@@ -118,7 +118,7 @@ impl<'a> Simulation<'a> {
             match undo {
                 Undo::RemoveNode(name) => self.cluster.remove_node(&name),
                 Undo::RestoreNode(node) => self.cluster.set_node(node),
-                Undo::RemovePod(uid) => drop(self.cluster.displace(&uid)),
+                Undo::RemovePod(uid) => drop(self.cluster.remove_pod(&uid)),
                 Undo::RestorePod(pod, node) => self.cluster.place(pod, &node),
             }
         }

@@ -18,9 +18,9 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     Options,
     executor::Executor,
-    metrics::{self, Count},
+    metrics::{self, CounterEvent},
     plan::{DaemonSet, Input, Planner},
-    storage::Stored,
+    storage::StoredState,
 };
 
 /// How long events are collected before a pass, so that the pods of one scale-up are planned
@@ -28,9 +28,9 @@ use crate::{
 const BATCH_WINDOW: Duration = Duration::from_millis(100);
 /// The pause after a pass is at least this multiple of its duration, which bounds the CPU time in a
 /// large cluster.
-const PAUSE_FACTOR: u32 = 4;
+const DELAY_FACTOR: u32 = 4;
 /// Maximum time between two passes, which bounds how late an expired deadline is detected.
-const TICK: Duration = Duration::from_secs(1);
+const MAX_PASS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn lead(options: Options, leading: CancellationToken) {
     if let Some(Err(error)) = leading.run_until_cancelled(Box::pin(run(&options, &leading))).await {
@@ -52,7 +52,7 @@ async fn run(options: &Options, leading: &CancellationToken) -> Result<()> {
         leading.clone(),
     );
     let mut stored = loop {
-        match Stored::load(client).await {
+        match StoredState::load(client).await {
             Ok(stored) => break stored,
             Err(error) => back_off(&error).await,
         }
@@ -61,7 +61,7 @@ async fn run(options: &Options, leading: &CancellationToken) -> Result<()> {
     let mut executor = Executor::new(options, leading);
     let mut engine = Box::new((watcher, Planner::new(options.settings)));
     loop {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let mut state = stored.state.clone();
         let daemon_sets = daemon_sets.list();
         let groups = executor.groups();
@@ -95,7 +95,7 @@ async fn run(options: &Options, leading: &CancellationToken) -> Result<()> {
         });
         let (returned, state, nodes, plan) = planned.await?;
         engine = returned;
-        let took = started.elapsed();
+        let duration = started_at.elapsed();
         if let Some(plan) = plan {
             let is_stored = loop {
                 match stored.save(client, &state).await {
@@ -104,24 +104,24 @@ async fn run(options: &Options, leading: &CancellationToken) -> Result<()> {
                 }
             };
             if is_stored {
-                metrics::record(&state, &plan.statistics, took);
+                metrics::record(&state, &plan.statistics, duration);
                 plan.actions.into_iter().for_each(|action| executor.start(action));
             }
         }
         executor.poll_provider(fingerprint(&nodes), nodes);
         tokio::select! {
             () = changed.notified() => {}
-            () = executor.finished() => {}
-            () = tokio::time::sleep(TICK.min(options.settings.scan_interval)) => {}
+            () = executor.wait_for_task() => {}
+            () = tokio::time::sleep(MAX_PASS_INTERVAL.min(options.settings.scan_interval)) => {}
         }
-        tokio::time::sleep(BATCH_WINDOW.max(took * PAUSE_FACTOR)).await;
+        tokio::time::sleep(BATCH_WINDOW.max(duration * DELAY_FACTOR)).await;
     }
 }
 
 async fn back_off(error: &anyhow::Error) {
     tracing::warn!("cannot read or write the cluster autoscaler's state: {error:#}");
-    metrics::count(Count::ApiError);
-    tokio::time::sleep(TICK.mul_f64(rand::random_range(1.0..3.0))).await;
+    metrics::increment(CounterEvent::ApiError);
+    tokio::time::sleep(MAX_PASS_INTERVAL.mul_f64(rand::random_range(1.0..3.0))).await;
 }
 
 /// A hash of the node fields that can affect group membership.

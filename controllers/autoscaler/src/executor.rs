@@ -24,23 +24,23 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     COMPONENT, Options,
-    metrics::{self, Count},
+    metrics::{self, CounterEvent},
     plan::{Action, CallResult, TO_BE_DELETED},
     provider::Group,
     volumes,
 };
 
 /// Deadline for listing the groups.
-const POLL_DEADLINE: Duration = Duration::from_secs(60);
+const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Deadline of an eviction, including the client's retries while a PodDisruptionBudget blocks it.
-const EVICTION_DEADLINE: Duration = Duration::from_secs(5);
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before the same API request is sent again.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The provider's groups, or why they cannot be listed.
 pub type Groups = Arc<Result<Vec<Group>>>;
 
-enum Finished {
+enum TaskResult {
     Polled(Result<Vec<Group>>),
     Called(CallResult),
 }
@@ -48,7 +48,7 @@ enum Finished {
 pub struct Executor {
     options: Options,
     recorder: Recorder,
-    tasks: FuturesUnordered<BoxFuture<'static, Finished>>,
+    tasks: FuturesUnordered<BoxFuture<'static, TaskResult>>,
     /// API requests that are running or were just sent, by action and object.
     requests: HashMap<(&'static str, String), tokio::task::JoinHandle<()>>,
     /// IDs of the machines with a call in progress.
@@ -99,27 +99,27 @@ impl Executor {
     }
 
     /// Waits until a call or a poll has finished, and records it.
-    pub async fn finished(&mut self) {
+    pub async fn wait_for_task(&mut self) {
         match self.tasks.next().await {
-            Some(finished) => self.record(finished),
+            Some(task_result) => self.record(task_result),
             None => std::future::pending().await,
         }
-        while let Some(Some(finished)) = self.tasks.next().now_or_never() {
-            self.record(finished);
+        while let Some(Some(task_result)) = self.tasks.next().now_or_never() {
+            self.record(task_result);
         }
     }
 
-    fn record(&mut self, finished: Finished) {
-        match finished {
-            Finished::Polled(groups) => {
+    fn record(&mut self, task_result: TaskResult) {
+        match task_result {
+            TaskResult::Polled(groups) => {
                 if groups.is_err() {
-                    metrics::count(Count::ProviderError);
+                    metrics::increment(CounterEvent::ProviderError);
                 }
                 self.groups = Some(Arc::new(groups.context("cannot list the node groups")));
                 self.is_polling = false;
                 self.are_groups_outdated = self.last_poll.is_none();
             }
-            Finished::Called(result) => {
+            TaskResult::Called(result) => {
                 self.running.retain(|id| !result.machines.contains(id));
                 self.results.push(result);
                 self.last_poll = None;
@@ -139,8 +139,8 @@ impl Executor {
             self.is_polling = true;
             self.last_poll = Some(LastPoll { started_at: Instant::now(), fingerprint });
             let groups =
-                spawn(POLL_DEADLINE, async move { provider.groups(&nodes, &settings.group).await });
-            self.tasks.push(groups.map(Finished::Polled).boxed());
+                spawn(POLL_TIMEOUT, async move { provider.groups(&nodes, &settings.group).await });
+            self.tasks.push(groups.map(TaskResult::Polled).boxed());
         }
     }
 
@@ -150,37 +150,41 @@ impl Executor {
         match action {
             Action::Create { group, machines } => {
                 let name = group.name.clone();
-                let deadline = group.settings.provision_time;
+                let timeout = group.settings.provision_time;
                 let ids = machines.clone();
-                self.call(
+                self.track_call(
                     name,
                     machines,
                     true,
-                    spawn(deadline, async move { provider.create(&group, &ids).await }),
+                    spawn(timeout, async move { provider.create(&group, &ids).await }),
                 );
             }
             Action::Delete { group, removal } => {
                 let name = group.name.clone();
-                let deadline = group.settings.provision_time;
+                let timeout = group.settings.provision_time;
                 let ids = vec![removal.id.clone()];
                 let delete = async move {
                     volumes::check_removal(&client, removal.node.as_deref()).await?;
                     provider.delete(&group, &removal).await
                 };
-                self.call(name, ids, false, spawn(deadline, delete));
+                self.track_call(name, ids, false, spawn(timeout, delete));
             }
-            Action::Label { node, labels } => self.request("label", node.clone(), async move {
+            Action::Label { node, labels } => self.send_once("label", node.clone(), async move {
                 let patch = Patch::Merge(json!({ "metadata": { "labels": labels } }));
                 Ok(client.patch::<Value>(NODES, "", &node, None, patch).await.map(drop)?)
             }),
             Action::Cordon { node } => {
-                self.request("cordon", node.clone(), set_draining(client, node, true, true))
+                self.send_once("cordon", node.clone(), set_draining(client, node, true, true));
             }
             Action::Restore { node, cordoned } => {
-                self.request("uncordon", node.clone(), set_draining(client, node, false, cordoned));
+                self.send_once(
+                    "uncordon",
+                    node.clone(),
+                    set_draining(client, node, false, cordoned),
+                );
             }
             Action::Evict(pod) => {
-                self.request("evict", pod.metadata.uid.clone(), evict(client, pod))
+                self.send_once("evict", pod.metadata.uid.clone(), evict(client, pod));
             }
             Action::Event { object, type_, reason, message } => {
                 if type_ == EventType::Warning {
@@ -190,11 +194,11 @@ impl Executor {
                 }
                 self.recorder.event(&object, type_, reason, message);
             }
-            Action::Count(count) => metrics::count(count),
+            Action::Count(event) => metrics::increment(event),
         }
     }
 
-    fn call(
+    fn track_call(
         &mut self,
         group: String,
         machines: Vec<String>,
@@ -202,20 +206,20 @@ impl Executor {
         call: BoxFuture<'static, Result<()>>,
     ) {
         self.running.extend(machines.iter().cloned());
-        let finished = move |result: Result<()>| {
-            Finished::Called(CallResult {
+        let to_task_result = move |result: Result<()>| {
+            TaskResult::Called(CallResult {
                 group,
                 machines,
                 is_creation,
                 error: result.err().map(|error| format!("{error:#}")),
             })
         };
-        self.tasks.push(call.map(finished).boxed());
+        self.tasks.push(call.map(to_task_result).boxed());
     }
 
     /// Sends an API request unless an identical request is in flight or was just sent. Plans repeat
     /// an action until its effect appears in the cache.
-    fn request(
+    fn send_once(
         &mut self,
         verb: &'static str,
         object: String,
@@ -226,7 +230,7 @@ impl Executor {
             tokio::spawn(async move {
                 if let Err(error) = request.await {
                     tracing::warn!("the cluster autoscaler cannot {verb} {object}: {error:#}");
-                    metrics::count(Count::ApiError);
+                    metrics::increment(CounterEvent::ApiError);
                 }
                 tokio::time::sleep(REPEAT_INTERVAL.mul_f64(rand::random_range(0.5..1.5))).await;
             })
@@ -236,14 +240,14 @@ impl Executor {
 
 /// Runs a provider call in a separate task, with a deadline.
 fn spawn<T: Send + 'static>(
-    deadline: Duration,
+    timeout: Duration,
     call: impl Future<Output = Result<T>> + Send + 'static,
 ) -> BoxFuture<'static, Result<T>> {
-    let task = tokio::spawn(tokio::time::timeout(deadline, call));
+    let task = tokio::spawn(tokio::time::timeout(timeout, call));
     Box::pin(async move {
         task.await
             .context("the provider panicked")?
-            .map_err(|_| anyhow!("the provider did not finish within {deadline:?}"))?
+            .map_err(|_| anyhow!("the provider did not finish within {timeout:?}"))?
     })
 }
 
@@ -285,8 +289,8 @@ async fn evict(client: Client, pod: Arc<Pod>) -> Result<()> {
         "deleteOptions": { "preconditions": { "uid": pod.metadata.uid } },
     });
     let request = client.create_subresource::<Value>(PODS, namespace, name, "eviction", &eviction);
-    match tokio::time::timeout(EVICTION_DEADLINE, request).await {
-        Ok(Ok(_)) => metrics::count(Count::Evicted),
+    match tokio::time::timeout(EVICTION_TIMEOUT, request).await {
+        Ok(Ok(_)) => metrics::increment(CounterEvent::Evicted),
         Ok(Err(error))
             if error.status().is_none_or(|status| !matches!(status.code, 404 | 409 | 429)) =>
         {

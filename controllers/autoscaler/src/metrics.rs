@@ -44,51 +44,51 @@ static DURATIONS: LazyLock<Family<Label, Histogram>> =
 /// Adds the autoscaler's metrics to a registry.
 pub fn register(registry: &mut Registry) {
     let registry = registry.sub_registry_with_prefix("cluster_autoscaler");
-    let all = &*METRICS;
+    let metrics = &*METRICS;
     for (name, help, gauge) in [
         (
             "cluster_safe_to_autoscale",
             "1 if the cluster is healthy enough for autoscaling",
-            &all.safe_to_autoscale,
+            &metrics.safe_to_autoscale,
         ),
-        ("unschedulable_pods_count", "Unschedulable pods", &all.unschedulable_pods),
-        ("unneeded_nodes_count", "Nodes that are currently unneeded", &all.unneeded_nodes),
-        ("max_nodes_count", "Sum of the maximum sizes of all node groups", &all.max_nodes),
+        ("unschedulable_pods_count", "Unschedulable pods", &metrics.unschedulable_pods),
+        ("unneeded_nodes_count", "Nodes that are currently unneeded", &metrics.unneeded_nodes),
+        ("max_nodes_count", "Sum of the maximum sizes of all node groups", &metrics.max_nodes),
     ] {
         registry.register(name, help, gauge.clone());
     }
-    registry.register("nodes_count", "Nodes, by state", all.nodes.clone());
-    registry.register("node_groups_count", "Node groups", all.groups.clone());
-    registry.register("last_activity", "Unix time of the last pass", all.last_activity.clone());
+    registry.register("nodes_count", "Nodes, by state", metrics.nodes.clone());
+    registry.register("node_groups_count", "Node groups", metrics.groups.clone());
+    registry.register("last_activity", "Unix time of the last pass", metrics.last_activity.clone());
     registry.register(
         "node_group_min_count",
         "Minimum size of a node group",
-        all.group_min.clone(),
+        metrics.group_min.clone(),
     );
     registry.register(
         "node_group_max_count",
         "Maximum size of a node group",
-        all.group_max.clone(),
+        metrics.group_max.clone(),
     );
     registry.register(
         "node_group_target_count",
         "Target size of a node group",
-        all.group_target.clone(),
+        metrics.group_target.clone(),
     );
-    registry.register("errors", "Errors, by type", all.errors.clone());
-    registry.register("scaled_up_nodes", "Nodes that were requested", all.scaled_up.clone());
+    registry.register("errors", "Errors, by type", metrics.errors.clone());
+    registry.register("scaled_up_nodes", "Nodes that were requested", metrics.scaled_up.clone());
     registry.register(
         "scaled_down_nodes",
         "Nodes that were removed, by reason",
-        all.scaled_down.clone(),
+        metrics.scaled_down.clone(),
     );
     registry.register(
         "failed_scale_ups",
         "Failed scale-ups, by reason",
-        all.failed_scale_ups.clone(),
+        metrics.failed_scale_ups.clone(),
     );
-    registry.register("evicted_pods", "Pods that were evicted", all.evicted.clone());
-    let unregistered = all.unregistered_removed.clone();
+    registry.register("evicted_pods", "Pods that were evicted", metrics.evicted.clone());
+    let unregistered = metrics.unregistered_removed.clone();
     registry.register(
         "old_unregistered_nodes_removed_count",
         "Machines that were deleted after failing to start",
@@ -99,7 +99,7 @@ pub fn register(registry: &mut Registry) {
 
 /// A counter increment.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Count {
+pub(crate) enum CounterEvent {
     ScaledUp(usize),
     /// Carries upstream's `reason` label.
     FailedScaleUp(&'static str),
@@ -109,35 +109,43 @@ pub(crate) enum Count {
     ApiError,
 }
 
-pub(crate) fn count(count: Count) {
-    let all = &*METRICS;
-    let increment = |family: &Family<Label, Counter>, name, value| {
+pub(crate) fn increment(event: CounterEvent) {
+    let metrics = &*METRICS;
+    let increment_labelled = |family: &Family<Label, Counter>, name, value| {
         family.get_or_create(&[(name, value)]).inc();
     };
-    match count {
-        Count::ScaledUp(nodes) => {
-            all.scaled_up.inc_by(nodes as u64);
+    match event {
+        CounterEvent::ScaledUp(nodes) => {
+            metrics.scaled_up.inc_by(nodes as u64);
         }
-        Count::FailedScaleUp(reason) => increment(&all.failed_scale_ups, "reason", reason),
-        Count::Removed(RemovalReason::Empty) => increment(&all.scaled_down, "reason", "empty"),
-        Count::Removed(RemovalReason::Underutilized) => {
-            increment(&all.scaled_down, "reason", "underutilized")
+        CounterEvent::FailedScaleUp(reason) => {
+            increment_labelled(&metrics.failed_scale_ups, "reason", reason);
         }
-        Count::Removed(RemovalReason::Unready) => increment(&all.scaled_down, "reason", "unready"),
-        Count::Removed(RemovalReason::FailedToStart) => all.unregistered_removed.inc(),
-        Count::Evicted => {
-            all.evicted.inc();
+        CounterEvent::Removed(RemovalReason::Empty) => {
+            increment_labelled(&metrics.scaled_down, "reason", "empty");
         }
-        Count::ProviderError => increment(&all.errors, "type", "cloudProviderError"),
-        Count::ApiError => increment(&all.errors, "type", "apiCallError"),
+        CounterEvent::Removed(RemovalReason::Underutilized) => {
+            increment_labelled(&metrics.scaled_down, "reason", "underutilized");
+        }
+        CounterEvent::Removed(RemovalReason::Unready) => {
+            increment_labelled(&metrics.scaled_down, "reason", "unready");
+        }
+        CounterEvent::Removed(RemovalReason::FailedToStart) => metrics.unregistered_removed.inc(),
+        CounterEvent::Evicted => {
+            metrics.evicted.inc();
+        }
+        CounterEvent::ProviderError => {
+            increment_labelled(&metrics.errors, "type", "cloudProviderError");
+        }
+        CounterEvent::ApiError => increment_labelled(&metrics.errors, "type", "apiCallError"),
     }
 }
 
 /// Publishes the result of a pass.
-pub(crate) fn record(state: &State, statistics: &Statistics, took: Duration) {
+pub(crate) fn record(state: &State, statistics: &Statistics, duration: Duration) {
     set_gauges(state, statistics);
     METRICS.last_activity.get_or_create(&[("activity", "main")]).set(Timestamp::now().as_second());
-    DURATIONS.get_or_create(&[("function", "main")]).observe(took.as_secs_f64());
+    DURATIONS.get_or_create(&[("function", "main")]).observe(duration.as_secs_f64());
 }
 
 /// Resets the gauges when leadership ends, so that a sum over the servers is the leader's value.
@@ -146,26 +154,28 @@ pub(crate) fn clear() {
 }
 
 fn set_gauges(state: &State, statistics: &Statistics) {
-    let all = &*METRICS;
+    let metrics = &*METRICS;
     let set = |gauge: &Gauge, value: usize| gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
-    set(&all.safe_to_autoscale, usize::from(statistics.is_safe));
-    set(&all.unschedulable_pods, statistics.unschedulable_pods);
-    set(&all.unneeded_nodes, statistics.unneeded_nodes);
-    set(&all.max_nodes, state.groups.values().map(|group| group.max_size).sum());
-    set(&all.groups.get_or_create(&[("node_group_type", "autoscaled")]), state.groups.len());
+    set(&metrics.safe_to_autoscale, usize::from(statistics.is_safe));
+    set(&metrics.unschedulable_pods, statistics.unschedulable_pods);
+    set(&metrics.unneeded_nodes, statistics.unneeded_nodes);
+    set(&metrics.max_nodes, state.groups.values().map(|group| group.max_size).sum());
+    set(&metrics.groups.get_or_create(&[("node_group_type", "autoscaled")]), state.groups.len());
     for (name, nodes) in [
         ("ready", statistics.ready),
         ("unready", statistics.unready),
         ("notStarted", statistics.not_started),
     ] {
-        set(&all.nodes.get_or_create(&[("state", name)]), nodes);
+        set(&metrics.nodes.get_or_create(&[("state", name)]), nodes);
     }
-    [&all.group_min, &all.group_max, &all.group_target].into_iter().for_each(Family::clear);
+    [&metrics.group_min, &metrics.group_max, &metrics.group_target]
+        .into_iter()
+        .for_each(Family::clear);
     for (name, group) in &state.groups {
         // The encoder does not escape label values, and a provider's IDs are arbitrary.
         let label = [("node_group", name.replace(['"', '\\', '\n'], "_"))];
-        set(&all.group_min.get_or_create(&label), group.min_size);
-        set(&all.group_max.get_or_create(&label), group.max_size);
-        set(&all.group_target.get_or_create(&label), group.remaining_size());
+        set(&metrics.group_min.get_or_create(&label), group.min_size);
+        set(&metrics.group_max.get_or_create(&label), group.max_size);
+        set(&metrics.group_target.get_or_create(&label), group.remaining_size());
     }
 }

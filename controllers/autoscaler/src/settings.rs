@@ -62,13 +62,13 @@ impl Settings {
     /// The defaults of a local cluster, whose nodes start within seconds and cost nothing.
     #[must_use]
     pub fn local() -> Self {
-        let usual = Self::default();
+        let defaults = Self::default();
         let half_minute = Duration::from_secs(30);
         let group = GroupSettings {
             unneeded_time: half_minute,
             provision_time: Duration::from_mins(3),
-            ..usual.group
+            ..defaults.group
         };
-        Self { delay_after_add: half_minute, initial_backoff: half_minute, group, ..usual }
+        Self { delay_after_add: half_minute, initial_backoff: half_minute, group, ..defaults }
     }
 }

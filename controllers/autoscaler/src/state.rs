@@ -88,7 +88,7 @@ pub enum RemovalReason {
     FailedToStart,
 }
 
-/// A backoff stops growing after this many failures, even below its maximum.
+/// A backoff doubles at most this often, even if it is still below its maximum.
 const DOUBLINGS_MAX: u32 = 20;
 
 /// Exponential backoff after failures.
@@ -129,7 +129,7 @@ impl Machine {
         matches!(self.phase, Phase::Starting { .. })
     }
 
-    pub fn is_leaving(&self) -> bool {
+    pub fn is_being_removed(&self) -> bool {
         matches!(self.phase, Phase::Draining { .. } | Phase::Deleting { .. })
     }
 
@@ -153,10 +153,10 @@ impl GroupState {
 
     /// The group's size once all removals have finished. `min_size` is compared with this number.
     pub fn remaining_size(&self) -> usize {
-        self.size() - self.machines.iter().filter(|machine| machine.is_leaving()).count()
+        self.size() - self.machines.iter().filter(|machine| machine.is_being_removed()).count()
     }
 
-    pub fn machine_of(&self, node: &str) -> Option<&Machine> {
+    pub fn machine_for_node(&self, node: &str) -> Option<&Machine> {
         self.machines.iter().find(|machine| machine.node.as_deref() == Some(node))
     }
 }
@@ -179,17 +179,17 @@ impl State {
             .collect();
         let mut lines = Vec::new();
         for (name, group) in &self.groups {
-            let count = |is: fn(&Machine) -> bool| {
-                group.machines.iter().filter(|machine| is(machine)).count()
+            let count = |predicate: fn(&Machine) -> bool| {
+                group.machines.iter().filter(|machine| predicate(machine)).count()
             };
             let changes = [
                 (count(Machine::is_starting), "starting"),
-                (count(Machine::is_leaving), "being removed"),
+                (count(Machine::is_being_removed), "being removed"),
             ];
             let changes = changes
                 .iter()
                 .filter(|(count, _)| *count > 0)
-                .map(|(count, what)| format!("{count} {what}"));
+                .map(|(count, label)| format!("{count} {label}"));
             let parts: Vec<String> =
                 std::iter::once(format!("{} Ready", group.ready)).chain(changes).collect();
             lines.push(format!(

@@ -54,13 +54,13 @@ struct LeaseSpec {
 
 /// The state as it was last read or written.
 #[derive(Default)]
-pub struct Stored {
+pub struct StoredState {
     pub state: State,
     /// Absent if the ConfigMap does not exist.
     version: Option<String>,
 }
 
-impl Stored {
+impl StoredState {
     pub async fn load(client: &Client) -> Result<Self> {
         let object = match client.get::<ConfigMap>(CONFIG_MAPS, NAMESPACE, NAME).await {
             Err(error) if error.is_not_found() => return Ok(Self::default()),
@@ -123,5 +123,5 @@ pub async fn status(client: &Client) -> Result<Summary> {
     if lease.spec.holder_identity.as_deref().is_none_or(str::is_empty) {
         return Ok(Summary::default());
     }
-    Ok(Stored::load(client).await?.state.summary(Timestamp::now()))
+    Ok(StoredState::load(client).await?.state.summary(Timestamp::now()))
 }

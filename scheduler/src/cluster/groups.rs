@@ -14,7 +14,7 @@ use crate::model::{Pod, pod_group::PodGroup};
 pub type GroupKey = (String, String);
 
 /// The PodGroup that a pod names, which need not exist.
-pub fn group_of(pod: &Pod) -> Option<GroupKey> {
+pub fn pod_group_key(pod: &Pod) -> Option<GroupKey> {
     pod.spec.group.as_ref().map(|name| (pod.metadata.namespace.clone(), name.clone()))
 }
 
@@ -37,9 +37,9 @@ impl Groups {
     /// Adds or updates a PodGroup, or removes it if `group` is `None`. Ignores a version that is
     /// older than the known one.
     pub fn set(&mut self, key: GroupKey, group: Option<Arc<PodGroup>>) {
-        let known = self.get(&key).map_or(0, |known| known.metadata.resource_version);
+        let cached = self.get(&key).map_or(0, |cached| cached.metadata.resource_version);
         match group {
-            Some(group) if group.metadata.resource_version < known => return,
+            Some(group) if group.metadata.resource_version < cached => return,
             Some(group) => self.objects.insert(key.clone(), group),
             None => self.objects.remove(&key),
         };
@@ -47,9 +47,9 @@ impl Groups {
     }
 
     /// Applies a change of any pod.
-    pub fn set_pod(&mut self, before: Option<&Arc<Pod>>, after: Option<&Arc<Pod>>) {
-        for (pod, exists) in [(before, false), (after, true)] {
-            let Some((pod, key)) = pod.and_then(|pod| Some((pod, group_of(pod)?))) else {
+    pub fn set_pod(&mut self, old: Option<&Arc<Pod>>, new: Option<&Arc<Pod>>) {
+        for (pod, exists) in [(old, false), (new, true)] {
+            let Some((pod, key)) = pod.and_then(|pod| Some((pod, pod_group_key(pod)?))) else {
                 continue;
             };
             let members = self.members.entry(key.clone()).or_default();
@@ -67,7 +67,8 @@ impl Groups {
 
     /// Whether a pod belongs to a group and has not been observed on a node.
     pub(crate) fn is_unbound(&self, pod: &Pod) -> bool {
-        let latest = group_of(pod).and_then(|key| self.members.get(&key)?.get(&pod.metadata.uid));
+        let latest =
+            pod_group_key(pod).and_then(|key| self.members.get(&key)?.get(&pod.metadata.uid));
         latest.is_some_and(|pod| pod.spec.node_name.is_empty())
     }
 }
@@ -96,14 +97,14 @@ impl Members {
 
 impl Cluster {
     pub fn members(&self, key: &GroupKey) -> Members {
-        let all = || self.groups.members.get(key).into_iter().flat_map(BTreeMap::values);
+        let pods = || self.groups.members.get(key).into_iter().flat_map(BTreeMap::values);
         let live = || {
-            all().filter(|pod| {
-                !pod.has_ended() && pod.metadata.deletion_timestamp.is_none() && !pod.spec.gated
+            pods().filter(|pod| {
+                !pod.is_terminal() && pod.metadata.deletion_timestamp.is_none() && !pod.spec.gated
             })
         };
         let (placed, mut pending): (Vec<_>, Vec<_>) =
-            live().cloned().partition(|pod| self.place_of(&pod.metadata.uid).is_some());
+            live().cloned().partition(|pod| self.node_name_of(&pod.metadata.uid).is_some());
         pending.sort_by_key(|pod| {
             Reverse((pod.spec.priority, pod.spec.requests.milli_cpu, pod.spec.requests.memory))
         });
@@ -111,17 +112,17 @@ impl Cluster {
         // the same group do not.
         let controller = |pod: &Arc<Pod>| pod.metadata.controller().map(|owner| owner.uid.clone());
         let active: HashSet<_> = live().map(controller).collect();
-        let counts = |pod: &&Arc<Pod>| {
+        let is_counted = |pod: &&Arc<Pod>| {
             pod.status.phase == PodPhase::Succeeded && active.contains(&controller(pod))
         };
-        let counted = placed.len() + all().filter(counts).count();
+        let count = placed.len() + pods().filter(is_counted).count();
         Members {
             placed,
             pending,
             needed: self
                 .groups
                 .get(key)
-                .map_or(usize::MAX, |group| group.min_count.saturating_sub(counted)),
+                .map_or(usize::MAX, |group| group.min_count.saturating_sub(count)),
         }
     }
 }

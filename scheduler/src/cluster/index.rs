@@ -7,7 +7,7 @@
 use ahash::{AHashMap, AHashSet, RandomState};
 use kontiki_api::selector::{LabelSelector, Requirement};
 
-use crate::model::{Pod, affinity::PodTerm};
+use crate::model::{Pod, affinity::PodAffinityTerm};
 
 #[derive(Clone, Copy, Hash)]
 enum Key<'a> {
@@ -31,7 +31,7 @@ pub struct PodIndex {
 
 impl PodIndex {
     /// Adds a pod to the node in `slot`, or removes it if `sign` is -1.
-    pub(super) fn count(&mut self, pod: &Pod, slot: usize, sign: i32) {
+    pub(super) fn update(&mut self, pod: &Pod, slot: usize, sign: i32) {
         let namespace = pod.metadata.namespace.as_str();
         let slot = slot as u32;
         let mut keys = vec![Key::All, Key::Namespace(namespace)];
@@ -64,7 +64,7 @@ impl PodIndex {
     /// Returns the slots of the nodes with a pod that `spread` or an affinity term of `pod` may
     /// select, whose own terms may select `pod`, or that uses one of `claims`. `slots` is the
     /// number of slots.
-    pub fn related<'a>(
+    pub fn related_slots<'a>(
         &self,
         pod: &'a Pod,
         spread: impl Iterator<Item = &'a LabelSelector>,
@@ -80,10 +80,10 @@ impl PodIndex {
                 .map(|(key, value)| Key::Term(Some((key.as_str(), value.as_str())))),
         );
         keys.extend(claims.iter().map(|claim| Key::Claim(namespace, claim)));
-        keys.extend(spread.flat_map(|selector| self.rarest(namespace, selector)));
+        keys.extend(spread.flat_map(|selector| self.most_selective_keys(namespace, selector)));
         for (term, selector) in terms(pod) {
             match (&term.namespaces[..], &term.namespace_selector) {
-                ([namespace], None) => keys.extend(self.rarest(namespace, selector)),
+                ([namespace], None) => keys.extend(self.most_selective_keys(namespace, selector)),
                 (namespaces, None) => {
                     keys.extend(namespaces.iter().map(|namespace| Key::Namespace(namespace)))
                 }
@@ -91,17 +91,21 @@ impl PodIndex {
             }
         }
         let hashes: AHashSet<u64> = keys.into_iter().map(|key| self.hasher.hash_one(key)).collect();
-        let found =
+        let candidates =
             hashes.iter().filter_map(|hash| self.counts.get(hash)).flat_map(|nodes| nodes.keys());
         let mut is_seen = vec![false; slots];
-        found
+        candidates
             .map(|slot| *slot as usize)
             .filter(|slot| !std::mem::replace(&mut is_seen[*slot], true))
             .collect()
     }
 
     /// Returns the keys of the selector's requirement that the fewest nodes meet.
-    fn rarest<'a>(&self, namespace: &'a str, selector: &'a LabelSelector) -> Vec<Key<'a>> {
+    fn most_selective_keys<'a>(
+        &self,
+        namespace: &'a str,
+        selector: &'a LabelSelector,
+    ) -> Vec<Key<'a>> {
         let nodes = |key: &Key<'_>| {
             self.counts.get(&self.hasher.hash_one(key)).map_or(0, |nodes| nodes.len())
         };
@@ -123,7 +127,7 @@ fn required_labels(selector: &LabelSelector) -> impl Iterator<Item = (&str, &[St
 }
 
 /// The pod's affinity and anti-affinity terms that have a selector.
-fn terms(pod: &Pod) -> impl Iterator<Item = (&PodTerm, &LabelSelector)> {
+fn terms(pod: &Pod) -> impl Iterator<Item = (&PodAffinityTerm, &LabelSelector)> {
     [&pod.spec.pod_affinity, &pod.spec.pod_anti_affinity]
         .into_iter()
         .flat_map(|affinity| {

@@ -19,11 +19,11 @@ use ahash::AHashMap;
 use compact_str::CompactString;
 
 pub use self::{
-    assumed::Assumed,
-    groups::{GroupKey, Groups, Members, group_of},
+    assumed::AssumedPod,
+    groups::{GroupKey, Groups, Members, pod_group_key},
     storage::AssumedVolume,
 };
-use self::{index::PodIndex, storage::Selected};
+use self::{index::PodIndex, storage::SelectedNode};
 use crate::{
     devices::Inventory,
     model::{
@@ -41,9 +41,9 @@ pub struct NodeInfo {
     /// Includes assumed pods, whose binding is in progress.
     pub pods: Vec<Arc<Pod>>,
     /// Number of pods with inter-pod affinity or anti-affinity.
-    pub with_affinity: usize,
+    pub pods_with_affinity: usize,
     /// Number of pods with host ports.
-    pub with_ports: usize,
+    pub pods_with_host_ports: usize,
     /// Sum of the pods' requests.
     pub requested: Requests,
     /// Sum of the CPU and memory requests used for scoring.
@@ -62,7 +62,7 @@ struct Topology {
 }
 
 impl Topology {
-    fn of(node: &Node) -> Self {
+    fn new(node: &Node) -> Self {
         let label = |key| node.metadata.labels.get(key).map(CompactString::new);
         Self { hostname: label(HOSTNAME), zone: label(ZONE) }
     }
@@ -73,11 +73,11 @@ impl NodeInfo {
     pub fn new(node: Arc<Node>) -> Self {
         let requested = Requests::default();
         Self {
-            topology: Topology::of(&node),
+            topology: Topology::new(&node),
             node,
             pods: Vec::new(),
-            with_affinity: 0,
-            with_ports: 0,
+            pods_with_affinity: 0,
+            pods_with_host_ports: 0,
             requested,
             non_zero_requested: NonZeroRequests::default(),
             generation: 0,
@@ -98,16 +98,16 @@ impl NodeInfo {
     pub fn add(&mut self, pod: Arc<Pod>) {
         self.requested.add(&pod.spec.requests);
         self.non_zero_requested.add(pod.spec.non_zero_requests);
-        self.with_affinity += usize::from(pod.has_pod_affinity());
-        self.with_ports += usize::from(!pod.spec.host_ports.is_empty());
+        self.pods_with_affinity += usize::from(pod.has_pod_affinity());
+        self.pods_with_host_ports += usize::from(!pod.spec.host_ports.is_empty());
         self.pods.push(pod);
     }
 
     /// Removes a pod and recomputes the totals, because a saturated sum cannot be subtracted from.
     pub fn remove(&mut self, uid: &str) {
-        let Some(at) = self.pods.iter().position(|pod| pod.metadata.uid == uid) else { return };
+        let Some(index) = self.pods.iter().position(|pod| pod.metadata.uid == uid) else { return };
         let mut others = std::mem::take(&mut self.pods);
-        others.swap_remove(at);
+        others.swap_remove(index);
         let pods = Vec::with_capacity(others.len() + 1);
         *self = Self { pods, generation: self.generation, ..Self::new(Arc::clone(&self.node)) };
         others.into_iter().for_each(|pod| self.add(pod));
@@ -156,21 +156,21 @@ pub struct Cluster {
     /// Nominated pods, by node name.
     nominated: HashMap<String, Vec<Arc<Pod>>>,
     /// Nominated node by pod UID.
-    nominees: HashMap<String, String>,
+    nominated_node_by_pod: HashMap<String, String>,
     /// Labels of namespaces.
     namespaces: HashMap<String, Labels>,
     /// PVCs, by namespace and name.
     pub claims: BTreeMap<(String, String), Arc<Claim>>,
     /// Assumed `selected-node` of each PVC that is about to be provisioned, until the API confirms
     /// it.
-    selected: HashMap<(String, String), Selected>,
+    selected_nodes: HashMap<(String, String), SelectedNode>,
     /// PVs, by name.
     pub volumes: BTreeMap<String, Arc<Volume>>,
     pub classes: BTreeMap<String, Arc<StorageClass>>,
     /// VolumeAttachments, by name.
     attachments: HashMap<String, Arc<Attachment>>,
     /// Names of each node's attachments.
-    attached: HashMap<String, BTreeSet<String>>,
+    attachments_by_node: HashMap<String, BTreeSet<String>>,
     /// CSINodes, which hold each node's volume limits.
     pub csi_nodes: BTreeMap<String, Arc<CsiNode>>,
     pub drivers: BTreeMap<String, Arc<CsiDriver>>,
@@ -183,14 +183,14 @@ pub struct Cluster {
     pub groups: Groups,
     workloads: Workloads,
     workloads_generation: u64,
-    surroundings: Generations,
+    generations: Generations,
 }
 
 impl Cluster {
     /// Iterates over the nodes and their slots in evaluation order, which is round-robin across
     /// zones.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = (usize, &NodeInfo)> {
-        self.order.iter().map(|slot| (*slot, self.at(*slot)))
+        self.order.iter().map(|slot| (*slot, self.node_at(*slot)))
     }
 
     /// The nodes' slots in evaluation order.
@@ -199,7 +199,7 @@ impl Cluster {
     }
 
     /// The node in a slot that is in use.
-    pub(crate) fn at(&self, slot: usize) -> &NodeInfo {
+    pub(crate) fn node_at(&self, slot: usize) -> &NodeInfo {
         self.slots[slot]
             .as_ref()
             .unwrap_or_else(|| unreachable!("ordered and indexed slots are filled"))
@@ -221,7 +221,7 @@ impl Cluster {
 
     /// Number of node slots: an exclusive upper bound of the indexes that [`Cluster::nodes`]
     /// yields.
-    pub fn slots(&self) -> usize {
+    pub fn slot_count(&self) -> usize {
         self.slots.len()
     }
 
@@ -231,19 +231,19 @@ impl Cluster {
 
     /// Returns the generations of the objects, other than nodes and pods, that affect this pod.
     pub fn generations(&self, pod: &Pod) -> Generations {
-        let storage = if pod.spec.claims.is_empty() { 0 } else { self.surroundings.storage };
-        Generations { storage, ..self.surroundings }
+        let storage = if pod.spec.claims.is_empty() { 0 } else { self.generations.storage };
+        Generations { storage, ..self.generations }
     }
 
     /// Records a change to an object other than a node or pod, which invalidates all cached
     /// results.
-    pub fn touch(&mut self) {
-        self.surroundings.others += 1;
+    pub fn invalidate(&mut self) {
+        self.generations.others += 1;
     }
 
     /// Records a storage change, which invalidates cached results only for pods with PVCs.
-    pub fn touch_storage(&mut self) {
-        self.surroundings.storage += 1;
+    pub fn invalidate_storage(&mut self) {
+        self.generations.storage += 1;
     }
 
     pub fn namespace(&self, name: &str) -> Option<&Labels> {
@@ -254,7 +254,7 @@ impl Cluster {
         self.images.get(name).copied()
     }
 
-    fn change(&mut self, name: &str, change: impl FnOnce(&mut NodeInfo)) {
+    fn update_node(&mut self, name: &str, change: impl FnOnce(&mut NodeInfo)) {
         self.generation += 1;
         let generation = self.generation;
         if let Some(info) = self.by_name.get(name).and_then(|slot| self.slots[*slot].as_mut()) {
@@ -266,12 +266,12 @@ impl Cluster {
     /// Adds or updates a node.
     pub fn set_node(&mut self, node: Arc<Node>) {
         let name = node.metadata.name.clone();
-        self.count_images(&name, -1);
-        if let Some(before) = self.node(&name) {
+        self.update_image_counts(&name, -1);
+        if let Some(previous) = self.node(&name) {
             self.order_is_stale |=
-                before.node.metadata.labels.get(ZONE) != node.metadata.labels.get(ZONE);
-            self.change(&name, |info| {
-                info.topology = Topology::of(&node);
+                previous.node.metadata.labels.get(ZONE) != node.metadata.labels.get(ZONE);
+            self.update_node(&name, |info| {
+                info.topology = Topology::new(&node);
                 info.node = node;
             });
         } else {
@@ -287,27 +287,27 @@ impl Cluster {
             }
             self.generation += 1;
             info.generation = self.generation;
-            info.pods.iter().for_each(|pod| self.index.count(pod, slot, 1));
+            info.pods.iter().for_each(|pod| self.index.update(pod, slot, 1));
             self.slots[slot] = Some(info);
             self.by_name.insert(name.clone(), slot);
             self.order_is_stale = true;
         }
-        self.count_images(&name, 1);
+        self.update_image_counts(&name, 1);
     }
 
     /// Removes a node. Its pods stay cached in case the node is added again.
     pub fn remove_node(&mut self, name: &str) {
-        self.count_images(name, -1);
+        self.update_image_counts(name, -1);
         let Some(slot) = self.by_name.remove(name) else { return };
         if let Some(info) = self.slots[slot].take().filter(|info| !info.pods.is_empty()) {
-            info.pods.iter().for_each(|pod| self.index.count(pod, slot, -1));
+            info.pods.iter().for_each(|pod| self.index.update(pod, slot, -1));
             self.pods_on_unknown_nodes.insert(name.to_owned(), info.pods);
         }
         self.order_is_stale = true;
         self.reorder();
     }
 
-    fn count_images(&mut self, node: &str, sign: isize) {
+    fn update_image_counts(&mut self, node: &str, sign: isize) {
         let Some(info) = self.by_name.get(node).and_then(|slot| self.slots[*slot].as_ref()) else {
             return;
         };
@@ -338,8 +338,8 @@ impl Cluster {
             zones.entry(zone).or_default().push((info.name(), slot));
         }
         zones.values_mut().for_each(|nodes| nodes.sort_unstable());
-        let longest = zones.values().map(Vec::len).max().unwrap_or(0);
-        self.order = (0..longest)
+        let max_zone_size = zones.values().map(Vec::len).max().unwrap_or(0);
+        self.order = (0..max_zone_size)
             .flat_map(|index| {
                 zones.values().filter_map(move |nodes| nodes.get(index)).map(|(_, slot)| *slot)
             })
@@ -349,10 +349,10 @@ impl Cluster {
     /// Adds a pod to a node, removing it from its previous one.
     pub fn place(&mut self, pod: Arc<Pod>, node: &str) {
         let uid = pod.metadata.uid.clone();
-        self.displace(&uid);
+        self.remove_pod(&uid);
         if let Some(slot) = self.slot_of(node) {
-            self.index.count(&pod, slot, 1);
-            self.change(node, |info| info.add(pod));
+            self.index.update(&pod, slot, 1);
+            self.update_node(node, |info| info.add(pod));
         } else {
             self.pods_on_unknown_nodes.entry(node.to_owned()).or_default().push(pod);
         }
@@ -360,7 +360,7 @@ impl Cluster {
     }
 
     /// Removes a pod from its node and returns the node's name.
-    pub fn displace(&mut self, uid: &str) -> Option<String> {
+    pub fn remove_pod(&mut self, uid: &str) -> Option<String> {
         let node = self.node_by_pod.remove(uid)?;
         if let Some(slot) = self.slot_of(&node) {
             if let Some(pod) = self.slots[slot]
@@ -368,9 +368,9 @@ impl Cluster {
                 .flat_map(|info| &info.pods)
                 .find(|pod| pod.metadata.uid == uid)
             {
-                self.index.count(pod, slot, -1);
+                self.index.update(pod, slot, -1);
             }
-            self.change(&node, |info| info.remove(uid));
+            self.update_node(&node, |info| info.remove(uid));
         } else if let Some(pods) = self.pods_on_unknown_nodes.get_mut(&node) {
             pods.retain(|pod| pod.metadata.uid != uid);
             if pods.is_empty() {
@@ -382,13 +382,13 @@ impl Cluster {
 
     /// Removes a pod permanently and releases its assumed devices. Returns whether it was on a
     /// node.
-    pub fn end(&mut self, uid: &str) -> bool {
-        self.devices.take_back(uid);
-        self.displace(uid).is_some()
+    pub fn delete_pod(&mut self, uid: &str) -> bool {
+        self.devices.forget(uid);
+        self.remove_pod(uid).is_some()
     }
 
     /// The node that a pod is on.
-    pub fn place_of(&self, uid: &str) -> Option<&str> {
+    pub fn node_name_of(&self, uid: &str) -> Option<&str> {
         self.node_by_pod.get(uid).map(String::as_str)
     }
 
@@ -396,20 +396,20 @@ impl Cluster {
     /// nominated node.
     pub fn nominate(&mut self, pod: &Arc<Pod>, node: Option<&str>) -> bool {
         let uid = &pod.metadata.uid;
-        let before = self.nominees.remove(uid);
-        if let Some(before) = &before
-            && let Some(pods) = self.nominated.get_mut(before)
+        let previous = self.nominated_node_by_pod.remove(uid);
+        if let Some(previous) = &previous
+            && let Some(pods) = self.nominated.get_mut(previous)
         {
             pods.retain(|other| other.metadata.uid != *uid);
             if pods.is_empty() {
-                self.nominated.remove(before);
+                self.nominated.remove(previous);
             }
         }
         if let Some(node) = node {
-            self.nominees.insert(uid.clone(), node.to_owned());
+            self.nominated_node_by_pod.insert(uid.clone(), node.to_owned());
             self.nominated.entry(node.to_owned()).or_default().push(Arc::clone(pod));
         }
-        before.is_some_and(|before| Some(before.as_str()) != node)
+        previous.is_some_and(|previous| Some(previous.as_str()) != node)
     }
 
     /// Returns the pods nominated for a node.
@@ -419,16 +419,16 @@ impl Cluster {
 
     /// Updates a namespace's labels, or removes it if `labels` is `None`.
     pub fn set_namespace(&mut self, name: &str, labels: Option<Labels>) {
-        let before = match labels {
+        let is_unchanged = match labels {
             Some(labels) => {
-                let same = self.namespaces.get(name) == Some(&labels);
+                let is_same = self.namespaces.get(name) == Some(&labels);
                 self.namespaces.insert(name.to_owned(), labels);
-                same
+                is_same
             }
             None => self.namespaces.remove(name).is_none(),
         };
-        if !before {
-            self.touch();
+        if !is_unchanged {
+            self.invalidate();
         }
     }
 
@@ -440,14 +440,14 @@ impl Cluster {
         name: &str,
         workload: Option<Arc<Workload>>,
     ) {
-        let of_namespace = self.workloads.entry((kind, namespace.to_owned())).or_default();
-        let before = of_namespace.get(name).and_then(|workload| workload.selector.clone());
-        let after = workload.as_ref().and_then(|workload| workload.selector.clone());
+        let workloads = self.workloads.entry((kind, namespace.to_owned())).or_default();
+        let previous = workloads.get(name).and_then(|workload| workload.selector.clone());
+        let current = workload.as_ref().and_then(|workload| workload.selector.clone());
         match workload {
-            Some(workload) => of_namespace.insert(name.to_owned(), workload),
-            None => of_namespace.remove(name),
+            Some(workload) => workloads.insert(name.to_owned(), workload),
+            None => workloads.remove(name),
         };
-        self.workloads_generation += u64::from(before != after);
+        self.workloads_generation += u64::from(previous != current);
     }
 
     /// Increases when a workload's selector changes, which affects only the default spread

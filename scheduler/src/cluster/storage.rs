@@ -13,15 +13,15 @@ use crate::model::{
 /// An assumed binding of a PV to a PVC, with the PV's previous state for rollback.
 #[derive(Clone, Debug)]
 pub struct AssumedVolume {
-    before: Arc<Volume>,
+    previous: Arc<Volume>,
     assumed: Arc<Volume>,
 }
 
 /// The node selected for provisioning a PVC, and the assumed pods that depend on it.
 #[derive(Debug, Default)]
-pub(super) struct Selected {
+pub(super) struct SelectedNode {
     node: String,
-    users: BTreeSet<String>,
+    pod_uids: BTreeSet<String>,
 }
 
 impl Cluster {
@@ -31,94 +31,105 @@ impl Cluster {
         if self.attachments.get(name) == attachment.as_ref() {
             return;
         }
-        if let Some(before) = self.attachments.remove(name) {
-            if let Some(names) = self.attached.get_mut(&before.node) {
+        if let Some(previous) = self.attachments.remove(name) {
+            if let Some(names) = self.attachments_by_node.get_mut(&previous.node) {
                 names.remove(name);
                 if names.is_empty() {
-                    self.attached.remove(&before.node);
+                    self.attachments_by_node.remove(&previous.node);
                 }
             }
-            self.change(&before.node, |_| {});
+            self.update_node(&previous.node, |_| {});
         }
         if let Some(attachment) = attachment {
-            self.attached.entry(attachment.node.clone()).or_default().insert(name.to_owned());
-            self.change(&attachment.node, |_| {});
+            self.attachments_by_node
+                .entry(attachment.node.clone())
+                .or_default()
+                .insert(name.to_owned());
+            self.update_node(&attachment.node, |_| {});
             self.attachments.insert(name.to_owned(), attachment);
         }
     }
 
     /// Attachments of volumes to a node.
     pub fn attachments(&self, node: &str) -> impl Iterator<Item = &Arc<Attachment>> {
-        self.attached.get(node).into_iter().flatten().filter_map(|name| self.attachments.get(name))
+        self.attachments_by_node
+            .get(node)
+            .into_iter()
+            .flatten()
+            .filter_map(|name| self.attachments.get(name))
     }
 
     /// Assumes that a PV is bound to a PVC, until an API update replaces the PV or the assumption
     /// is reverted.
-    pub fn promise(&mut self, volume: &Arc<Volume>, claim: &Claim) -> AssumedVolume {
+    pub fn assume_volume(&mut self, volume: &Arc<Volume>, claim: &Claim) -> AssumedVolume {
         let meta = &claim.metadata;
         let claim_ref = ClaimRef {
             namespace: meta.namespace.clone(),
             name: meta.name.clone(),
             uid: meta.uid.clone(),
         };
-        let promised = Arc::new(Volume { claim_ref: Some(claim_ref), ..(**volume).clone() });
-        self.volumes.insert(volume.metadata.name.clone(), Arc::clone(&promised));
-        self.touch_storage();
-        AssumedVolume { before: Arc::clone(volume), assumed: promised }
+        let assumed = Arc::new(Volume { claim_ref: Some(claim_ref), ..(**volume).clone() });
+        self.volumes.insert(volume.metadata.name.clone(), Arc::clone(&assumed));
+        self.invalidate_storage();
+        AssumedVolume { previous: Arc::clone(volume), assumed }
     }
 
     /// Reverts an assumed binding, unless a newer version of the PV has been observed.
-    pub fn take_back(&mut self, promise: &AssumedVolume) {
-        let name = &promise.before.metadata.name;
-        if self.volumes.get(name).is_some_and(|volume| Arc::ptr_eq(volume, &promise.assumed)) {
-            self.volumes.insert(name.clone(), Arc::clone(&promise.before));
-            self.touch_storage();
+    pub fn forget_volume(&mut self, assumed_volume: &AssumedVolume) {
+        let name = &assumed_volume.previous.metadata.name;
+        if self.volumes.get(name).is_some_and(|volume| Arc::ptr_eq(volume, &assumed_volume.assumed))
+        {
+            self.volumes.insert(name.clone(), Arc::clone(&assumed_volume.previous));
+            self.invalidate_storage();
         }
     }
 
     /// Assumes that a PVC is provisioned for `node`, so that all pods that share the PVC are
-    /// scheduled to that node. The assumption lasts until the API confirms it or `deselect` is
-    /// called for the last dependent pod.
-    pub fn select(&mut self, claim: &Claim, node: &str, pod: &Pod) {
+    /// scheduled to that node. The assumption lasts until the API confirms it or
+    /// `forget_selected_node` is called for the last dependent pod.
+    pub fn assume_selected_node(&mut self, claim: &Claim, node: &str, pod: &Pod) {
         if claim.selected_node() == Some(node) {
             return;
         }
-        let selected = self.selected.entry(claim.key()).or_default();
+        let selected = self.selected_nodes.entry(claim.key()).or_default();
         let is_changed = selected.node != node;
         if is_changed {
-            *selected = Selected { node: node.to_owned(), users: BTreeSet::new() };
+            *selected = SelectedNode { node: node.to_owned(), pod_uids: BTreeSet::new() };
         }
-        selected.users.insert(pod.metadata.uid.clone());
+        selected.pod_uids.insert(pod.metadata.uid.clone());
         if is_changed {
-            self.touch_storage();
+            self.invalidate_storage();
         }
     }
 
     /// Releases a pod's hold on a PVC's assumed node. Returns whether the assumption was removed.
-    pub fn deselect(&mut self, claim: &Claim, pod: &Pod) -> bool {
-        let Some(selected) = self.selected.get_mut(&claim.key()) else { return false };
-        if !selected.users.remove(&pod.metadata.uid) || !selected.users.is_empty() {
+    pub fn forget_selected_node(&mut self, claim: &Claim, pod: &Pod) -> bool {
+        let Some(selected) = self.selected_nodes.get_mut(&claim.key()) else { return false };
+        if !selected.pod_uids.remove(&pod.metadata.uid) || !selected.pod_uids.is_empty() {
             return false;
         }
-        self.selected.remove(&claim.key());
-        self.touch_storage();
+        self.selected_nodes.remove(&claim.key());
+        self.invalidate_storage();
         true
     }
 
     /// Drops the assumed nodes of PVCs that are annotated, bound or deleted in the API.
-    pub fn settle_selected(&mut self) {
+    pub fn prune_selected_nodes(&mut self) {
         let claims = &self.claims;
-        let waits =
+        let is_unconfirmed =
             |claim: &Arc<Claim>| claim.selected_node().is_none() && claim.volume_name.is_empty();
-        self.selected.retain(|key, _| claims.get(key).is_some_and(waits));
+        self.selected_nodes.retain(|key, _| claims.get(key).is_some_and(is_unconfirmed));
     }
 
     /// Returns the assumed or annotated node that a PVC is provisioned for.
     pub fn selected_node<'a>(&'a self, claim: &'a Claim) -> Option<&'a str> {
-        let promised =
-            if self.selected.is_empty() { None } else { self.selected.get(&claim.key()) };
-        let promised = promised.map(|selected| selected.node.as_str());
-        promised.or_else(|| claim.selected_node())
+        let assumed = if self.selected_nodes.is_empty() {
+            None
+        } else {
+            self.selected_nodes.get(&claim.key())
+        };
+        let assumed = assumed.map(|selected| selected.node.as_str());
+        assumed.or_else(|| claim.selected_node())
     }
 
     pub fn claim(&self, namespace: &str, name: &str) -> Option<&Arc<Claim>> {

@@ -74,49 +74,53 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
     fn indexed_counts_equal_plain_counts(steps in proptest::collection::vec((0_u8..8, 0_u8..6, any::<[u8; 12]>()), 1..50)) {
-        let zoned = |number: u8, zone: u8| node(&format!("n{number}"), json!({}), json!({
+        let zoned = |index: u8, zone: u8| node(&format!("n{index}"), json!({}), json!({
             "labels": {ZONE: format!("z{}", zone % 3)},
         }));
-        let mut all = cluster((0..5).map(|number| zoned(number, number)));
-        let mut shapes = Shapes::default();
+        let mut cluster = cluster((0..5).map(|index| zoned(index, index)));
+        let mut result_cache = ResultCache::default();
         let first = any_pod(steps[0].2);
-        for (change, number, choices) in steps {
+        for (change, index, choices) in steps {
             let next = any_pod(choices);
             for pod in [&first, &next] {
-                let found = search(pod, all.order().iter().copied(), &all, shapes.of(pod, &all)).unwrap();
-                let subject = &found.shape.subject;
-                let plain: Vec<_> = all.nodes().map(|(_, info)| (info, Local::of(subject, info, &all))).collect();
-                for (slot, (_, local)) in all.order().iter().zip(&plain) {
-                    prop_assert_eq!(found.shape.local(*slot), local);
+                let found = search(pod, cluster.order().iter().copied(), &cluster, result_cache.entry(pod, &cluster)).unwrap();
+                let context = &found.cached.context;
+                let plain: Vec<_> = cluster.nodes().map(|(_, info)| (info, NodeResult::new(context, info, &cluster))).collect();
+                for (slot, (_, node_result)) in cluster.order().iter().zip(&plain) {
+                    prop_assert_eq!(found.cached.node_result(*slot), node_result);
                 }
                 prop_assert_eq!(
-                    &found.global,
-                    &Global::of(subject, plain.iter().map(|(info, local)| (*info, local))),
+                    &found.cluster_counts,
+                    &ClusterCounts::new(
+                        context,
+                        plain.iter().map(|(info, node_result)| (*info, node_result)),
+                    ),
                 );
             }
             match change {
-                0 => all.remove_node(&format!("n{number}")),
-                1 => all.set_node(zoned(number, choices[0])),
-                2 => drop(all.displace(&next.metadata.uid)),
-                _ => all.place(next, &format!("n{number}")),
+                0 => cluster.remove_node(&format!("n{index}")),
+                1 => cluster.set_node(zoned(index, choices[0])),
+                2 => drop(cluster.remove_pod(&next.metadata.uid)),
+                _ => cluster.place(next, &format!("n{index}")),
             }
-            all.reorder();
+            cluster.reorder();
         }
     }
 }
 
 #[test]
 fn only_the_nodes_of_a_selectors_rarest_label_are_counted() {
-    let mut all = cluster((0..200).map(|number| node(&format!("n{number}"), json!({}), json!({}))));
-    for number in 0..200 {
-        let labels = json!({"labels": {"all": "x", "set": format!("s{}", number / 2)}});
-        all.place(pod(&format!("p{number}"), json!({}), labels), &format!("n{number}"));
+    let mut cluster =
+        cluster((0..200).map(|index| node(&format!("n{index}"), json!({}), json!({}))));
+    for index in 0..200 {
+        let labels = json!({"labels": {"all": "x", "set": format!("s{}", index / 2)}});
+        cluster.place(pod(&format!("p{index}"), json!({}), labels), &format!("n{index}"));
     }
     let next = pod(
         "p",
         json!({}),
         spread(&json!({"matchLabels": {"all": "x", "set": "s3"}}), ZONE, "ScheduleAnyway"),
     );
-    all.displace("p6");
-    assert_eq!(PodContext::new(next, &all).related_nodes(&all), [7]);
+    cluster.remove_pod("p6");
+    assert_eq!(PodContext::new(next, &cluster).related_nodes(&cluster), [7]);
 }

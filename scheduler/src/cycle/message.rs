@@ -10,13 +10,13 @@ use crate::plugins::{Rejection, node_affinity};
 pub const NO_CLAIMS: &str = "no new claims to deallocate";
 /// DRA PostFilter message for a claim that is deallocated because the pod cannot run where its
 /// devices are.
-pub const CLAIM_RELEASED: &str = "deallocation of ResourceClaim completed";
+pub const CLAIM_DEALLOCATED: &str = "deallocation of ResourceClaim completed";
 /// DRA PostFilter message if no claim is deallocated.
-pub const CLAIMS_KEPT: &str = "still not schedulable";
+pub const STILL_UNSCHEDULABLE: &str = "still not schedulable";
 /// DRA PostFilter message for a pod that was rejected before the DRA plugin's PreFilter ran.
 const PRE_FILTER_NOT_RUN: &str = "not found";
 
-fn counted<'a>(reasons: impl Iterator<Item = (&'a str, usize)>) -> String {
+fn format_counts<'a>(reasons: impl Iterator<Item = (&'a str, usize)>) -> String {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     reasons.for_each(|(reason, count)| *counts.entry(reason).or_default() += count);
     let mut parts: Vec<_> =
@@ -27,34 +27,34 @@ fn counted<'a>(reasons: impl Iterator<Item = (&'a str, usize)>) -> String {
 
 /// Formats a PreFilter rejection. `preemption` is the preemption result, which exists only if the
 /// DRA plugin's PreFilter ran.
-pub fn before_filters(nodes: usize, refusal: &Rejection, preemption: Option<&str>) -> String {
-    let after = preemption.map_or_else(
+pub fn pre_filter_failure(nodes: usize, rejection: &Rejection, preemption: Option<&str>) -> String {
+    let post_filter = preemption.map_or_else(
         || PRE_FILTER_NOT_RUN.to_owned(),
-        |why| format!("{NO_CLAIMS}, preemption: {why}"),
+        |reason| format!("{NO_CLAIMS}, preemption: {reason}"),
     );
-    format!("0/{nodes} nodes are available: {}. {after}", refusal.reasons.join(", "))
+    format!("0/{nodes} nodes are available: {}. {post_filter}", rejection.reasons.join(", "))
 }
 
 /// Formats a filter error that aborted the search.
-pub fn aborted(refusal: &Rejection) -> String {
-    format!("running {:?} filter plugin: {}", refusal.plugin, refusal.reasons.join(", "))
+pub fn filter_error(rejection: &Rejection) -> String {
+    format!("running {:?} filter plugin: {}", rejection.plugin, rejection.reasons.join(", "))
 }
 
-/// Formats the message for a pod that every node rejected. `left_out` counts the nodes that its
+/// Formats the message for a pod that every node rejected. `excluded` counts the nodes that its
 /// node affinity excludes by name, `claims` is the DRA PostFilter message, and `preemption` is why
 /// preemption failed.
-pub fn after_filters<'a>(
+pub fn filter_failure<'a>(
     nodes: usize,
-    refusals: impl Iterator<Item = &'a Rejection>,
-    left_out: usize,
+    rejections: impl Iterator<Item = &'a Rejection>,
+    excluded: usize,
     claims: &str,
     preemption: Option<&str>,
 ) -> String {
-    let others = format!("node(s) didn't satisfy plugin(s) [{}]", node_affinity::NAME);
-    let rest = (left_out > 0).then_some((others.as_str(), left_out));
-    let reasons = counted(
-        refusals
-            .flat_map(|refusal| refusal.reasons.iter().map(|reason| (reason.as_str(), 1)))
+    let excluded_reason = format!("node(s) didn't satisfy plugin(s) [{}]", node_affinity::NAME);
+    let rest = (excluded > 0).then_some((excluded_reason.as_str(), excluded));
+    let reasons = format_counts(
+        rejections
+            .flat_map(|rejection| rejection.reasons.iter().map(|reason| (reason.as_str(), 1)))
             .chain(rest),
     );
     let mut message = format!("0/{nodes} nodes are available: {reasons}.");
@@ -72,6 +72,6 @@ pub fn no_preemption<'a>(
 ) -> String {
     let rest = nodes.saturating_sub(tried.len());
     let rest = (rest > 0).then_some(("Preemption is not helpful for scheduling", rest));
-    let reasons = counted(tried.flatten().map(|reason| (reason.as_str(), 1)).chain(rest));
+    let reasons = format_counts(tried.flatten().map(|reason| (reason.as_str(), 1)).chain(rest));
     format!("0/{nodes} nodes are available: {reasons}.")
 }

@@ -1,45 +1,46 @@
 //! Finds feasible nodes for a pod: checks nodes in turn until enough of them fit.
 
-use super::shapes::Shape;
+use super::result_cache::CachedResults;
 use crate::{
     cluster::{Cluster, NodeInfo},
     model::Pod,
     plugins::{
-        Rejection, default_preemption,
-        global::{self, Global},
-        local::{Local, PodContext},
+        Rejection,
+        cluster_counts::{self, ClusterCounts},
+        default_preemption,
+        node_result::{NodeResult, PodContext},
     },
 };
 
 /// In clusters smaller than this, all nodes are evaluated.
-const SAMPLED_FROM: usize = 100;
+const MIN_FEASIBLE_NODES_TO_FIND: usize = 100;
 /// Lower bound of the adaptive `percentageOfNodesToScore`.
-const LEAST_PERCENT: usize = 5;
+const MIN_FEASIBLE_NODES_PERCENTAGE: usize = 5;
 
 /// Returns the number of feasible nodes after which the search stops.
 #[must_use]
-pub fn wanted(nodes: usize) -> usize {
-    if nodes < SAMPLED_FROM {
+pub fn feasible_nodes_to_find(nodes: usize) -> usize {
+    if nodes < MIN_FEASIBLE_NODES_TO_FIND {
         return nodes;
     }
-    let percent = 50_usize.saturating_sub(nodes / 125).max(LEAST_PERCENT);
-    (nodes * percent / 100).max(SAMPLED_FROM)
+    let percent = 50_usize.saturating_sub(nodes / 125).max(MIN_FEASIBLE_NODES_PERCENTAGE);
+    (nodes * percent / 100).max(MIN_FEASIBLE_NODES_TO_FIND)
 }
 
 /// The result of a search. Nodes are identified by their slot.
-pub struct Found<'a> {
+pub struct SearchResult<'a> {
     /// The cached per-node results.
-    pub shape: &'a Shape,
-    /// Feasible nodes.
-    pub fitting: Vec<usize>,
+    pub cached: &'a CachedResults,
+
+    pub feasible: Vec<usize>,
     /// Rejected nodes, with the reasons.
-    pub refusals: Vec<(usize, Rejection)>,
+    pub rejections: Vec<(usize, Rejection)>,
     /// Number of nodes skipped because the pod's node affinity restricts it to other nodes by name.
-    pub left_out: usize,
+    pub excluded: usize,
     /// Number of nodes evaluated.
     pub evaluated: usize,
-    /// Cluster-wide state.
-    pub global: Global<'a>,
+
+    pub cluster_counts: ClusterCounts<'a>,
 }
 
 /// Filters the nodes in the slots `candidates`. Fails if a filter returns an error that aborts the
@@ -48,56 +49,58 @@ pub fn search<'a>(
     pod: &Pod,
     candidates: impl Iterator<Item = usize>,
     cluster: &'a Cluster,
-    shape: &'a mut Shape,
-) -> Result<Found<'a>, Rejection> {
-    let related = shape.subject.related_nodes(cluster);
+    cached: &'a mut CachedResults,
+) -> Result<SearchResult<'a>, Rejection> {
+    let related = cached.context.related_nodes(cluster);
     // After this, any node with a stale result is unrelated.
-    related.iter().for_each(|slot| shape.refresh(*slot, cluster, true));
+    related.iter().for_each(|slot| cached.refresh(*slot, cluster, true));
     // A hard spread constraint also depends on the domains that have no matching pod.
-    let summed = if shape.subject.hard.is_empty() { related.as_slice() } else { cluster.order() };
-    summed.iter().for_each(|slot| shape.refresh(*slot, cluster, false));
-    let global = Global::of(
-        &shape.subject,
-        summed.iter().map(|slot| (cluster.at(*slot), shape.local(*slot))),
+    let counted_slots =
+        if cached.context.hard.is_empty() { related.as_slice() } else { cluster.order() };
+    counted_slots.iter().for_each(|slot| cached.refresh(*slot, cluster, false));
+    let cluster_counts = ClusterCounts::new(
+        &cached.context,
+        counted_slots.iter().map(|slot| (cluster.node_at(*slot), cached.node_result(*slot))),
     );
     let names = pod.spec.node_affinity.names();
-    let wanted = wanted(cluster.len());
-    let mut fitting = Vec::with_capacity(wanted);
-    let mut refusals = Vec::new();
-    let mut left_out = 0;
+    let nodes_to_find = feasible_nodes_to_find(cluster.len());
+    let mut feasible = Vec::with_capacity(nodes_to_find);
+    let mut rejections = Vec::new();
+    let mut excluded = 0;
     for slot in candidates {
-        let info = cluster.at(slot);
+        let info = cluster.node_at(slot);
         if names.as_ref().is_some_and(|names| !names.contains(info.name())) {
-            left_out += 1;
+            excluded += 1;
             continue;
         }
-        shape.refresh(slot, cluster, false);
-        if let Some(refusal) = shape.local(slot).late.as_ref().filter(|refusal| refusal.everywhere)
+        cached.refresh(slot, cluster, false);
+        if let Some(rejection) =
+            cached.node_result(slot).late_rejection.as_ref().filter(|rejection| rejection.is_fatal)
         {
-            return Err(refusal.clone());
+            return Err(rejection.clone());
         }
         match filter_with_nominated_pods(
             pod,
-            &shape.subject,
+            &cached.context,
             info,
             cluster,
-            shape.local(slot),
-            Some(&global),
+            cached.node_result(slot),
+            Some(&cluster_counts),
         ) {
-            None => fitting.push(slot),
-            Some(refusal) => refusals.push((slot, refusal)),
+            None => feasible.push(slot),
+            Some(rejection) => rejections.push((slot, rejection)),
         }
-        if fitting.len() >= wanted {
+        if feasible.len() >= nodes_to_find {
             break;
         }
     }
-    Ok(Found {
-        shape,
-        evaluated: fitting.len() + refusals.len(),
-        fitting,
-        refusals,
-        left_out,
-        global,
+    Ok(SearchResult {
+        cached,
+        evaluated: feasible.len() + rejections.len(),
+        feasible,
+        rejections,
+        excluded,
+        cluster_counts,
     })
 }
 
@@ -119,17 +122,25 @@ pub fn candidates<'a>(
 /// first rejection.
 fn filter_with_nominated_pods(
     pod: &Pod,
-    subject: &PodContext,
+    context: &PodContext,
     info: &NodeInfo,
     cluster: &Cluster,
-    local: &Local,
-    global: Option<&Global<'_>>,
+    node_result: &NodeResult,
+    cluster_counts: Option<&ClusterCounts<'_>>,
 ) -> Option<Rejection> {
-    let crowded = default_preemption::with_nominated_pods(pod, info, cluster);
+    let with_nominated = default_preemption::with_nominated_pods(pod, info, cluster);
     // Also check without the nominated pods, because the pod's affinity must not rely on a pod that
     // is only nominated.
-    let beside = crowded.and_then(|crowded| {
-        default_preemption::refusal(subject, info, &crowded, cluster, local, global)
+    let rejection_with_nominated = with_nominated.and_then(|with_nominated| {
+        default_preemption::filter_modified_node(
+            context,
+            info,
+            &with_nominated,
+            cluster,
+            node_result,
+            cluster_counts,
+        )
     });
-    beside.or_else(|| global::refusal(subject, info, local, global))
+    rejection_with_nominated
+        .or_else(|| cluster_counts::first_rejection(context, info, node_result, cluster_counts))
 }

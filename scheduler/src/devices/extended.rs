@@ -9,12 +9,12 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use serde::Serialize;
 
-use super::{Alternative, Inventory, Open, requests::Chooser};
-use crate::model::{Node, Pod, devices::ExactRequest, extended::ExtendedRequest};
+use super::{Alternative, Inventory, UnallocatedClaim, requests::SelectorEvaluator};
+use crate::model::{Node, Pod, devices::ExactDeviceRequest, extended::ExtendedRequest};
 
 /// An extended resource that a pod requests and a DeviceClass backs.
 #[derive(Clone, Debug)]
-pub struct Extended {
+pub struct ExtendedResource {
     resource: String,
     requests: Vec<Alternative>,
     mappings: Vec<Mapping>,
@@ -30,97 +30,111 @@ pub struct Mapping {
 }
 
 /// Whether a DeviceClass backs any extended resource that the pod requests.
-pub fn any(pod: &Pod, stock: &Inventory) -> bool {
-    pod.extended.iter().any(|request| stock.class_of(&request.resource).is_some())
+pub fn has_any(pod: &Pod, inventory: &Inventory) -> bool {
+    pod.extended_requests
+        .iter()
+        .any(|request| inventory.class_for_resource(&request.resource).is_some())
 }
 
 /// Returns the pod's DeviceClass-backed extended resources, sorted by name.
 ///
 /// # Errors
 /// Evaluating the classes' selectors exceeds the cost limit.
-pub(super) fn of(
+pub(super) fn resolve(
     pod: &Pod,
-    stock: &Inventory,
-    chooser: &mut Chooser<'_>,
-) -> Result<Vec<Extended>, ResolveError> {
+    inventory: &Inventory,
+    evaluator: &mut SelectorEvaluator<'_>,
+) -> Result<Vec<ExtendedResource>, ResolveError> {
     let resources: BTreeSet<&str> =
-        pod.extended.iter().map(|request| request.resource.as_str()).collect();
-    let mut found = Vec::new();
+        pod.extended_requests.iter().map(|request| request.resource.as_str()).collect();
+    let mut extended = Vec::new();
     for resource in resources {
-        let Some(class) = stock.class_of(resource) else { continue };
-        let (wanted, mappings) =
-            requests(pod.extended.iter().filter(|request| request.resource == resource).collect());
-        let exact_request = ExactRequest {
+        let Some(class) = inventory.class_for_resource(resource) else { continue };
+        let (counts, mappings) = map_requests(
+            pod.extended_requests.iter().filter(|request| request.resource == resource).collect(),
+        );
+        let exact_request = ExactDeviceRequest {
             device_class_name: class.metadata.name.clone(),
             allocation_mode: AllocationMode::ExactCount,
-            ..ExactRequest::default()
+            ..ExactDeviceRequest::default()
         };
-        let any = chooser.alternative(resource, resource.to_owned(), &exact_request)?;
-        let of = |(name, count)| Alternative {
+        let template = evaluator.resolve_request(resource, resource.to_owned(), &exact_request)?;
+        let alternative = |(name, count)| Alternative {
             name,
-            request: ExactRequest { count, ..exact_request.clone() },
-            ..any.clone()
+            request: ExactDeviceRequest { count, ..exact_request.clone() },
+            ..template.clone()
         };
-        found.push(Extended {
+        extended.push(ExtendedResource {
             resource: resource.to_owned(),
-            requests: wanted.into_iter().map(of).collect(),
+            requests: counts.into_iter().map(alternative).collect(),
             mappings,
         });
     }
-    Ok(found)
+    Ok(extended)
 }
 
 /// Returns the claim and container mappings for the extended resources that no device plugin
 /// provides on `node`.
-pub fn on(extended: &[Extended], node: &Node) -> Option<(Open, Vec<Mapping>)> {
-    let of_devices =
-        extended.iter().filter(|one| node.status.allocatable.amounts.other(&one.resource) == 0);
+pub fn claim_for_node(
+    extended: &[ExtendedResource],
+    node: &Node,
+) -> Option<(UnallocatedClaim, Vec<Mapping>)> {
+    let dra_backed = extended
+        .iter()
+        .filter(|backed| node.status.allocatable.amounts.other(&backed.resource) == 0);
     let mut requests = Vec::new();
     let mut mappings = Vec::new();
-    for one in of_devices {
-        requests.extend(one.requests.iter().map(|request| vec![request.clone()]));
-        mappings.extend(one.mappings.iter().cloned());
+    for backed in dra_backed {
+        requests.extend(backed.requests.iter().map(|request| vec![request.clone()]));
+        mappings.extend(backed.mappings.iter().cloned());
     }
-    requests.sort_by(|one, other| one[0].name.cmp(&other[0].name));
-    (!requests.is_empty()).then(|| (Open { claim: Arc::default(), requests }, mappings))
+    requests.sort_by(|a, b| a[0].name.cmp(&b[0].name));
+    (!requests.is_empty()).then(|| (UnallocatedClaim { claim: Arc::default(), requests }, mappings))
 }
 
 /// Returns the request names and counts for one resource, and the container mappings. Regular init
 /// containers reuse the devices of later containers, and share one extra request for any shortfall.
-fn requests(requested: Vec<&ExtendedRequest>) -> (Vec<(String, i64)>, Vec<Mapping>) {
-    let (passing, lasting): (Vec<&ExtendedRequest>, Vec<_>) =
-        requested.into_iter().partition(|one| one.runs_to_completion);
-    let name = |one: &ExtendedRequest| {
-        format!("container-{}-request-{}", one.container_index, one.request_index)
+fn map_requests(requested: Vec<&ExtendedRequest>) -> (Vec<(String, i64)>, Vec<Mapping>) {
+    let (init, long_running): (Vec<&ExtendedRequest>, Vec<_>) =
+        requested.into_iter().partition(|request| request.runs_to_completion);
+    let name = |request: &ExtendedRequest| {
+        format!("container-{}-request-{}", request.container_index, request.request_index)
     };
-    let mapping = |user: &ExtendedRequest, used: &ExtendedRequest| Mapping {
-        container_name: user.container.clone(),
-        resource_name: user.resource.clone(),
-        request_name: name(used),
+    let mapping = |consumer: &ExtendedRequest, provider: &ExtendedRequest| Mapping {
+        container_name: consumer.container.clone(),
+        resource_name: consumer.resource.clone(),
+        request_name: name(provider),
     };
-    let later = |one: &ExtendedRequest| {
-        let number = one.container_index;
-        lasting.iter().copied().filter(move |other| other.container_index > number)
+    let later = |request: &ExtendedRequest| {
+        let index = request.container_index;
+        long_running.iter().copied().filter(move |other| other.container_index > index)
     };
-    let missing =
-        |one: &ExtendedRequest| one.amount - later(one).map(|other| other.amount).sum::<i64>();
-    let needy = passing.iter().copied().filter(|one| missing(one) > 0);
-    let most =
-        needy.reduce(|most, other| if missing(other) > missing(most) { other } else { most });
-    let mut mappings: Vec<Mapping> = lasting.iter().map(|one| mapping(one, one)).collect();
-    for one in &passing {
-        let mut left = one.amount;
-        for other in later(one) {
-            if left > 0 {
-                mappings.push(mapping(one, other));
-                left -= other.amount;
+    let shortfall = |request: &ExtendedRequest| {
+        request.amount - later(request).map(|other| other.amount).sum::<i64>()
+    };
+    let with_shortfall = init.iter().copied().filter(|request| shortfall(request) > 0);
+    let largest =
+        with_shortfall.reduce(
+            |largest, other| if shortfall(other) > shortfall(largest) { other } else { largest },
+        );
+    let mut mappings: Vec<Mapping> =
+        long_running.iter().map(|request| mapping(request, request)).collect();
+    for request in &init {
+        let mut remaining = request.amount;
+        for other in later(request) {
+            if remaining > 0 {
+                mappings.push(mapping(request, other));
+                remaining -= other.amount;
             }
         }
-        mappings.extend(most.filter(|_| left > 0).map(|most| mapping(one, most)));
+        mappings.extend(largest.filter(|_| remaining > 0).map(|largest| mapping(request, largest)));
     }
-    let shared = most.map(|one| (name(one), missing(one)));
+    let shared = largest.map(|request| (name(request), shortfall(request)));
     (
-        shared.into_iter().chain(lasting.iter().map(|one| (name(one), one.amount))).collect(),
+        shared
+            .into_iter()
+            .chain(long_running.iter().map(|request| (name(request), request.amount)))
+            .collect(),
         mappings,
     )
 }
@@ -133,7 +147,7 @@ mod tests {
 
     /// Checks the requests and mappings for containers that request `x.com/a`. `+` marks a sidecar,
     /// `-` a regular init container.
-    fn check(containers: &[(&str, i64)], wanted: &str) {
+    fn check(containers: &[(&str, i64)], expected: &str) {
         let container = |(name, amount): &(&str, i64)| {
             let restart = if name.starts_with('+') { json!("Always") } else { Value::Null };
             json!({
@@ -144,15 +158,17 @@ mod tests {
         };
         let (init, main): (Vec<_>, Vec<_>) =
             containers.iter().partition(|(name, _)| name.starts_with(['+', '-']));
-        let list = |some: Vec<&(&str, i64)>| some.into_iter().map(container).collect::<Vec<_>>();
+        let list =
+            |subset: Vec<&(&str, i64)>| subset.into_iter().map(container).collect::<Vec<_>>();
         let spec = json!({"initContainers": list(init), "containers": list(main)});
-        let requested = crate::cycle::tests::pod("p", json!({}), spec).extended.clone();
-        let (requests, mappings) = requests(requested.iter().collect());
+        let requested = crate::cycle::tests::pod("p", json!({}), spec).extended_requests.clone();
+        let (requests, mappings) = map_requests(requested.iter().collect());
         let requests = requests.iter().map(|(name, count)| format!("{name}={count}"));
-        let mappings =
-            mappings.iter().map(|one| format!("{}:{}", one.container_name, one.request_name));
+        let mappings = mappings
+            .iter()
+            .map(|mapping| format!("{}:{}", mapping.container_name, mapping.request_name));
         let text = requests.chain(mappings).collect::<Vec<_>>().join(" ");
-        assert_eq!(text.replace("container-", "").replace("-request-1", ""), wanted);
+        assert_eq!(text.replace("container-", "").replace("-request-1", ""), expected);
     }
 
     #[test]

@@ -8,8 +8,8 @@
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/>
 
 pub mod binding_conditions;
+mod cache;
 mod capacity;
-mod catalogue;
 pub mod extended;
 mod inventory;
 mod pools;
@@ -18,6 +18,9 @@ pub mod result;
 pub mod search;
 
 pub use self::{
-    inventory::{Inventory, Offer},
-    requests::{AllocatedClaim, Alternative, DeviceRequests, Open, ResolveError, are_to_come},
+    inventory::{Inventory, PublishedDevice},
+    requests::{
+        AllocatedClaim, Alternative, DeviceRequests, ResolveError, UnallocatedClaim,
+        has_missing_claims,
+    },
 };

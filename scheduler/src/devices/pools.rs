@@ -15,7 +15,7 @@ use crate::model::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PoolProblem {
     /// The number of slices differs from `resourceSliceCount`.
-    Changing,
+    Incomplete,
     /// The slices have duplicate device or counter set names, or consume undefined counters.
     Invalid,
 }
@@ -26,31 +26,33 @@ pub struct UnusablePool(Vec<Arc<ResourceSlice>>);
 
 impl UnusablePool {
     /// Returns `None` if the slices form a complete, valid pool.
-    pub fn of(slices: &[&Arc<ResourceSlice>]) -> Option<Self> {
-        let all: Vec<&SliceSpec> = slices.iter().map(|slice| &slice.spec).collect();
-        let is_flawed = !has_expected_slice_count(&all) || contradict(&all, &all);
-        is_flawed.then(|| Self(slices.iter().copied().cloned().collect()))
+    pub fn detect(slices: &[&Arc<ResourceSlice>]) -> Option<Self> {
+        let pool_slices: Vec<&SliceSpec> = slices.iter().map(|slice| &slice.spec).collect();
+        let is_unusable =
+            !has_expected_slice_count(&pool_slices) || have_conflicts(&pool_slices, &pool_slices);
+        is_unusable.then(|| Self(slices.iter().copied().cloned().collect()))
     }
 
     /// Returns the pool's problem on a node, if any. Names must be unique only among the slices
     /// that the node can access.
-    pub fn on(&self, node: &str, labels: &Labels) -> Option<PoolProblem> {
-        let all: Vec<&SliceSpec> = self.0.iter().map(|slice| &slice.spec).collect();
-        let near: Vec<&SliceSpec> =
-            all.iter().copied().filter(|spec| spec.concerns(node, labels)).collect();
-        if near.is_empty() {
+    pub fn problem_on(&self, node: &str, labels: &Labels) -> Option<PoolProblem> {
+        let pool_slices: Vec<&SliceSpec> = self.0.iter().map(|slice| &slice.spec).collect();
+        let node_slices: Vec<&SliceSpec> =
+            pool_slices.iter().copied().filter(|spec| spec.is_relevant_to(node, labels)).collect();
+        if node_slices.is_empty() {
             return None;
         }
         // If the node's own slices form a complete pool, ignore the others.
-        let known = if has_expected_slice_count(&near) { &near } else { &all };
-        if !has_expected_slice_count(known) {
-            return Some(PoolProblem::Changing);
+        let considered =
+            if has_expected_slice_count(&node_slices) { &node_slices } else { &pool_slices };
+        if !has_expected_slice_count(considered) {
+            return Some(PoolProblem::Incomplete);
         }
-        contradict(&near, known).then_some(PoolProblem::Invalid)
+        have_conflicts(&node_slices, considered).then_some(PoolProblem::Invalid)
     }
 
     /// `DRIVER/POOL`.
-    pub fn path(&self) -> String {
+    pub fn qualified_name(&self) -> String {
         self.0
             .first()
             .map(|slice| format!("{}/{}", slice.spec.driver, slice.spec.pool.name))
@@ -58,7 +60,7 @@ impl UnusablePool {
     }
 
     /// Whether a device belongs to the pool.
-    pub fn has(&self, device: &DeviceId) -> bool {
+    pub fn contains(&self, device: &DeviceId) -> bool {
         self.0.first().is_some_and(|slice| {
             slice.spec.driver == device.driver && slice.spec.pool.name == device.pool
         })
@@ -72,21 +74,25 @@ fn has_expected_slice_count(slices: &[&SliceSpec]) -> bool {
         .is_some_and(|spec| i64::try_from(slices.len()) == Ok(spec.pool.resource_slice_count))
 }
 
-fn contradict(near: &[&SliceSpec], all: &[&SliceSpec]) -> bool {
+fn have_conflicts(node_slices: &[&SliceSpec], pool_slices: &[&SliceSpec]) -> bool {
     let mut names = HashSet::new();
     let mut sets = HashMap::new();
-    let twice =
-        near.iter().flat_map(|spec| &spec.devices).any(|device| !names.insert(&device.name))
-            || near
+    let has_duplicates =
+        node_slices.iter().flat_map(|spec| &spec.devices).any(|device| !names.insert(&device.name))
+            || node_slices
                 .iter()
                 .flat_map(|spec| &spec.shared_counters)
                 .any(|set| sets.insert(&set.name, &set.counters).is_some());
-    let mut taken =
-        all.iter().flat_map(|spec| &spec.devices).flat_map(|device| &device.consumes_counters);
-    twice
-        || taken.any(|taken| {
-            let shared = sets.get(&taken.counter_set);
-            shared.is_none_or(|shared| taken.counters.keys().any(|name| !shared.contains_key(name)))
+    let mut consumed = pool_slices
+        .iter()
+        .flat_map(|spec| &spec.devices)
+        .flat_map(|device| &device.consumes_counters);
+    has_duplicates
+        || consumed.any(|consumed| {
+            let shared = sets.get(&consumed.counter_set);
+            shared.is_none_or(|shared| {
+                consumed.counters.keys().any(|name| !shared.contains_key(name))
+            })
         })
 }
 
@@ -104,7 +110,7 @@ mod tests {
     /// Schedules a pod that requests one device. The pool has one slice for each of `nodes`, both
     /// with a device named `0`.
     fn outcome(nodes: [&str; 2], slices: i64) -> String {
-        let mut all = cluster(["a", "b"].map(|name| node(name, json!({}), json!({}))));
+        let mut cluster = cluster(["a", "b"].map(|name| node(name, json!({}), json!({}))));
         for (number, node) in nodes.into_iter().enumerate() {
             let pool = json!({"name": "p", "generation": 1, "resourceSliceCount": slices});
             let spec = json!({
@@ -114,10 +120,10 @@ mod tests {
                 "devices": [{"name": "0"}],
             });
             let slice: ResourceSlice = serde_json::from_value(json!({"spec": spec})).unwrap();
-            all.devices.slices.insert(number.to_string(), Arc::new(slice));
+            cluster.devices.slices.insert(number.to_string(), Arc::new(slice));
         }
         let class = serde_json::from_value(json!({"metadata": {"name": "any"}})).unwrap();
-        all.devices.classes.insert("any".to_owned(), Arc::new(class));
+        cluster.devices.classes.insert("any".to_owned(), Arc::new(class));
         let request = json!({
             "name": "r",
             "exactly": {"deviceClassName": "any", "allocationMode": "ExactCount", "count": 1},
@@ -127,33 +133,33 @@ mod tests {
             "spec": {"devices": {"requests": [request]}},
         });
         let claim = Arc::new(serde_json::from_value(claim).unwrap());
-        all.devices.set_claim(("n".to_owned(), "c".to_owned()), Some(claim));
-        let asking = pod(
+        cluster.devices.set_claim(("n".to_owned(), "c".to_owned()), Some(claim));
+        let requesting_pod = pod(
             "p",
             json!({}),
             json!({"resourceClaims": [{"name": "c", "resourceClaimName": "c"}]}),
         );
-        match Scheduler::default().decide(&asking, &all, &mut |_, _| {}) {
+        match Scheduler::default().decide(&requesting_pod, &cluster, &mut |_, _| {}) {
             Decision::Node { .. } => "fits".to_owned(),
-            Decision::Refused(refused) => refused.message,
+            Decision::Unschedulable(failure) => failure.message,
         }
     }
 
     #[test]
     fn pool_with_duplicate_device_names_on_a_node_is_unusable() {
-        let refused = outcome(["a", "a"], 2);
+        let failure = outcome(["a", "a"], 2);
         let reasons = "0/2 nodes are available: 1 cannot allocate all claims, 1 invalid resource \
                        pools were encountered. ";
-        assert!(refused.starts_with(reasons), "{refused}");
+        assert!(failure.starts_with(reasons), "{failure}");
         assert_eq!(
             outcome(["a", "b"], 2),
             "fits",
             "each node can access only one of the two devices"
         );
-        let refused = outcome(["a", "b"], 3);
+        let failure = outcome(["a", "b"], 3);
         assert!(
-            refused.starts_with("0/2 nodes are available: 2 cannot allocate all claims. "),
-            "{refused}"
+            failure.starts_with("0/2 nodes are available: 2 cannot allocate all claims. "),
+            "{failure}"
         );
     }
 }

@@ -6,38 +6,38 @@ use std::{collections::HashMap, sync::Arc};
 use serde_json::Value;
 
 use super::{
-    Inventory, Offer,
-    catalogue::Choice,
-    extended::{self, Extended},
+    Inventory, PublishedDevice,
+    cache::DeviceSet,
+    extended::{self, ExtendedResource},
     inventory::Availability,
-    search::{DEVICES_MAX, TIMED_OUT, is_meant},
+    search::{DEVICES_MAX, TIMED_OUT, covers_request},
 };
 use crate::model::{
     Pod,
-    devices::{DeviceClass, DeviceId, ExactRequest, ResourceClaim},
+    devices::{DeviceClass, DeviceId, ExactDeviceRequest, ResourceClaim},
 };
 
 /// Selector evaluation errors, by device.
 type SelectorErrors = HashMap<DeviceId, String>;
 
 /// Maximum number of pods in a claim's `reservedFor`.
-const USERS_MAX: usize = 256;
+const CONSUMERS_MAX: usize = 256;
 /// CEL cost limit for all selector evaluations of one pod: a few tenths of a second.
 const COST_MAX: u64 = 10_000_000;
 /// Base cost of evaluating one selector on one device.
-const COST_LEAST: u64 = 20;
+const BASE_COST: u64 = 20;
 
 /// A pod's resolved device requests.
 #[derive(Clone, Debug, Default)]
 pub struct DeviceRequests {
     pub allocated: Vec<AllocatedClaim>,
-    /// Unallocated claims.
-    pub open: Vec<Open>,
+
+    pub unallocated: Vec<UnallocatedClaim>,
     /// Extended resources that need a generated claim on nodes where no device plugin provides
     /// them.
-    pub extended: Vec<Extended>,
+    pub extended: Vec<ExtendedResource>,
     /// Device availability for the new allocations.
-    pub left: Availability,
+    pub availability: Availability,
 }
 
 #[derive(Clone, Debug)]
@@ -71,9 +71,8 @@ pub enum ResolveError {
     CostLimitExceeded,
 }
 
-/// An unallocated claim.
 #[derive(Clone, Debug)]
-pub struct Open {
+pub struct UnallocatedClaim {
     pub claim: Arc<ResourceClaim>,
     /// The alternatives of each request, in order of preference.
     pub requests: Vec<Vec<Alternative>>,
@@ -85,9 +84,9 @@ pub struct Alternative {
     /// `request`, or `request/alternative`.
     pub name: String,
     /// The request as specified in the claim.
-    pub request: ExactRequest,
+    pub request: ExactDeviceRequest,
     /// Matching devices on all nodes, plus the devices for which a selector returned an error.
-    pub offers: Arc<Choice>,
+    pub candidates: Arc<DeviceSet>,
     /// Selector evaluation errors, by device.
     pub selector_errors: Arc<SelectorErrors>,
     /// Driver configuration from the DeviceClass.
@@ -97,33 +96,33 @@ pub struct Alternative {
 }
 
 /// Whether any of a pod's claims has yet to be created, from a template or by the user.
-pub fn are_to_come(pod: &Pod, stock: &Inventory) -> bool {
-    let is_there = |name: &Option<String>| {
-        name.as_ref().is_some_and(|name| stock.claim(&pod.metadata.namespace, name).is_some())
+pub fn has_missing_claims(pod: &Pod, inventory: &Inventory) -> bool {
+    let exists = |name: &Option<String>| {
+        name.as_ref().is_some_and(|name| inventory.claim(&pod.metadata.namespace, name).is_some())
     };
-    !pod.device_claims.iter().all(is_there)
+    !pod.device_claims.iter().all(exists)
 }
 
 impl DeviceRequests {
     /// Whether the pod requests no devices.
-    pub fn is_nothing(&self) -> bool {
-        self.allocated.is_empty() && self.open.is_empty() && self.extended.is_empty()
+    pub fn is_empty(&self) -> bool {
+        self.allocated.is_empty() && self.unallocated.is_empty() && self.extended.is_empty()
     }
 
     /// Resolves a pod's claims. An error is a rejection that applies to every node.
-    pub fn of(pod: &Pod, stock: &Inventory) -> Result<Self, ResolveError> {
-        let mut wanted = Self::default();
-        let has_extended = extended::any(pod, stock);
-        if pod.device_claims.is_empty() && !has_extended {
-            return Ok(wanted);
+    pub fn resolve(pod: &Pod, inventory: &Inventory) -> Result<Self, ResolveError> {
+        let mut resolved = Self::default();
+        let has_extended_resources = extended::has_any(pod, inventory);
+        if pod.device_claims.is_empty() && !has_extended_resources {
+            return Ok(resolved);
         }
-        let offers = stock.offers();
-        let mut chooser = Chooser { inventory: stock, offers: &offers, spent: 0 };
+        let devices = inventory.published_devices();
+        let mut evaluator = SelectorEvaluator { inventory, devices: &devices, cost: 0 };
         for name in &pod.device_claims {
             let Some(name) = name else {
                 return Err(ResolveError::NotCreated);
             };
-            let claim = stock.claim(&pod.metadata.namespace, name);
+            let claim = inventory.claim(&pod.metadata.namespace, name);
             let claim = claim.ok_or_else(|| ResolveError::NotFound {
                 namespace: pod.metadata.namespace.clone(),
                 name: name.clone(),
@@ -131,35 +130,36 @@ impl DeviceRequests {
             if claim.metadata.deletion_timestamp.is_some() {
                 return Err(ResolveError::Terminating { name: name.clone() });
             }
-            if stock.is_promised(&claim.metadata.uid) {
-                return Err(ResolveError::BeingAllocated { claim: claim.path() });
+            if inventory.is_assumed(&claim.metadata.uid) {
+                return Err(ResolveError::BeingAllocated { claim: claim.qualified_name() });
             }
-            let users = &claim.status.reserved_for;
-            let needs_reservation = users.iter().all(|user| user.uid != pod.metadata.uid);
-            if needs_reservation && users.len() >= USERS_MAX {
+            let consumers = &claim.status.reserved_for;
+            let needs_reservation =
+                consumers.iter().all(|consumer| consumer.uid != pod.metadata.uid);
+            if needs_reservation && consumers.len() >= CONSUMERS_MAX {
                 return Err(ResolveError::TooManyConsumers);
             }
             if claim.status.allocation.is_some() {
-                wanted
+                resolved
                     .allocated
                     .push(AllocatedClaim { claim: Arc::clone(claim), needs_reservation });
             } else {
-                wanted.open.push(chooser.open(claim)?);
+                resolved.unallocated.push(evaluator.resolve_claim(claim)?);
             }
         }
-        if has_extended {
-            wanted.extended = extended::of(pod, stock, &mut chooser)?;
+        if has_extended_resources {
+            resolved.extended = extended::resolve(pod, inventory, &mut evaluator)?;
         }
-        if !wanted.open.is_empty() || has_extended {
-            wanted.left = stock.left(&offers);
+        if !resolved.unallocated.is_empty() || has_extended_resources {
+            resolved.availability = inventory.availability(&devices);
         }
-        Ok(wanted)
+        Ok(resolved)
     }
 }
 
 /// Returns the minimum number of devices that satisfies a claim.
-fn least(claim: &ResourceClaim) -> usize {
-    let count = |exact_request: &ExactRequest| {
+fn min_devices(claim: &ResourceClaim) -> usize {
+    let count = |exact_request: &ExactDeviceRequest| {
         if exact_request.allocation_mode == AllocationMode::All {
             1
         } else {
@@ -175,47 +175,51 @@ fn least(claim: &ResourceClaim) -> usize {
 
 /// Evaluates device selectors within a cost limit, because the evaluation blocks the scheduling of
 /// all other pods.
-pub(super) struct Chooser<'a> {
+pub(super) struct SelectorEvaluator<'a> {
     inventory: &'a Inventory,
-    offers: &'a [Offer],
-    spent: u64,
+    devices: &'a [PublishedDevice],
+    cost: u64,
 }
 
-impl Chooser<'_> {
-    fn open(&mut self, claim: &Arc<ResourceClaim>) -> Result<Open, ResolveError> {
-        let path = claim.path();
-        let least = least(claim);
-        if least > DEVICES_MAX {
-            return Err(ResolveError::TooManyDevices { claim: path, count: least });
+impl SelectorEvaluator<'_> {
+    fn resolve_claim(
+        &mut self,
+        claim: &Arc<ResourceClaim>,
+    ) -> Result<UnallocatedClaim, ResolveError> {
+        let claim_name = claim.qualified_name();
+        let device_count = min_devices(claim);
+        if device_count > DEVICES_MAX {
+            return Err(ResolveError::TooManyDevices { claim: claim_name, count: device_count });
         }
         let mut requests = Vec::new();
         for request in &claim.spec.devices.requests {
             let exactly =
                 request.exactly.iter().map(|exact_request| (request.name.clone(), exact_request));
-            let first = request.first_available.iter().map(|exact_request| {
+            let subrequests = request.first_available.iter().map(|exact_request| {
                 (format!("{}/{}", request.name, exact_request.name), exact_request)
             });
             let constraints = claim.spec.devices.constraints.iter().zip(0..);
-            let alternatives = exactly.chain(first).map(|(name, exact_request)| {
-                let about = constraints
+            let alternatives = exactly.chain(subrequests).map(|(name, exact_request)| {
+                let applicable = constraints
                     .clone()
-                    .filter(|(constraint, _)| is_meant(&constraint.requests, &name));
-                let constraints = about.fold(0_u64, |all, (_, bit)| all | 1_u64.wrapping_shl(bit));
-                self.alternative(&path, name, exact_request)
-                    .map(|any| Alternative { constraints, ..any })
+                    .filter(|(constraint, _)| covers_request(&constraint.requests, &name));
+                let constraints =
+                    applicable.fold(0_u64, |mask, (_, bit)| mask | 1_u64.wrapping_shl(bit));
+                self.resolve_request(&claim_name, name, exact_request)
+                    .map(|alternative| Alternative { constraints, ..alternative })
             });
             requests.push(alternatives.collect::<Result<Vec<_>, _>>()?);
         }
-        Ok(Open { claim: Arc::clone(claim), requests })
+        Ok(UnallocatedClaim { claim: Arc::clone(claim), requests })
     }
 
     /// Finds a request's candidate devices. A selector error for a device takes effect only if the
     /// search tries that device.
-    pub(super) fn alternative(
+    pub(super) fn resolve_request(
         &mut self,
         claim: &str,
         name: String,
-        exact_request: &ExactRequest,
+        exact_request: &ExactDeviceRequest,
     ) -> Result<Alternative, ResolveError> {
         let class = self.inventory.classes.get(&exact_request.device_class_name);
         let class = class.ok_or_else(|| ResolveError::ClassNotFound {
@@ -229,21 +233,21 @@ impl Chooser<'_> {
             .chain(&exact_request.selectors)
             .map(|expression| expression.text.clone())
             .collect();
-        let (offers, errors) = match self.inventory.chosen(&expressions) {
-            Some(offers) => (offers, SelectorErrors::new()),
+        let (candidates, errors) = match self.inventory.cached_selection(&expressions) {
+            Some(candidates) => (candidates, SelectorErrors::new()),
             None => {
-                let (offers, errors) = self.choose(claim, class, exact_request)?;
+                let (candidates, errors) = self.select_devices(claim, class, exact_request)?;
                 if errors.is_empty() {
-                    self.inventory.remember(expressions, Arc::clone(&offers));
+                    self.inventory.cache_selection(expressions, Arc::clone(&candidates));
                 }
-                (offers, errors)
+                (candidates, errors)
             }
         };
         let class_config = class.spec.config.clone();
         Ok(Alternative {
             name,
             request: exact_request.clone(),
-            offers,
+            candidates,
             selector_errors: Arc::new(errors),
             class_config,
             constraints: 0,
@@ -252,46 +256,46 @@ impl Chooser<'_> {
 
     /// Evaluates the class's and the request's selectors on each device. Returns the candidates and
     /// the evaluation errors.
-    fn choose(
+    fn select_devices(
         &mut self,
         claim: &str,
         class: &DeviceClass,
-        request: &ExactRequest,
-    ) -> Result<(Arc<Choice>, SelectorErrors), ResolveError> {
-        let of_class = class
+        request: &ExactDeviceRequest,
+    ) -> Result<(Arc<DeviceSet>, SelectorErrors), ResolveError> {
+        let class_selectors = class
             .spec
             .selectors
             .iter()
             .enumerate()
-            .map(|one| ("class", class.metadata.name.as_str(), one));
-        let selectors =
-            of_class.chain(request.selectors.iter().enumerate().map(|one| ("claim", claim, one)));
-        let mut chosen = Vec::new();
+            .map(|selector| ("class", class.metadata.name.as_str(), selector));
+        let selectors = class_selectors
+            .chain(request.selectors.iter().enumerate().map(|selector| ("claim", claim, selector)));
+        let mut matching = Vec::new();
         let mut errors = SelectorErrors::new();
-        for offer in self.offers {
-            let device = offer.device().selectable(&offer.id.driver);
-            let mut is_chosen = true;
-            for (kind, author, (number, expression)) in selectors.clone() {
-                self.spent += COST_LEAST;
-                let answer = expression.selector.matches(&device, &mut self.spent);
-                if self.spent > COST_MAX {
+        for published in self.devices {
+            let device = published.device().selectable(&published.id.driver);
+            let mut is_match = true;
+            for (kind, source, (index, expression)) in selectors.clone() {
+                self.cost += BASE_COST;
+                let result = expression.selector.matches(&device, &mut self.cost);
+                if self.cost > COST_MAX {
                     return Err(ResolveError::CostLimitExceeded);
                 }
-                is_chosen = answer.unwrap_or_else(|error| {
+                is_match = result.unwrap_or_else(|error| {
                     errors.insert(
-                        offer.id.clone(),
-                        format!("{kind} {author}: selector #{number}: {error}"),
+                        published.id.clone(),
+                        format!("{kind} {source}: selector #{index}: {error}"),
                     );
                     true
                 });
-                if !is_chosen || errors.contains_key(&offer.id) {
+                if !is_match || errors.contains_key(&published.id) {
                     break;
                 }
             }
-            if is_chosen {
-                chosen.push(offer.clone());
+            if is_match {
+                matching.push(published.clone());
             }
         }
-        Ok((Arc::new(Choice::new(chosen)), errors))
+        Ok((Arc::new(DeviceSet::new(matching)), errors))
     }
 }

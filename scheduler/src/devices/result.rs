@@ -5,60 +5,60 @@ use std::{borrow::Cow, sync::Arc};
 use serde_json::{Value, json};
 
 use super::{
-    AllocatedClaim, Alternative, DeviceRequests, Open,
+    AllocatedClaim, Alternative, DeviceRequests, UnallocatedClaim,
     extended::{self, Mapping},
-    inventory::only,
-    search::{Failure, Pick, is_meant, search},
+    inventory::single_node_selector,
+    search::{AllocationFailure, Pick, covers_request, search},
 };
 use crate::model::{
     Node,
-    devices::{Allocated, DeviceId, ResourceClaim, selects},
+    devices::{AllocatedDevice, DeviceId, ResourceClaim, selector_matches},
 };
 
 /// Maximum number of `firstAvailable` subrequests.
 const ALTERNATIVES_MAX: i64 = 8;
 
 /// Rejection reason for a node that cannot access a claim's allocated devices.
-pub const OUT_OF_REACH: &str = "resourceclaim not available on the node";
+pub const NOT_AVAILABLE_ON_NODE: &str = "resourceclaim not available on the node";
 
 /// The ResourceClaim changes to write before a pod is bound.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
     pub allocate: Vec<ClaimAllocation>,
     /// The claim to create for the pod's extended resources.
-    pub make: Option<Box<Made>>,
+    pub create: Option<Box<GeneratedClaim>>,
     /// Already allocated claims whose `reservedFor` the pod is added to.
-    pub share: Vec<Arc<ResourceClaim>>,
+    pub reserve: Vec<Arc<ResourceClaim>>,
     /// Claims whose devices have binding conditions to wait for.
-    pub prepare: Vec<Arc<ResourceClaim>>,
+    pub with_binding_conditions: Vec<Arc<ResourceClaim>>,
     /// Node score: higher if the claims get more preferred alternatives.
-    pub rank: i64,
+    pub score: i64,
 }
 
 /// The planned allocation of an existing claim.
 #[derive(Clone, Debug)]
 pub struct ClaimAllocation {
     pub claim: Arc<ResourceClaim>,
-    pub devices: Vec<Allocated>,
+    pub devices: Vec<AllocatedDevice>,
     /// The claim's `status.allocation`.
     pub allocation: Value,
 }
 
 /// A generated extended resource claim and its allocation.
 #[derive(Clone, Debug)]
-pub struct Made {
+pub struct GeneratedClaim {
     /// The claim's `spec.devices.requests`.
     pub requests: Vec<Value>,
     /// Maps each container's extended resources to these requests.
     pub mappings: Vec<Mapping>,
-    pub devices: Vec<Allocated>,
+    pub devices: Vec<AllocatedDevice>,
     /// The claim's `status.allocation`.
     pub allocation: Value,
 }
 
-impl Made {
+impl GeneratedClaim {
     /// Whether any device has binding conditions that must be met before the pod is bound.
-    pub fn waits(&self) -> bool {
+    pub fn has_binding_conditions(&self) -> bool {
         have_conditions(&self.devices)
     }
 }
@@ -66,35 +66,38 @@ impl Made {
 impl Plan {
     /// Whether there is nothing to write.
     pub fn is_empty(&self) -> bool {
-        self.allocate.is_empty() && self.make.is_none() && self.share.is_empty()
+        self.allocate.is_empty() && self.create.is_none() && self.reserve.is_empty()
     }
 
     /// Whether any device has binding conditions that must be met before the pod is bound.
-    pub fn waits(&self) -> bool {
-        !self.prepare.is_empty() || self.make.as_ref().is_some_and(|made| made.waits())
+    pub fn has_binding_conditions(&self) -> bool {
+        !self.with_binding_conditions.is_empty()
+            || self.create.as_ref().is_some_and(|generated| generated.has_binding_conditions())
     }
 }
 
-fn have_conditions(devices: &[Allocated]) -> bool {
+fn have_conditions(devices: &[AllocatedDevice]) -> bool {
     devices.iter().any(|device| !device.binding_conditions.is_empty())
 }
 
 /// Whether a claim's allocated devices are accessible from a node.
-pub fn is_within_reach(claim: &ResourceClaim, node: &Node) -> bool {
+pub fn is_accessible(claim: &ResourceClaim, node: &Node) -> bool {
     let selector =
         claim.status.allocation.as_ref().and_then(|allocation| allocation.node_selector.as_ref());
-    selector.is_none_or(|selector| selects(selector, &node.metadata.name, &node.metadata.labels))
+    selector.is_none_or(|selector| {
+        selector_matches(selector, &node.metadata.name, &node.metadata.labels)
+    })
 }
 
 /// Plans the allocations for a pod on a node, or returns why it cannot run there.
-pub fn plan(wanted: &DeviceRequests, node: &Node) -> Result<Plan, Failure> {
+pub fn plan(requests: &DeviceRequests, node: &Node) -> Result<Plan, AllocationFailure> {
     let name = &node.metadata.name;
     let mut plan = Plan::default();
-    let mut is_out_of_reach = false;
-    for AllocatedClaim { claim, needs_reservation } in &wanted.allocated {
-        is_out_of_reach |= !is_within_reach(claim, node);
+    let mut is_inaccessible = false;
+    for AllocatedClaim { claim, needs_reservation } in &requests.allocated {
+        is_inaccessible |= !is_accessible(claim, node);
         if *needs_reservation {
-            plan.share.push(Arc::clone(claim));
+            plan.reserve.push(Arc::clone(claim));
         }
         if claim
             .status
@@ -102,29 +105,31 @@ pub fn plan(wanted: &DeviceRequests, node: &Node) -> Result<Plan, Failure> {
             .as_ref()
             .is_some_and(|allocation| have_conditions(&allocation.devices.results))
         {
-            plan.prepare.push(Arc::clone(claim));
+            plan.with_binding_conditions.push(Arc::clone(claim));
         }
     }
-    let (made, mappings) = extended::on(&wanted.extended, node).unzip();
-    let open = match made {
-        None => Cow::Borrowed(&wanted.open),
-        Some(made) => Cow::Owned(wanted.open.iter().cloned().chain([made]).collect()),
+    let (generated, mappings) = extended::claim_for_node(&requests.extended, node).unzip();
+    let unallocated = match generated {
+        None => Cow::Borrowed(&requests.unallocated),
+        Some(generated) => {
+            Cow::Owned(requests.unallocated.iter().cloned().chain([generated]).collect())
+        }
     };
-    let picks = search(&open, &wanted.left, node)?;
+    let picks = search(&unallocated, &requests.availability, node)?;
     // Checked after the search: deallocating the claim helps only on nodes where the other claims
     // can be allocated.
-    if is_out_of_reach {
-        return Err(Failure::Here(OUT_OF_REACH.to_owned()));
+    if is_inaccessible {
+        return Err(AllocationFailure::Unschedulable(NOT_AVAILABLE_ON_NODE.to_owned()));
     }
-    for (number, open) in open.iter().enumerate() {
-        let own: Vec<Pick<'_>> =
-            picks.iter().filter(|pick| pick.claim == number).cloned().collect();
-        let devices: Vec<Allocated> = own.iter().map(allocated).collect();
-        plan.rank += rank(open, &own);
-        let allocation = allocation(&open.claim, &own, name);
-        if let Some(mappings) = mappings.as_ref().filter(|_| number == wanted.open.len()) {
-            plan.make = Some(Box::new(Made {
-                requests: requests(open),
+    for (index, unallocated) in unallocated.iter().enumerate() {
+        let claim_picks: Vec<Pick<'_>> =
+            picks.iter().filter(|pick| pick.claim_index == index).cloned().collect();
+        let devices: Vec<AllocatedDevice> = claim_picks.iter().map(allocated_device).collect();
+        plan.score += score(unallocated, &claim_picks);
+        let allocation = allocation_result(&unallocated.claim, &claim_picks, name);
+        if let Some(mappings) = mappings.as_ref().filter(|_| index == requests.unallocated.len()) {
+            plan.create = Some(Box::new(GeneratedClaim {
+                requests: generated_requests(unallocated),
                 mappings: mappings.clone(),
                 devices,
                 allocation,
@@ -132,31 +137,35 @@ pub fn plan(wanted: &DeviceRequests, node: &Node) -> Result<Plan, Failure> {
             continue;
         }
         if have_conditions(&devices) {
-            plan.prepare.push(Arc::clone(&open.claim));
+            plan.with_binding_conditions.push(Arc::clone(&unallocated.claim));
         }
-        plan.allocate.push(ClaimAllocation { claim: Arc::clone(&open.claim), devices, allocation });
+        plan.allocate.push(ClaimAllocation {
+            claim: Arc::clone(&unallocated.claim),
+            devices,
+            allocation,
+        });
     }
     Ok(plan)
 }
 
 /// Scores a claim by the position of its chosen subrequests in `firstAvailable`: earlier
 /// subrequests score higher. `exactly` requests do not count.
-fn rank(open: &Open, picks: &[Pick<'_>]) -> i64 {
-    let is_got = |alternative: &Alternative| {
+fn score(unallocated: &UnallocatedClaim, picks: &[Pick<'_>]) -> i64 {
+    let is_picked = |alternative: &Alternative| {
         picks.iter().any(|pick| pick.alternative.name == alternative.name)
     };
-    let ranked = open
+    let ranked = unallocated
         .requests
         .iter()
         .flat_map(|alternatives| (1..=ALTERNATIVES_MAX).rev().zip(alternatives));
     ranked
-        .filter(|(_, alternative)| alternative.name.contains('/') && is_got(alternative))
+        .filter(|(_, alternative)| alternative.name.contains('/') && is_picked(alternative))
         .map(|(rank, _)| rank)
         .sum()
 }
 
 /// Builds `spec.devices.requests` for a generated claim.
-fn requests(open: &Open) -> Vec<Value> {
+fn generated_requests(unallocated: &UnallocatedClaim) -> Vec<Value> {
     let request = |alternative: &Alternative| {
         let exact_request = &alternative.request;
         let exactly = json!({
@@ -166,24 +175,24 @@ fn requests(open: &Open) -> Vec<Value> {
         });
         json!({ "name": alternative.name, "exactly": exactly })
     };
-    open.requests.iter().flatten().map(request).collect()
+    unallocated.requests.iter().flatten().map(request).collect()
 }
 
-fn allocated(pick: &Pick<'_>) -> Allocated {
+fn allocated_device(pick: &Pick<'_>) -> AllocatedDevice {
     let consumed =
         pick.share.iter().flatten().map(|(name, amount)| (name.clone(), amount.to_binary()));
-    Allocated {
-        id: pick.offer.id.clone(),
+    AllocatedDevice {
+        id: pick.published.id.clone(),
         admin_access: pick.alternative.request.admin_access,
         share_id: pick.share.as_ref().map(|_| String::new()),
         consumed_capacity: consumed.collect(),
-        binding_conditions: pick.offer.device().binding_conditions.clone(),
+        binding_conditions: pick.published.device().binding_conditions.clone(),
     }
 }
 
-fn allocation(claim: &ResourceClaim, picks: &[Pick<'_>], node: &str) -> Value {
+fn allocation_result(claim: &ResourceClaim, picks: &[Pick<'_>], node: &str) -> Value {
     let result = |pick: &Pick<'_>| {
-        let DeviceId { driver, pool, device } = &pick.offer.id;
+        let DeviceId { driver, pool, device } = &pick.published.id;
         let mut result = json!({
             "request": pick.alternative.name,
             "driver": driver,
@@ -191,27 +200,27 @@ fn allocation(claim: &ResourceClaim, picks: &[Pick<'_>], node: &str) -> Value {
             "device": device,
         });
         let exact_request = &pick.alternative.request;
-        if let Some(shared) = exact_request.admin_access {
-            result["adminAccess"] = json!(shared);
+        if let Some(admin_access) = exact_request.admin_access {
+            result["adminAccess"] = json!(admin_access);
         }
         // The device taint eviction controller reads the tolerations from the result.
         if !exact_request.tolerations.is_empty() {
             result["tolerations"] = json!(exact_request.tolerations);
         }
-        let device = pick.offer.device();
+        let device = pick.published.device();
         if !device.binding_conditions.is_empty() {
             result["bindingConditions"] = json!(device.binding_conditions);
             result["bindingFailureConditions"] = json!(device.binding_failure_conditions);
         }
         if pick.share.is_some() {
             result["shareID"] = json!("");
-            result["consumedCapacity"] = json!(allocated(pick).consumed_capacity);
+            result["consumedCapacity"] = json!(allocated_device(pick).consumed_capacity);
         }
         result
     };
     let mut allocation =
         json!({ "devices": { "results": picks.iter().map(result).collect::<Vec<_>>() } });
-    let config = config(claim, picks);
+    let config = driver_config(claim, picks);
     if !config.is_empty() {
         allocation["devices"]["config"] = json!(config);
     }
@@ -223,17 +232,17 @@ fn allocation(claim: &ResourceClaim, picks: &[Pick<'_>], node: &str) -> Value {
 
 /// Builds the driver configuration: the DeviceClasses' entries, then the claim's entries that apply
 /// to allocated requests.
-fn config(claim: &ResourceClaim, picks: &[Pick<'_>]) -> Vec<Value> {
-    let mut known: Vec<&str> = Vec::new();
+fn driver_config(claim: &ResourceClaim, picks: &[Pick<'_>]) -> Vec<Value> {
+    let mut request_names: Vec<&str> = Vec::new();
     // Emit each class's configuration once for all its requests, because the number of entries is
     // limited.
     let mut classes: Vec<(&Alternative, Vec<&str>)> = Vec::new();
     for alternative in picks.iter().map(|pick| pick.alternative) {
         let name = alternative.name.as_str();
-        if known.contains(&name) {
+        if request_names.contains(&name) {
             continue;
         }
-        known.push(name);
+        request_names.push(name);
         let is_same = |class: &&mut (&Alternative, _)| {
             class.0.request.device_class_name == alternative.request.device_class_name
         };
@@ -242,25 +251,25 @@ fn config(claim: &ResourceClaim, picks: &[Pick<'_>]) -> Vec<Value> {
             None => classes.push((alternative, vec![name])),
         }
     }
-    let of_class = |(class, names): &(&Alternative, Vec<&str>)| {
+    let class_entries = |(class, names): &(&Alternative, Vec<&str>)| {
         class
             .class_config
             .iter()
-            .map(|entry| with(entry, "FromClass", json!(names)))
+            .map(|entry| config_entry(entry, "FromClass", json!(names)))
             .collect::<Vec<_>>()
     };
-    let mut config: Vec<Value> = classes.iter().flat_map(of_class).collect();
+    let mut config: Vec<Value> = classes.iter().flat_map(class_entries).collect();
     for entry in &claim.spec.devices.config {
         let requests: Vec<String> =
             serde_json::from_value(entry["requests"].clone()).unwrap_or_default();
-        if known.iter().any(|name| is_meant(&requests, name)) {
-            config.push(with(entry, "FromClaim", json!(requests)));
+        if request_names.iter().any(|name| covers_request(&requests, name)) {
+            config.push(config_entry(entry, "FromClaim", json!(requests)));
         }
     }
     config
 }
 
-fn with(entry: &Value, source: &str, requests: Value) -> Value {
+fn config_entry(entry: &Value, source: &str, requests: Value) -> Value {
     let mut entry = entry.clone();
     entry["source"] = json!(source);
     match requests.as_array().is_some_and(Vec::is_empty) {
@@ -272,11 +281,11 @@ fn with(entry: &Value, source: &str, requests: Value) -> Value {
 
 /// Selects the nodes that can access all the devices, by merging their requirements into one term.
 fn node_selector(picks: &[Pick<'_>], node: &str) -> Option<Value> {
-    if picks.iter().any(|pick| pick.offer.device().binds_to_node == Some(true)) {
-        return Some(only(node));
+    if picks.iter().any(|pick| pick.published.device().binds_to_node == Some(true)) {
+        return Some(single_node_selector(node));
     }
     let selectors: Vec<Value> =
-        picks.iter().filter_map(|pick| pick.offer.node_selector()).collect();
+        picks.iter().filter_map(|pick| pick.published.node_selector()).collect();
     let mut term = json!({});
     for selector in &selectors {
         // A slice's selector has one term.
@@ -284,10 +293,13 @@ fn node_selector(picks: &[Pick<'_>], node: &str) -> Option<Value> {
             for requirement in
                 selector["nodeSelectorTerms"][0][list].as_array().into_iter().flatten()
             {
-                if !term[list].as_array().is_some_and(|known| known.contains(requirement)) {
-                    let mut known = term[list].as_array().cloned().unwrap_or_default();
-                    known.push(requirement.clone());
-                    term[list] = json!(known);
+                if !term[list]
+                    .as_array()
+                    .is_some_and(|requirements| requirements.contains(requirement))
+                {
+                    let mut requirements = term[list].as_array().cloned().unwrap_or_default();
+                    requirements.push(requirement.clone());
+                    term[list] = json!(requirements);
                 }
             }
         }
@@ -306,36 +318,37 @@ mod tests {
 
     #[test]
     fn unreachable_claim_is_deallocated_only_if_other_claims_can_be_allocated() {
-        let mut all = cluster(["a", "b"].map(|name| node(name, json!({}), json!({}))));
+        let mut cluster = cluster(["a", "b"].map(|name| node(name, json!({}), json!({}))));
         let class = serde_json::from_value(json!({"metadata": {"name": "any"}})).unwrap();
-        all.devices.classes.insert("any".to_owned(), Arc::new(class));
+        cluster.devices.classes.insert("any".to_owned(), Arc::new(class));
         let request = json!({
             "name": "r",
             "exactly": {"deviceClassName": "any", "allocationMode": "ExactCount", "count": 1},
         });
-        for (name, status) in
-            [("elsewhere", json!({"allocation": {"nodeSelector": only("c")}})), ("open", json!({}))]
-        {
+        for (name, status) in [
+            ("elsewhere", json!({"allocation": {"nodeSelector": single_node_selector("c")}})),
+            ("open", json!({})),
+        ] {
             let meta = json!({"name": name, "namespace": "n"});
             let spec = json!({"devices": {"requests": [request]}});
             let claim =
                 serde_json::from_value(json!({"metadata": meta, "spec": spec, "status": status}))
                     .unwrap();
-            all.devices.set_claim(("n".to_owned(), name.to_owned()), Some(Arc::new(claim)));
+            cluster.devices.set_claim(("n".to_owned(), name.to_owned()), Some(Arc::new(claim)));
         }
-        let check = |claims: &[&str], wanted: &str| {
+        let check = |claims: &[&str], expected: &str| {
             let claims: Vec<_> = claims
                 .iter()
                 .map(|name| json!({"name": name, "resourceClaimName": name}))
                 .collect();
-            let asking = pod("p", json!({}), json!({"resourceClaims": claims}));
-            let Decision::Refused(refused) =
-                Scheduler::default().decide(&asking, &all, &mut |_, _| {})
+            let requesting_pod = pod("p", json!({}), json!({"resourceClaims": claims}));
+            let Decision::Unschedulable(failure) =
+                Scheduler::default().decide(&requesting_pod, &cluster, &mut |_, _| {})
             else {
                 panic!("it fits")
             };
-            assert!(refused.message.starts_with(wanted), "{}", refused.message);
-            refused.release
+            assert!(failure.message.starts_with(expected), "{}", failure.message);
+            failure.claim_to_deallocate
         };
         let released = check(
             &["elsewhere"],

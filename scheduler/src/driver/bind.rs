@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// How long a pod waits for its volumes.
-const VOLUMES_DEADLINE: Duration = Duration::from_secs(600);
+const VOLUME_BINDING_TIMEOUT: Duration = Duration::from_secs(600);
 /// The delays between two polls of a claim.
 pub const POLL_BACKOFF: Exponential =
     Exponential::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -51,13 +51,13 @@ pub enum BindError {
     #[error(
         "pv {volume:?} node affinity doesn't match node {node:?}: no matching NodeSelectorTerms"
     )]
-    OutOfReach { volume: String, node: String },
+    NodeAffinityConflict { volume: String, node: String },
     /// The ResourceClaim was allocated or deallocated concurrently.
     #[error("ResourceClaim {0} has changed")]
-    Devices(String),
+    ClaimChanged(String),
     /// A device's binding conditions failed or timed out.
     #[error(transparent)]
-    Preparation(BindingConditionError),
+    BindingConditions(BindingConditionError),
     /// The binding was cancelled while waiting, for example by preemption.
     #[error("context canceled")]
     Cancelled,
@@ -66,10 +66,10 @@ pub enum BindError {
     Gang(GangError),
     /// The node was deleted during the binding.
     #[error("failed to get node {0:?}: node {0:?} not found")]
-    NodeGone(String),
+    NodeNotFound(String),
     /// Waiting for the PVCs to be bound timed out.
     #[error("timed out waiting for the condition")]
-    Volumes,
+    VolumesTimedOut,
 }
 
 /// Why no pod of a gang is bound.
@@ -84,7 +84,7 @@ pub enum GangError {
 impl BindError {
     /// Whether the error is an API Conflict or NotFound, as returned for a pod that is already
     /// bound or deleted.
-    pub fn is_settled(&self) -> bool {
+    pub fn is_conflict_or_not_found(&self) -> bool {
         matches!(self, Self::Api(error) if error.is_conflict() || error.is_not_found())
     }
 }
@@ -104,7 +104,7 @@ pub async fn request_volumes(client: &Client, node: &str, plan: &Plan) -> Result
 }
 
 /// Waits until all PVCs of a plan are bound to PVs that the node can access.
-pub async fn volumes(client: &Client, node: &str, plan: &Plan) -> Result<(), BindError> {
+pub async fn wait_for_volumes(client: &Client, node: &str, plan: &Plan) -> Result<(), BindError> {
     let claims: Vec<&Claim> = plan
         .bind
         .iter()
@@ -113,12 +113,14 @@ pub async fn volumes(client: &Client, node: &str, plan: &Plan) -> Result<(), Bin
         .collect();
     let wait = async {
         for claim in claims {
-            let volume = bound(client, claim, node, plan).await?;
-            check_reach(client, &volume, node).await?;
+            let volume = wait_until_bound(client, claim, node, plan).await?;
+            check_node_affinity(client, &volume, node).await?;
         }
         Ok(())
     };
-    tokio::time::timeout(VOLUMES_DEADLINE, wait).await.unwrap_or(Err(BindError::Volumes))
+    tokio::time::timeout(VOLUME_BINDING_TIMEOUT, wait)
+        .await
+        .unwrap_or(Err(BindError::VolumesTimedOut))
 }
 
 /// Sets a PV's `claimRef`. The PV controller completes the binding.
@@ -145,20 +147,20 @@ async fn set_claim_ref(client: &Client, claim: &Claim, volume: &Volume) -> Resul
 
 /// Checks the PV's node affinity. A pod bound to a node that cannot access its volume would never
 /// start.
-async fn check_reach(client: &Client, volume: &str, node: &str) -> Result<(), BindError> {
+async fn check_node_affinity(client: &Client, volume: &str, node: &str) -> Result<(), BindError> {
     let volume: Volume = client.get(VOLUMES, "", volume).await?;
     if volume.node_affinity.is_none() {
         return Ok(());
     }
-    let there: Node = client.get(NODES, "", node).await?;
-    if volume.is_reached_from(node, &there.metadata.labels) {
+    let node_object: Node = client.get(NODES, "", node).await?;
+    if volume.is_accessible_from(node, &node_object.metadata.labels) {
         return Ok(());
     }
-    Err(BindError::OutOfReach { volume: volume.metadata.name, node: node.to_owned() })
+    Err(BindError::NodeAffinityConflict { volume: volume.metadata.name, node: node.to_owned() })
 }
 
 /// Waits until a PVC is bound and returns the PV's name.
-async fn bound(
+async fn wait_until_bound(
     client: &Client,
     claim: &Claim,
     node: &str,
@@ -169,13 +171,13 @@ async fn bound(
     let provisioned = plan.provision.iter().any(|other| other.metadata.uid == claim.metadata.uid);
     let mut backoff = POLL_BACKOFF.start();
     loop {
-        let now: Claim = client.get(CLAIMS, namespace, name).await?;
-        if now.is_bound() {
-            return Ok(now.volume_name);
+        let current: Claim = client.get(CLAIMS, namespace, name).await?;
+        if current.is_bound() {
+            return Ok(current.volume_name);
         }
         // The provisioner removes the `selected-node` annotation if it cannot provision for that
         // node.
-        if provisioned && now.selected_node() != Some(node) {
+        if provisioned && current.selected_node() != Some(node) {
             return Err(BindError::Provisioning(name.clone()));
         }
         tokio::time::sleep(backoff.next_delay().mul_f64(rand::random_range(0.5..1.0))).await;
@@ -183,7 +185,7 @@ async fn bound(
 }
 
 /// Binds a pod to a node.
-pub async fn pod(client: &Client, pod: &Arc<Pod>, node: &str) -> Result<(), BindError> {
+pub async fn bind_pod(client: &Client, pod: &Arc<Pod>, node: &str) -> Result<(), BindError> {
     let meta = &pod.metadata;
     let binding = json!({
         "apiVersion": "v1",

@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 /// The cancellation state of one binding. Invariant: a cancelled binding is never sent.
 #[derive(Default)]
 pub struct BindCancellation {
-    called: CancellationToken,
+    token: CancellationToken,
     /// Whether the binding is committed, so that it cannot be cancelled.
     is_committed: Mutex<bool>,
 }
@@ -15,23 +15,23 @@ pub struct BindCancellation {
 impl BindCancellation {
     /// Cancels the binding. Returns false if it is already committed.
     pub fn cancel(&self) -> bool {
-        let is_late = self.is_committed.lock();
-        if !*is_late {
-            self.called.cancel();
+        let is_committed = self.is_committed.lock();
+        if !*is_committed {
+            self.token.cancel();
         }
-        !*is_late
+        !*is_committed
     }
 
     /// Commits the binding. Returns false if it is already cancelled.
     pub fn commit(&self) -> bool {
-        let mut is_late = self.is_committed.lock();
-        *is_late = !self.called.is_cancelled();
-        *is_late
+        let mut is_committed = self.is_committed.lock();
+        *is_committed = !self.token.is_cancelled();
+        *is_committed
     }
 
     /// Waits until the binding is cancelled.
     pub async fn cancelled(&self) {
-        self.called.cancelled().await;
+        self.token.cancelled().await;
     }
 }
 

@@ -18,7 +18,7 @@ use super::bind::{BindError, POLL_BACKOFF};
 use crate::{
     devices::{
         binding_conditions::{BindingConditionError, ClaimConditions},
-        result::{ClaimAllocation, Made, Plan},
+        result::{ClaimAllocation, GeneratedClaim, Plan},
     },
     model::{
         EXTENDED_RESOURCE_CLAIM, Meta, Pod,
@@ -29,7 +29,7 @@ use crate::{
 /// Protects an allocated claim from deletion.
 const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 /// Timeout for a claim's binding conditions.
-const READY_DEADLINE: Duration = Duration::from_secs(600);
+const BINDING_CONDITIONS_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The fields of a ResourceClaim that a write of its status depends on.
 #[derive(Default, Deserialize)]
@@ -53,27 +53,27 @@ struct StoredClaimStatus {
 pub struct ClaimLocks([Mutex<()>; 32]);
 
 impl ClaimLocks {
-    async fn of(&self, claim: &ResourceClaim) -> MutexGuard<'_, ()> {
-        let number: usize = claim.metadata.uid.bytes().map(usize::from).sum();
-        self.0[number % self.0.len()].lock().await
+    async fn lock(&self, claim: &ResourceClaim) -> MutexGuard<'_, ()> {
+        let hash: usize = claim.metadata.uid.bytes().map(usize::from).sum();
+        self.0[hash % self.0.len()].lock().await
     }
 }
 
 /// The metadata of claims, as returned by the write of their allocation.
-pub type Given = parking_lot::Mutex<Vec<Meta>>;
+pub type WrittenClaims = parking_lot::Mutex<Vec<Meta>>;
 
 /// Allocates and reserves a pod's claims. Returns the claims with binding conditions to wait for.
 pub async fn allocate(
     client: &Client,
     pod: &Pod,
     plan: &Plan,
-    turns: &ClaimLocks,
-    given: &Given,
+    locks: &ClaimLocks,
+    written_claims: &WrittenClaims,
 ) -> Result<Vec<Arc<ResourceClaim>>, BindError> {
-    let user =
+    let consumer =
         json!({ "resource": PODS.plural, "name": pod.metadata.name, "uid": pod.metadata.uid });
     for ClaimAllocation { claim, allocation, .. } in &plan.allocate {
-        let _turn = turns.of(claim).await;
+        let _guard = locks.lock(claim).await;
         let meta = &claim.metadata;
         // The finalizer keeps the claim until it is deallocated.
         let finalizers = json!({ "metadata": { "uid": meta.uid, "finalizers": [FINALIZER] } });
@@ -81,30 +81,31 @@ pub async fn allocate(
             .patch(RESOURCE_CLAIMS, &meta.namespace, &meta.name, None, Patch::Strategic(finalizers))
             .await?;
         if stored.status.allocation.is_some() {
-            return Err(BindError::Devices(format!("{}/{}", meta.namespace, meta.name)));
+            return Err(BindError::ClaimChanged(format!("{}/{}", meta.namespace, meta.name)));
         }
-        let written = write_allocation(client, &stored, allocation, &user).await?;
-        given.lock().push(written.metadata);
+        let written = write_allocation(client, &stored, allocation, &consumer).await?;
+        written_claims.lock().push(written.metadata);
     }
-    for claim in &plan.share {
-        let _turn = turns.of(claim).await;
+    for claim in &plan.reserve {
+        let _guard = locks.lock(claim).await;
         let meta = &claim.metadata;
         let patch = Patch::Strategic(
-            json!({ "metadata": { "uid": meta.uid }, "status": { "reservedFor": [user] } }),
+            json!({ "metadata": { "uid": meta.uid }, "status": { "reservedFor": [consumer] } }),
         );
         let stored: StoredClaim = client
             .patch(RESOURCE_CLAIMS, &meta.namespace, &meta.name, Some("status"), patch)
             .await?;
         if stored.status.allocation.is_none() {
-            return Err(BindError::Devices(format!("{}/{}", meta.namespace, meta.name)));
+            return Err(BindError::ClaimChanged(format!("{}/{}", meta.namespace, meta.name)));
         }
     }
-    let mut prepare = plan.prepare.clone();
-    if let Some(made) = &plan.make {
-        let claim = make(client, pod, made, &user).await?;
-        prepare.extend(Some(Arc::new(claim)).filter(|_| made.waits()));
+    let mut with_conditions = plan.with_binding_conditions.clone();
+    if let Some(generated) = &plan.create {
+        let claim = create_extended_claim(client, pod, generated, &consumer).await?;
+        with_conditions
+            .extend(Some(Arc::new(claim)).filter(|_| generated.has_binding_conditions()));
     }
-    Ok(prepare)
+    Ok(with_conditions)
 }
 
 /// Writes a claim's `allocation` and `reservedFor`, and returns the updated claim.
@@ -112,10 +113,11 @@ async fn write_allocation(
     client: &Client,
     claim: &StoredClaim,
     allocation: &Value,
-    user: &Value,
+    consumer: &Value,
 ) -> Result<ResourceClaim, Error> {
     let meta = &claim.metadata;
-    let status = json!({ "allocation": complete(allocation.clone()), "reservedFor": [user] });
+    let status =
+        json!({ "allocation": stamp_allocation(allocation.clone()), "reservedFor": [consumer] });
     let patch = Patch::Merge(
         json!({ "metadata": { "resourceVersion": meta.resource_version }, "status": status }),
     );
@@ -123,11 +125,11 @@ async fn write_allocation(
 }
 
 /// Creates and allocates a pod's extended resource claim, and records it in the pod's status.
-async fn make(
+async fn create_extended_claim(
     client: &Client,
     pod: &Pod,
-    made: &Made,
-    user: &Value,
+    generated: &GeneratedClaim,
+    consumer: &Value,
 ) -> Result<ResourceClaim, Error> {
     let meta = &pod.metadata;
     let owner = json!({
@@ -146,12 +148,12 @@ async fn make(
             "finalizers": [FINALIZER],
             "ownerReferences": [owner],
         },
-        "spec": { "devices": { "requests": made.requests } },
+        "spec": { "devices": { "requests": generated.requests } },
     });
     let claim: StoredClaim = client.create(RESOURCE_CLAIMS, &meta.namespace, &body).await?;
-    let claim = write_allocation(client, &claim, &made.allocation, user).await?;
+    let claim = write_allocation(client, &claim, &generated.allocation, consumer).await?;
     let claim_status =
-        json!({ "resourceClaimName": claim.metadata.name, "requestMappings": made.mappings });
+        json!({ "resourceClaimName": claim.metadata.name, "requestMappings": generated.mappings });
     set_extended_claim_status(client, pod, &claim_status).await?;
     Ok(claim)
 }
@@ -170,30 +172,26 @@ async fn set_extended_claim_status(client: &Client, pod: &Pod, claim: &Value) ->
 
 /// Deletes the extended resource claims of an unbound pod, because the next attempt may pick other
 /// devices.
-pub async fn withdraw(client: &Client, pod: &Pod) -> Result<(), Error> {
+pub async fn delete_extended_claims(client: &Client, pod: &Pod) -> Result<(), Error> {
     let meta = &pod.metadata;
-    let now: Pod = client.get(PODS, &meta.namespace, &meta.name).await?;
-    if now.metadata.uid != meta.uid || !now.spec.node_name.is_empty() {
+    let current: Pod = client.get(PODS, &meta.namespace, &meta.name).await?;
+    if current.metadata.uid != meta.uid || !current.spec.node_name.is_empty() {
         // A deleted pod's claim is garbage collected, and a bound pod needs its claim.
         return Ok(());
     }
     let claims = client
         .list::<ResourceClaim>(RESOURCE_CLAIMS, &meta.namespace, &ListParams::default())
         .await?;
-    for claim in claims.items.iter().filter(|claim| claim.extended_for() == Some(&meta.uid)) {
+    for claim in
+        claims.items.iter().filter(|claim| claim.extended_resource_owner() == Some(&meta.uid))
+    {
         let name = &claim.metadata.name;
         let uid = &claim.metadata.uid;
-        let unprotected = json!({
+        let patch = json!({
             "metadata": { "uid": uid, "$deleteFromPrimitiveList/finalizers": [FINALIZER] },
         });
         client
-            .patch::<Value>(
-                RESOURCE_CLAIMS,
-                &meta.namespace,
-                name,
-                None,
-                Patch::Strategic(unprotected),
-            )
+            .patch::<Value>(RESOURCE_CLAIMS, &meta.namespace, name, None, Patch::Strategic(patch))
             .await?;
         client
             .delete(RESOURCE_CLAIMS, &meta.namespace, name, &DeleteOptions::with_uid(uid))
@@ -203,7 +201,7 @@ pub async fn withdraw(client: &Client, pod: &Pod) -> Result<(), Error> {
 }
 
 /// Adds the non-deterministic fields: the allocation timestamp and a unique ID for each share.
-fn complete(mut allocation: Value) -> Value {
+fn stamp_allocation(mut allocation: Value) -> Value {
     allocation["allocationTimestamp"] = json!(kontiki_api::object::meta::time(Timestamp::now()));
     let results = allocation["devices"]["results"].as_array_mut().into_iter().flatten();
     for result in results.filter(|result| result["shareID"].is_string()) {
@@ -214,30 +212,34 @@ fn complete(mut allocation: Value) -> Value {
 
 /// Waits for the claims' binding conditions. On failure or timeout, releases all the pod's claims,
 /// so that the next attempt can pick other devices on any node.
-pub async fn ready(
+pub async fn wait_for_binding_conditions(
     client: &Client,
     pod: &Pod,
     claims: &[Arc<ResourceClaim>],
 ) -> Result<(), BindError> {
     for claim in claims {
-        let waited = tokio::time::timeout(READY_DEADLINE, until_ready(client, claim)).await;
-        let why = match waited {
+        let result = tokio::time::timeout(
+            BINDING_CONDITIONS_TIMEOUT,
+            poll_binding_conditions(client, claim),
+        )
+        .await;
+        let failure = match result {
             Ok(Ok(())) => continue,
-            Ok(Err(BindError::Preparation(why))) => why,
+            Ok(Err(BindError::BindingConditions(failure))) => failure,
             Ok(Err(error)) => return Err(error),
             Err(_) => BindingConditionError::TimedOut { claim: claim.metadata.name.clone() },
         };
         for name in pod.device_claims.iter().flatten() {
             release(client, pod, name).await?;
         }
-        return Err(BindError::Preparation(why));
+        return Err(BindError::BindingConditions(failure));
     }
     Ok(())
 }
 
 /// Releases a pod's claims on a best-effort basis. A leftover allocation is released later if it
 /// blocks scheduling.
-pub async fn give_back(client: &Client, pod: &Pod) {
+pub async fn release_all(client: &Client, pod: &Pod) {
     for name in pod.device_claims.iter().flatten() {
         if let Err(error) = release(client, pod, name).await {
             tracing::debug!(
@@ -271,12 +273,12 @@ pub async fn release(client: &Client, pod: &Pod, claim: &str) -> Result<(), Erro
         .map(drop)
 }
 
-async fn until_ready(client: &Client, claim: &ResourceClaim) -> Result<(), BindError> {
+async fn poll_binding_conditions(client: &Client, claim: &ResourceClaim) -> Result<(), BindError> {
     let mut backoff = POLL_BACKOFF.start();
     loop {
         let conditions: ClaimConditions =
             client.get(RESOURCE_CLAIMS, &claim.metadata.namespace, &claim.metadata.name).await?;
-        if conditions.are_met().map_err(BindError::Preparation)? {
+        if conditions.are_met().map_err(BindError::BindingConditions)? {
             return Ok(());
         }
         tokio::time::sleep(backoff.next_delay().mul_f64(rand::random_range(0.5..1.0))).await;

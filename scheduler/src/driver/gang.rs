@@ -19,8 +19,8 @@ use tokio::{sync::Semaphore, task::JoinError};
 
 use super::{
     BATCH_TIME, BindResult, Driver, REPORTS_MAX,
-    attempt::{Attempt, withdraw},
     bind::BindError,
+    binding_cycle::{BindingCycle, delete_extended_claims},
     claims, report,
 };
 use crate::{
@@ -33,7 +33,7 @@ use crate::{
 
 /// The pause after planning gangs is this multiple of its duration, which leaves the rest of the
 /// time to other pods.
-const PAUSE_FACTOR: u32 = 9;
+const DELAY_FACTOR: u32 = 9;
 /// Mean backoff after a failed action.
 const BACKOFF: Duration = Duration::from_secs(2);
 
@@ -41,21 +41,21 @@ const BACKOFF: Duration = Duration::from_secs(2);
 pub struct GangTask {
     client: Client,
     recorder: SeriesRecorder,
-    reports: Arc<Semaphore>,
+    report_permits: Arc<Semaphore>,
     key: GroupKey,
     /// Includes the task's own writes.
     group: Option<Arc<PodGroup>>,
     /// Each with its node.
     bindings: Vec<(BindResult, String)>,
-    backs_off: bool,
+    needs_backoff: bool,
 }
 
 impl Driver {
     /// Plans gangs for one batch time. A new leader plans all, so that no other pod takes the
     /// capacity of an interrupted binding.
     pub(super) fn plan_gangs(&mut self, is_new_leader: bool) {
-        let began = Instant::now();
-        while let Some(key) = self.gangs.pop(&mut self.cluster, &self.queue, began) {
+        let started_at = Instant::now();
+        while let Some(key) = self.gangs.pop(&mut self.cluster, &self.queue, started_at) {
             let now = Instant::now();
             if let Some(action) =
                 self.gangs.step(&key, &mut self.cluster, &mut self.queue, &self.schedulers, now)
@@ -65,44 +65,48 @@ impl Driver {
             self.gang_time += now.elapsed();
             if self.gang_time > BATCH_TIME && !is_new_leader {
                 self.gangs
-                    .pause(Instant::now() + std::mem::take(&mut self.gang_time) * PAUSE_FACTOR);
+                    .pause(Instant::now() + std::mem::take(&mut self.gang_time) * DELAY_FACTOR);
             }
         }
     }
 
-    fn start_gang_task(&mut self, key: GroupKey, action: Action, began: Instant) {
+    fn start_gang_task(&mut self, key: GroupKey, action: Action, started_at: Instant) {
         let client = self.client.clone();
         let recorder = self.recorder.clone();
-        let reports = Arc::clone(&self.reports);
+        let report_permits = Arc::clone(&self.report_permits);
         let group = self.cluster.groups.get(&key).cloned();
-        let first = self.gangs.first_seen(&key).unwrap_or(began);
+        let first_seen = self.gangs.first_seen(&key).unwrap_or(started_at);
         let task = GangTask {
             client,
             recorder,
-            reports,
+            report_permits,
             key,
             group,
             bindings: Vec::new(),
-            backs_off: false,
+            needs_backoff: false,
         };
         match action {
             Action::Confirm => self.gang_tasks.spawn(task.confirm()),
             Action::RollBack(pods) => self.gang_tasks.spawn(task.roll_back(pods)),
-            Action::Bind { pods, is_start } => {
-                let each = began.elapsed().div_f64(pods.len() as f64);
-                let attempts: Vec<_> =
-                    pods.into_iter().map(|assumed| self.attempt(assumed)).collect();
+            Action::Bind { pods, is_initial } => {
+                let time_per_pod = started_at.elapsed().div_f64(pods.len() as f64);
+                let cycles: Vec<_> =
+                    pods.into_iter().map(|assumed| self.new_binding_cycle(assumed)).collect();
                 let mut stale = Vec::new();
-                for (Attempt { pod, cancellation, .. }, _) in &attempts {
-                    metrics::count_attempt(pod.scheduler(), Outcome::Scheduled, each);
+                for (BindingCycle { pod, cancellation, .. }, _) in &cycles {
+                    metrics::count_attempt(pod.scheduler(), Outcome::Scheduled, time_per_pod);
                     self.cancellations.insert(pod.metadata.uid.clone(), Arc::clone(cancellation));
                     stale.extend(self.has_stale_claim(pod).then(|| Arc::clone(pod)));
                 }
-                self.gang_tasks.spawn(task.bind(attempts, stale, is_start, first))
+                self.gang_tasks.spawn(task.bind(cycles, stale, is_initial, first_seen))
             }
             Action::Wait(waiting) => {
                 let pod = &waiting.pending[0];
-                metrics::count_attempt(pod.scheduler(), Outcome::Unschedulable, began.elapsed());
+                metrics::count_attempt(
+                    pod.scheduler(),
+                    Outcome::Unschedulable,
+                    started_at.elapsed(),
+                );
                 if !waiting.victims.is_empty() {
                     metrics::count_preemption(Some(waiting.victims.len()));
                 }
@@ -120,21 +124,21 @@ impl Driver {
                     .filter(|pod| self.has_stale_claim(pod))
                     .cloned()
                     .collect();
-                self.gang_tasks.spawn(task.wait(waiting, preemptions, stale))
+                self.gang_tasks.spawn(task.report_waiting(waiting, preemptions, stale))
             }
         };
     }
 
     pub(super) fn on_gang_done(&mut self, result: Result<GangTask, JoinError>, now: Instant) {
-        let Ok(GangTask { key, group, bindings, backs_off, .. }) = result else { return };
+        let Ok(GangTask { key, group, bindings, needs_backoff, .. }) = result else { return };
         let mut unbound = Vec::new();
-        for (ended, node) in bindings {
-            self.end(&ended, now);
-            if ended.failed && self.cluster.groups.is_unbound(&ended.pod) {
-                unbound.push((ended.pod, node));
+        for (bind_result, node) in bindings {
+            self.on_bind_done(&bind_result, now);
+            if bind_result.failed && self.cluster.groups.is_unbound(&bind_result.pod) {
+                unbound.push((bind_result.pod, node));
             }
         }
-        let backoff = backs_off.then(|| BACKOFF.mul_f64(rand::random_range(0.75..1.25)));
+        let backoff = needs_backoff.then(|| BACKOFF.mul_f64(rand::random_range(0.75..1.25)));
         self.gangs.finish(&key, unbound, backoff, &mut self.cluster, now);
         if group.is_some() && self.cluster.groups.get(&key).is_some() {
             self.cluster.groups.set(key, group);
@@ -152,18 +156,18 @@ impl GangTask {
     ) -> Result<(), Error> {
         let Some(group) = self.group.clone() else { return Ok(()) };
         let meta = &group.metadata;
-        let before = &group.scheduled;
-        let since = before.last_transition_time.clone().filter(|_| before.status == status);
+        let previous = &group.scheduled_condition;
+        let since = previous.last_transition_time.clone().filter(|_| previous.status == status);
         let condition = json!({
             "type": SCHEDULED, "status": status, "reason": reason, "message": message,
-            "lastTransitionTime": since.unwrap_or_else(|| report::time(Timestamp::now())),
+            "lastTransitionTime": since.unwrap_or_else(|| report::format_time(Timestamp::now())),
         });
         let metadata =
             json!({ "uid": meta.uid, "resourceVersion": meta.resource_version.to_string() });
         let patch = Patch::Strategic(
             json!({ "metadata": metadata, "status": { "conditions": [condition] } }),
         );
-        let _permit = self.reports.acquire().await;
+        let _permit = self.report_permits.acquire().await;
         let written = self
             .client
             .patch::<PodGroup>(POD_GROUPS, &meta.namespace, &meta.name, Some("status"), patch)
@@ -175,7 +179,7 @@ impl GangTask {
                 %error,
                 "cannot write the PodGroup's status; retrying",
             );
-            self.backs_off = true;
+            self.needs_backoff = true;
         }
         self.group = Some(Arc::new(written?));
         Ok(())
@@ -213,20 +217,20 @@ impl GangTask {
     /// claim from an earlier attempt.
     async fn bind(
         mut self,
-        attempts: Vec<(Attempt, BindResult)>,
+        cycles: Vec<(BindingCycle, BindResult)>,
         stale: Vec<Arc<Pod>>,
-        is_start: bool,
-        first: Instant,
+        is_initial: bool,
+        first_seen: Instant,
     ) -> Self {
         for pod in &stale {
-            withdraw(&self.client, pod).await;
+            delete_extended_claims(&self.client, pod).await;
         }
-        let (attempts, results): (Vec<_>, Vec<_>) = attempts.into_iter().unzip();
-        let prepared = join_all(attempts.iter().map(|attempt| prepare(attempt, &attempts))).await;
+        let (cycles, results): (Vec<_>, Vec<_>) = cycles.into_iter().unzip();
+        let prepared = join_all(cycles.iter().map(|cycle| pre_bind(cycle, &cycles))).await;
         let is_ready = prepared.iter().all(Result::is_ok)
-            && attempts.iter().all(|attempt| attempt.cancellation.commit());
-        let mut obstacle = (!is_ready).then_some(GangError::Incomplete);
-        if is_ready && is_start {
+            && cycles.iter().all(|cycle| cycle.cancellation.commit());
+        let mut gang_error = (!is_ready).then_some(GangError::Incomplete);
+        if is_ready && is_initial {
             let marked = self
                 .set_condition(
                     ConditionStatus::False,
@@ -234,32 +238,32 @@ impl GangTask {
                     "The pods are being bound.",
                 )
                 .await;
-            obstacle = marked.err().map(|error| GangError::StatusWrite(Arc::new(error)));
+            gang_error = marked.err().map(|error| GangError::StatusWrite(Arc::new(error)));
         }
         let bound = join_all(
-            attempts
+            cycles
                 .iter()
                 .zip(prepared)
-                .map(|(attempt, prepared)| complete(attempt, prepared, obstacle.clone())),
+                .map(|(cycle, prepared)| finish_binding(cycle, prepared, gang_error.clone())),
         )
         .await;
-        for ((attempt, result), is_bound) in attempts.into_iter().zip(results).zip(bound) {
-            let node = attempt.node.clone();
-            self.bindings.push((result.of(attempt, is_bound, first, 1), node));
-            self.backs_off |= !is_bound;
+        for ((cycle, result), is_bound) in cycles.into_iter().zip(results).zip(bound) {
+            let node = cycle.node.clone();
+            self.bindings.push((result.complete(cycle, is_bound, first_seen, 1), node));
+            self.needs_backoff |= !is_bound;
         }
-        if self.backs_off { self } else { self.confirm().await }
+        if self.needs_backoff { self } else { self.confirm().await }
     }
 
-    async fn wait(
+    async fn report_waiting(
         mut self,
         waiting: Report,
         preemptions: Vec<Preemption>,
         stale: Vec<Arc<Pod>>,
     ) -> Self {
-        let first = &waiting.pending[0];
+        let first_pod = &waiting.pending[0];
         let message = &waiting.message;
-        self.warn(first, "FailedScheduling", message);
+        self.warn(first_pod, "FailedScheduling", message);
         let reason = if waiting.is_interrupted {
             ConditionReason::Binding
         } else {
@@ -271,14 +275,14 @@ impl GangTask {
             join_all(pods.iter().map(|pod| self.mark_unschedulable(pod, &waiting))).await;
         }
         for pod in &stale {
-            withdraw(&self.client, pod).await;
+            delete_extended_claims(&self.client, pod).await;
         }
-        if let Some((pod, claim)) = &waiting.release {
-            self.backs_off |= claims::release(&self.client, pod, claim).await.is_err();
+        if let Some((pod, claim)) = &waiting.claim_to_deallocate {
+            self.needs_backoff |= claims::release(&self.client, pod, claim).await.is_err();
         }
         for preemption in &preemptions {
-            self.backs_off |=
-                !report::evict_victims(&self.client, &self.recorder, first, preemption).await;
+            self.needs_backoff |=
+                !report::evict_victims(&self.client, &self.recorder, first_pod, preemption).await;
         }
         self
     }
@@ -293,10 +297,10 @@ impl GangTask {
         ));
         let nominated = waiting.nominated.get(&pod.metadata.uid).map(String::as_str);
         if let Some(patch) =
-            report::unschedulable(pod, &waiting.message, Some(nominated), Timestamp::now())
+            report::unschedulable_patch(pod, &waiting.message, Some(nominated), Timestamp::now())
         {
-            let _permit = self.reports.acquire().await;
-            report::write(&self.client, pod, patch).await;
+            let _permit = self.report_permits.acquire().await;
+            report::write_status(&self.client, pod, patch).await;
         }
     }
 
@@ -308,7 +312,7 @@ impl GangTask {
             self.key.1
         );
         // The backoff lets the cache observe the deletions.
-        self.backs_off = true;
+        self.needs_backoff = true;
         if self
             .set_condition(ConditionStatus::False, ConditionReason::Binding, &message)
             .await
@@ -330,9 +334,9 @@ impl GangTask {
 }
 
 /// Runs PreBind. A failure ends the waiting of the whole gang.
-async fn prepare(attempt: &Attempt, gang: &[Attempt]) -> Result<(), BindError> {
-    let _permit = attempt.outer_permit().await;
-    attempt.pre_bind().await.inspect_err(|_| {
+async fn pre_bind(cycle: &BindingCycle, gang: &[BindingCycle]) -> Result<(), BindError> {
+    let _permit = cycle.outer_permit().await;
+    cycle.pre_bind().await.inspect_err(|_| {
         for other in gang {
             other.cancellation.cancel();
         }
@@ -340,16 +344,16 @@ async fn prepare(attempt: &Attempt, gang: &[Attempt]) -> Result<(), BindError> {
 }
 
 /// Binds a pod, or reports why its gang cannot be bound. Returns whether it is bound.
-async fn complete(
-    attempt: &Attempt,
+async fn finish_binding(
+    cycle: &BindingCycle,
     prepared: Result<(), BindError>,
-    obstacle: Option<GangError>,
+    gang_error: Option<GangError>,
 ) -> bool {
-    let _permit = attempt.outer_permit().await;
-    let result = match (prepared, obstacle) {
-        (Ok(()), None) => attempt.bind().await,
-        (Ok(()) | Err(BindError::Cancelled), Some(obstacle)) => Err(BindError::Gang(obstacle)),
+    let _permit = cycle.outer_permit().await;
+    let result = match (prepared, gang_error) {
+        (Ok(()), None) => cycle.bind().await,
+        (Ok(()) | Err(BindError::Cancelled), Some(gang_error)) => Err(BindError::Gang(gang_error)),
         (Err(error), _) => Err(error),
     };
-    attempt.conclude(result).await.is_ok()
+    cycle.finish(result).await.is_ok()
 }

@@ -1,13 +1,13 @@
 //! The scheduling loop: applies watch events, schedules the next pod in the queue, binds in the
 //! background and reports failures.
 
-mod attempt;
 mod bind;
+mod binding_cycle;
 mod cancellation;
 mod claims;
+pub(crate) mod event_handlers;
 mod gang;
-mod inbox;
-pub(crate) mod observe;
+mod informer;
 mod preemption;
 mod report;
 #[cfg(test)]
@@ -32,31 +32,31 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    attempt::{Attempt, withdraw},
+    binding_cycle::{BindingCycle, delete_extended_claims},
     cancellation::BindCancellation,
-    observe::Observed,
+    event_handlers::Informers,
     preemption::PendingPreemption,
 };
 use crate::{
     Options,
-    cluster::{Assumed, AssumedVolume, Cluster},
-    cycle::{Decision, Refused, Scheduler},
-    devices::{self, result::Plan as Devices},
+    cluster::{AssumedPod, AssumedVolume, Cluster},
+    cycle::{Decision, Scheduler, SchedulingFailure},
+    devices::{self, result::Plan as DevicePlan},
     gang::Gangs,
     hints::Event,
-    metrics::{self, ExtensionPoint, Outcome, StepStatus},
+    metrics::{self, ExtensionPoint, Outcome, StatusCode},
     model::{Meta, Pod, storage::Claim},
     plugins::{
         default_preemption::Preemption, dynamic_resources, node_resources_fit, volume_binding::Plan,
     },
-    queue::{Next, Queue},
+    queue::{Queue, QueuedPod},
 };
 
 /// Maximum number of concurrent bindings: enough for the store to batch them into few log entries.
 const BINDS_MAX: usize = 256;
 /// Maximum number of scheduling cycles in a batch. `BATCH_TIME` limits the batch's duration. Watch
 /// events are applied between batches.
-const BATCH: usize = 128;
+const BATCH_SIZE: usize = 128;
 const BATCH_TIME: Duration = Duration::from_millis(10);
 /// Maximum number of concurrent status updates and evictions.
 const REPORTS_MAX: usize = 32;
@@ -64,7 +64,7 @@ const REPORTS_MAX: usize = 32;
 /// events every millisecond.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum sleep when there are no events.
-const IDLE: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of a binding cycle.
 struct BindResult {
@@ -72,18 +72,24 @@ struct BindResult {
     failed: bool,
     assumed_volumes: Vec<AssumedVolume>,
     /// PVCs that were to be provisioned for the pod's node.
-    selected: Vec<Arc<Claim>>,
+    provisioned_claims: Vec<Arc<Claim>>,
     /// Keys of the assumed device allocations: claim UIDs, or the pod's UID for a generated claim.
     claims: Vec<String>,
     /// The claims whose allocations were written, with their new resource versions.
-    given: Vec<Meta>,
+    written_claims: Vec<Meta>,
 }
 
 impl BindResult {
-    /// Completes the result of a finished binding cycle, and records a success. `first` is when the
-    /// pod started to wait.
-    fn of(self, attempt: Attempt, is_bound: bool, first: Instant, attempts: u32) -> Self {
-        let Attempt { recorder, pod, node, given, .. } = attempt;
+    /// Completes the result of a finished binding cycle, and records a success. `enqueued_at` is
+    /// when the pod started to wait.
+    fn complete(
+        self,
+        cycle: BindingCycle,
+        is_bound: bool,
+        enqueued_at: Instant,
+        attempts: u32,
+    ) -> Self {
+        let BindingCycle { recorder, pod, node, written_claims, .. } = cycle;
         if is_bound {
             let note = format!(
                 "Successfully assigned {}/{} to {node}",
@@ -96,9 +102,9 @@ impl BindResult {
                 "Binding",
                 &note,
             ));
-            metrics::observe_bound(first.elapsed(), attempts);
+            metrics::observe_bound(enqueued_at.elapsed(), attempts);
         }
-        Self { failed: !is_bound, given: given.into_inner(), ..self }
+        Self { failed: !is_bound, written_claims: written_claims.into_inner(), ..self }
     }
 }
 
@@ -109,13 +115,13 @@ struct Driver {
     cluster: Cluster,
     queue: Queue,
     scheduler: Scheduler,
-    binds: Arc<Semaphore>,
-    reports: Arc<Semaphore>,
+    bind_permits: Arc<Semaphore>,
+    report_permits: Arc<Semaphore>,
     /// Tasks that report unschedulable pods and evict victims. A task returns the preemptor's UID
     /// if an eviction failed.
     report_tasks: JoinSet<Option<String>>,
-    claims: Arc<claims::ClaimLocks>,
-    ended: mpsc::Sender<BindResult>,
+    claim_locks: Arc<claims::ClaimLocks>,
+    bind_result_sender: mpsc::Sender<BindResult>,
     /// Cancellation handles of the bindings that wait for volumes or devices, by pod UID.
     cancellations: HashMap<String, Arc<BindCancellation>>,
     /// Preemptions in progress, by preemptor UID.
@@ -129,19 +135,19 @@ struct Driver {
 /// Runs the scheduling loop until `cancel` fires.
 pub async fn lead(options: Options, cancel: CancellationToken) {
     let changed = Arc::new(Notify::new());
-    let mut observed = Observed::open(&options.client, &changed, &cancel);
-    let (mut driver, mut endings) = Driver::new(options, &cancel);
-    let mut pace = Pace(Instant::now());
+    let mut informers = Informers::start(&options.client, &changed, &cancel);
+    let (mut driver, mut bind_results) = Driver::new(options, &cancel);
+    let mut metrics_timer = MetricsTimer(Instant::now());
     let work = async {
-        observed.synced().await;
+        informers.synced().await;
         let mut is_new_leader = true;
         loop {
             let now = Instant::now();
-            if observed.apply(&mut driver.cluster, &mut driver.queue, &driver.schedulers, now) {
+            if informers.apply(&mut driver.cluster, &mut driver.queue, &driver.schedulers, now) {
                 driver.cancel_orphaned_bindings();
             }
-            while let Ok(ended) = endings.try_recv() {
-                driver.end(&ended, now);
+            while let Ok(bind_result) = bind_results.try_recv() {
+                driver.on_bind_done(&bind_result, now);
             }
             while let Some(result) = driver.report_tasks.try_join_next() {
                 driver.on_report_done(result, now);
@@ -152,27 +158,32 @@ pub async fn lead(options: Options, cancel: CancellationToken) {
             driver.queue.flush_unschedulable(now);
             driver.cluster.reorder();
             driver.plan_gangs(std::mem::take(&mut is_new_leader));
-            if driver.batch(&cancel).await {
+            if driver.schedule_batch(&cancel).await {
                 tokio::task::yield_now().await;
                 continue;
             }
-            let rest = pace.rest(Instant::now());
-            if rest.is_none() {
+            let metrics_delay = metrics_timer.time_until_due(Instant::now());
+            if metrics_delay.is_none() {
                 let in_gangs = |queue: &str| {
-                    if queue == "unschedulable" { driver.gangs.unschedulable() as i64 } else { 0 }
+                    if queue == "unschedulable" {
+                        driver.gangs.unschedulable_count() as i64
+                    } else {
+                        0
+                    }
                 };
                 metrics::set_pending(
                     driver.queue.counts().map(|(queue, count)| (queue, count + in_gangs(queue))),
                 );
-                metrics::set_refusing(driver.queue.refusing());
+                metrics::set_unschedulable_pods(driver.queue.unschedulable_by_plugin());
             }
-            let due = driver.queue.due().into_iter().chain(driver.gangs.due()).min();
-            let wait =
-                due.map_or(IDLE, |due| due.saturating_duration_since(Instant::now()).min(IDLE));
-            let wait = rest.map_or(wait, |rest| rest.min(wait));
+            let due = driver.queue.next_due().into_iter().chain(driver.gangs.next_due()).min();
+            let wait = due.map_or(IDLE_TIMEOUT, |due| {
+                due.saturating_duration_since(Instant::now()).min(IDLE_TIMEOUT)
+            });
+            let wait = metrics_delay.map_or(wait, |metrics_delay| metrics_delay.min(wait));
             tokio::select! {
                 () = changed.notified() => {}
-                Some(ended) = endings.recv() => driver.end(&ended, Instant::now()),
+                Some(bind_result) = bind_results.recv() => driver.on_bind_done(&bind_result, Instant::now()),
                 Some(result) = driver.report_tasks.join_next() => driver.on_report_done(result, Instant::now()),
                 Some(result) = driver.gang_tasks.join_next() => driver.on_gang_done(result, Instant::now()),
                 () = tokio::time::sleep(wait.max(Duration::from_millis(1))) => {}
@@ -186,12 +197,12 @@ pub async fn lead(options: Options, cancel: CancellationToken) {
 }
 
 /// The earliest time for the next update of the queue metrics.
-struct Pace(Instant);
+struct MetricsTimer(Instant);
 
-impl Pace {
+impl MetricsTimer {
     /// Returns the time until the next update. If it is due, returns `None` and starts a new
     /// interval.
-    fn rest(&mut self, now: Instant) -> Option<Duration> {
+    fn time_until_due(&mut self, now: Instant) -> Option<Duration> {
         if now < self.0 {
             return Some(self.0 - now);
         }
@@ -205,7 +216,7 @@ impl Driver {
     fn new(options: Options, cancel: &CancellationToken) -> (Self, mpsc::Receiver<BindResult>) {
         let host = options.identity.split('_').next().unwrap_or_default();
         let recorder = SeriesRecorder::start(options.client.clone(), host, cancel.clone());
-        let (ended, endings) = mpsc::channel(BINDS_MAX);
+        let (bind_result_sender, bind_results) = mpsc::channel(BINDS_MAX);
         let driver = Self {
             client: options.client,
             recorder,
@@ -213,94 +224,91 @@ impl Driver {
             cluster: Cluster::default(),
             queue: Queue::default(),
             scheduler: Scheduler::default(),
-            binds: Arc::new(Semaphore::new(BINDS_MAX)),
-            reports: Arc::new(Semaphore::new(REPORTS_MAX)),
+            bind_permits: Arc::new(Semaphore::new(BINDS_MAX)),
+            report_permits: Arc::new(Semaphore::new(REPORTS_MAX)),
             report_tasks: JoinSet::new(),
-            claims: Arc::default(),
-            ended,
+            claim_locks: Arc::default(),
+            bind_result_sender,
             cancellations: HashMap::new(),
             preemptions: HashMap::new(),
             gangs: Gangs::default(),
             gang_tasks: JoinSet::new(),
             gang_time: Duration::ZERO,
         };
-        (driver, endings)
+        (driver, bind_results)
     }
 
     /// Schedules one batch of pods from the queue. Returns whether more may be ready.
-    async fn batch(&mut self, cancel: &CancellationToken) -> bool {
-        let began = Instant::now();
-        for _ in 0..BATCH {
+    async fn schedule_batch(&mut self, cancel: &CancellationToken) -> bool {
+        let started_at = Instant::now();
+        for _ in 0..BATCH_SIZE {
             let now = Instant::now();
-            if now - began > BATCH_TIME {
+            if now - started_at > BATCH_TIME {
                 break;
             }
             let Some(next) = self.queue.pop(now) else { return false };
             if self
                 .preemptions
                 .get(&next.pod.metadata.uid)
-                .is_some_and(|room| room.is_pending(&next.pod, &self.cluster, now))
+                .is_some_and(|preemption| preemption.is_pending(&next.pod, &self.cluster, now))
             {
                 self.queue.postpone(&next.pod.metadata.uid, now);
                 continue;
             }
-            if devices::are_to_come(&next.pod, &self.cluster.devices) {
+            if devices::has_missing_claims(&next.pod, &self.cluster.devices) {
                 // Record no `FailedScheduling` event: the ResourceClaim controller reports its own
                 // failures.
-                self.queue.set_aside(
-                    &next.pod.metadata.uid,
-                    dynamic_resources::NAME,
-                    Instant::now(),
-                );
+                self.queue.park(&next.pod.metadata.uid, dynamic_resources::NAME, Instant::now());
                 continue;
             }
             if self.has_stale_claim(&next.pod) {
-                self.withdraw(&next.pod).await;
+                self.delete_extended_claims(&next.pod).await;
                 continue;
             }
             match self.decide(&next.pod) {
                 Decision::Node { name, volumes, devices } => {
                     self.bind(next, name, volumes, devices, cancel).await
                 }
-                Decision::Refused(refused) => self.refuse(&next, *refused).await,
+                Decision::Unschedulable(failure) => self.handle_failure(&next, *failure).await,
             }
         }
         true
     }
 
     fn has_stale_claim(&self, pod: &Pod) -> bool {
-        !pod.extended.is_empty() && self.cluster.devices.has_extended(&pod.metadata.uid)
+        !pod.extended_requests.is_empty()
+            && self.cluster.devices.has_extended_claim(&pod.metadata.uid)
     }
 
     /// Deletes the extended resource claim of an earlier attempt, because the next attempt may need
     /// its devices.
-    async fn withdraw(&mut self, pod: &Arc<Pod>) {
-        self.queue.failed(&pod.metadata.uid, Instant::now());
-        let Ok(permit) = Arc::clone(&self.reports).acquire_owned().await else { return };
+    async fn delete_extended_claims(&mut self, pod: &Arc<Pod>) {
+        self.queue.mark_failed(&pod.metadata.uid, Instant::now());
+        let Ok(permit) = Arc::clone(&self.report_permits).acquire_owned().await else { return };
         let client = self.client.clone();
         let pod = Arc::clone(pod);
         tokio::spawn(async move {
-            withdraw(&client, &pod).await;
+            delete_extended_claims(&client, &pod).await;
             drop(permit);
         });
     }
 
     /// Runs a scheduling cycle and records its total and per-extension-point latency.
     fn decide(&mut self, pod: &Arc<Pod>) -> Decision {
-        let began = Instant::now();
-        let mut since = began;
-        let mut ended = |point, status| {
+        let started_at = Instant::now();
+        let mut since = started_at;
+        let mut on_extension_point = |point, status| {
             let now = Instant::now();
-            metrics::observe_step(point, pod.scheduler(), status, now - since);
+            metrics::observe_extension_point(point, pod.scheduler(), status, now - since);
             since = now;
         };
-        let decision = self.scheduler.decide(pod, &self.cluster, &mut ended);
+        let decision = self.scheduler.decide(pod, &self.cluster, &mut on_extension_point);
         let outcome = if matches!(decision, Decision::Node { .. }) {
             Outcome::Scheduled
         } else {
             Outcome::Unschedulable
         };
-        metrics::count_attempt(pod.scheduler(), outcome, began.elapsed());
+        metrics::count_attempt(pod.scheduler(), outcome, started_at.elapsed());
         decision
     }
 
@@ -308,119 +316,122 @@ impl Driver {
     /// background.
     async fn bind(
         &mut self,
-        next: Next,
+        next: QueuedPod,
         node: String,
         plan: Plan,
-        devices: Devices,
+        devices: DevicePlan,
         cancel: &CancellationToken,
     ) {
-        let began = Instant::now();
-        self.expect(&next.pod, Some(&node));
+        let started_at = Instant::now();
+        self.set_nomination(&next.pod, Some(&node));
         self.cluster.nominate(&next.pod, None);
         let assumed = self.cluster.assume(next.pod, node, plan, devices);
-        metrics::observe_step(
+        metrics::observe_extension_point(
             ExtensionPoint::Reserve,
             assumed.pod.scheduler(),
-            StepStatus::Success,
-            began.elapsed(),
+            StatusCode::Success,
+            started_at.elapsed(),
         );
-        let (attempt, unfinished) = self.attempt(assumed);
-        if attempt.waits() {
+        let (cycle, unfinished) = self.new_binding_cycle(assumed);
+        if cycle.waits_for_drivers() {
             self.cancellations
-                .insert(attempt.pod.metadata.uid.clone(), Arc::clone(&attempt.cancellation));
+                .insert(cycle.pod.metadata.uid.clone(), Arc::clone(&cycle.cancellation));
         }
-        let permit = attempt.outer_permit().await;
-        let ended = self.ended.clone();
+        let permit = cycle.outer_permit().await;
+        let sender = self.bind_result_sender.clone();
         let cancel = cancel.clone();
         tokio::spawn(async move {
             // Abort the binding if the leader Lease is lost.
             let result = tokio::select! {
-                result = attempt.run() => result,
+                result = cycle.run() => result,
                 () = cancel.cancelled() => return,
             };
-            let result = unfinished.of(attempt, result.is_ok(), next.first, next.attempts);
+            let result =
+                unfinished.complete(cycle, result.is_ok(), next.enqueued_at, next.attempts);
             drop(permit);
             // The send fails only if the scheduling loop has stopped.
-            let _ = ended.send(result).await;
+            let _ = sender.send(result).await;
         });
     }
 
-    /// Returns the binding cycle of an assumed pod, and the result that [`BindResult::of`]
+    /// Returns the binding cycle of an assumed pod, and the result that [`BindResult::complete`]
     /// completes.
-    fn attempt(&self, assumed: Assumed) -> (Attempt, BindResult) {
-        let Assumed { pod, node, volumes, devices, promises: assumed_volumes, claims } = assumed;
-        let selected = volumes.provision.clone();
+    fn new_binding_cycle(&self, assumed: AssumedPod) -> (BindingCycle, BindResult) {
+        let AssumedPod { pod, node, volumes, devices, assumed_volumes, claims } = assumed;
+        let provisioned_claims = volumes.provision.clone();
         let result = BindResult {
             pod: Arc::clone(&pod),
             failed: true,
             assumed_volumes,
-            selected,
+            provisioned_claims,
             claims,
-            given: Vec::new(),
+            written_claims: Vec::new(),
         };
-        let attempt = Attempt {
+        let cycle = BindingCycle {
             client: self.client.clone(),
             recorder: self.recorder.clone(),
             pod,
             node,
             volumes,
             devices,
-            permits: Arc::clone(&self.binds),
-            claims: Arc::clone(&self.claims),
-            given: claims::Given::default(),
+            permits: Arc::clone(&self.bind_permits),
+            claim_locks: Arc::clone(&self.claim_locks),
+            written_claims: claims::WrittenClaims::default(),
             cancellation: Arc::default(),
         };
-        (attempt, result)
+        (cycle, result)
     }
 
     /// Handles a binding result. A success is confirmed later by the pod watch. A failure reverts
     /// the assumed state and requeues the pods that were waiting for those resources.
-    fn end(&mut self, ended: &BindResult, now: Instant) {
-        self.cancellations.remove(&ended.pod.metadata.uid);
-        for claim in &ended.given {
+    fn on_bind_done(&mut self, bind_result: &BindResult, now: Instant) {
+        self.cancellations.remove(&bind_result.pod.metadata.uid);
+        for claim in &bind_result.written_claims {
             if self.cluster.devices.confirm(claim) {
-                self.cluster.touch();
-                self.queue.event(&Event::Devices, now);
+                self.cluster.invalidate();
+                self.queue.on_event(&Event::Devices, now);
             }
         }
-        if !ended.failed {
+        if !bind_result.failed {
             return;
         }
         let mut events = Vec::new();
-        for promise in &ended.assumed_volumes {
-            self.cluster.take_back(promise);
+        for assumed_volume in &bind_result.assumed_volumes {
+            self.cluster.forget_volume(assumed_volume);
             events.push(Event::Storage);
         }
         events.extend(
-            ended
-                .selected
+            bind_result
+                .provisioned_claims
                 .iter()
-                .filter(|claim| self.cluster.deselect(claim, &ended.pod))
+                .filter(|claim| self.cluster.forget_selected_node(claim, &bind_result.pod))
                 .map(|_| Event::Storage),
         );
         // Allocations that were already written remain, even though the binding failed.
-        for claim in
-            ended.claims.iter().filter(|uid| ended.given.iter().all(|given| given.uid != **uid))
+        for claim in bind_result
+            .claims
+            .iter()
+            .filter(|uid| bind_result.written_claims.iter().all(|written| written.uid != **uid))
         {
-            self.cluster.devices.take_back(claim);
-            self.cluster.touch();
+            self.cluster.devices.forget(claim);
+            self.cluster.invalidate();
             events.push(Event::Devices);
         }
-        let uid = &ended.pod.metadata.uid;
-        if self.queue.is_in_flight(uid) || self.cluster.groups.is_unbound(&ended.pod) {
-            self.cluster.displace(uid);
-            self.queue.failed(uid, now);
-            events.push(Event::PodLeft(Arc::clone(&ended.pod)));
+        let uid = &bind_result.pod.metadata.uid;
+        if self.queue.is_in_flight(uid) || self.cluster.groups.is_unbound(&bind_result.pod) {
+            self.cluster.remove_pod(uid);
+            self.queue.mark_failed(uid, now);
+            events.push(Event::PodRemoved(Arc::clone(&bind_result.pod)));
         }
-        events.iter().for_each(|event| self.queue.event(event, now));
+        events.iter().for_each(|event| self.queue.on_event(event, now));
     }
 
     /// Sets or clears a pod's nominated node, and requeues pods that may fit on the previously
     /// nominated node.
-    fn expect(&mut self, pod: &Arc<Pod>, node: Option<&str>) {
+    fn set_nomination(&mut self, pod: &Arc<Pod>, node: Option<&str>) {
         self.preemptions.remove(&pod.metadata.uid);
         if self.cluster.nominate(pod, node) {
-            self.queue.event(&Event::PodUnawaited(Arc::clone(pod)), Instant::now());
+            self.queue.on_event(&Event::NominationRemoved(Arc::clone(pod)), Instant::now());
         }
     }
 
@@ -428,103 +439,112 @@ impl Driver {
     /// can be scheduled elsewhere. Returns the preemption with the remaining victims.
     fn cancel_waiting_victims(&self, preemptor: &Pod, mut preemption: Preemption) -> Preemption {
         preemption.victims.retain(|victim| {
-            let is_called =
-                self.cancellations.get(&victim.metadata.uid).is_some_and(|recall| recall.cancel());
-            if is_called {
-                let by = &preemptor.metadata.uid;
+            let is_cancelled = self
+                .cancellations
+                .get(&victim.metadata.uid)
+                .is_some_and(|cancellation| cancellation.cancel());
+            if is_cancelled {
+                let preemptor_uid = &preemptor.metadata.uid;
                 let node = &preemption.node;
-                let note =
-                    format!("Preempted by pod {by} on node {node} (in kube-scheduler memory).");
-                self.recorder.record(report::preempted(victim, preemptor, &note));
+                let note = format!(
+                    "Preempted by pod {preemptor_uid} on node {node} (in kube-scheduler memory)."
+                );
+                self.recorder.record(report::preempted_event(victim, preemptor, &note));
             }
-            !is_called
+            !is_cancelled
         });
         preemption
     }
 
     /// Cancels waiting bindings whose pod or node has been deleted, since they can never complete.
     fn cancel_orphaned_bindings(&self) {
-        let is_lost = |uid: &str| {
-            self.cluster.place_of(uid).is_none_or(|node| self.cluster.node(node).is_none())
+        let is_orphaned = |uid: &str| {
+            self.cluster.node_name_of(uid).is_none_or(|node| self.cluster.node(node).is_none())
         };
-        for (_, recall) in self.cancellations.iter().filter(|(uid, _)| is_lost(uid)) {
-            recall.cancel();
+        for (_, cancellation) in self.cancellations.iter().filter(|(uid, _)| is_orphaned(uid)) {
+            cancellation.cancel();
         }
     }
 
-    async fn refuse(&mut self, next: &Next, mut refused: Refused) {
+    async fn handle_failure(&mut self, next: &QueuedPod, mut failure: SchedulingFailure) {
         let pod = Arc::clone(&next.pod);
-        if refused.plugins.contains(node_resources_fit::NAME)
+        if failure.plugins.contains(node_resources_fit::NAME)
             && self.gangs.reserves_against(pod.spec.priority)
         {
-            refused.message += " Some capacity is reserved for a waiting PodGroup.";
+            failure.message += " Some capacity is reserved for a waiting PodGroup.";
         }
-        let looked = !refused.is_undecided && !self.cluster.is_empty();
-        let attempted = looked && (refused.preemption.is_some() || refused.forgets_nomination);
+        let ran_filters = !failure.is_error && !self.cluster.is_empty();
+        let attempted = ran_filters && (failure.preemption.is_some() || failure.clears_nomination);
         if attempted {
             metrics::count_preemption(
-                refused.preemption.as_ref().map(|preemption| preemption.victims.len()),
+                failure.preemption.as_ref().map(|preemption| preemption.victims.len()),
             );
         }
-        self.queue.refused(&pod.metadata.uid, refused.plugins, Instant::now());
+        self.queue.mark_unschedulable(&pod.metadata.uid, failure.plugins, Instant::now());
 
         self.recorder.record(report::pod_event(
             &pod,
             EventType::Warning,
             "FailedScheduling",
             "Scheduling",
-            &refused.message,
+            &failure.message,
         ));
-        let mut withdrawn = Vec::new();
-        let nominated = match &refused.preemption {
+        let mut lower_nominees = Vec::new();
+        let nominated = match &failure.preemption {
             Some(preemption) => {
-                let less = |other: &&Arc<Pod>| {
+                let has_lower_priority = |other: &&Arc<Pod>| {
                     other.spec.priority < pod.spec.priority && other.spec.group.is_none()
                 };
-                withdrawn =
-                    self.cluster.nominated(&preemption.node).iter().filter(less).cloned().collect();
-                self.expect(&pod, Some(&preemption.node));
-                withdrawn.iter().for_each(|other| self.expect(other, None));
+                lower_nominees = self
+                    .cluster
+                    .nominated(&preemption.node)
+                    .iter()
+                    .filter(has_lower_priority)
+                    .cloned()
+                    .collect();
+                self.set_nomination(&pod, Some(&preemption.node));
+                lower_nominees.iter().for_each(|other| self.set_nomination(other, None));
                 let now = Instant::now();
-                self.preemptions.retain(|_, room| !room.is_over(now));
+                self.preemptions.retain(|_, pending| !pending.is_expired(now));
                 self.preemptions
                     .insert(pod.metadata.uid.clone(), PendingPreemption::new(preemption, now));
                 Some(Some(preemption.node.as_str()))
             }
-            None if refused.forgets_nomination => {
-                self.expect(&pod, None);
+            None if failure.clears_nomination => {
+                self.set_nomination(&pod, None);
                 Some(None)
             }
             None => None,
         };
-        let patch = if refused.is_undecided {
-            Some(report::failed(&pod, &refused.message, Timestamp::now()))
+        let patch = if failure.is_error {
+            Some(report::scheduler_error_patch(&pod, &failure.message, Timestamp::now()))
         } else {
-            report::unschedulable(&pod, &refused.message, nominated, Timestamp::now())
+            report::unschedulable_patch(&pod, &failure.message, nominated, Timestamp::now())
         };
-        if patch.is_none() && refused.preemption.is_none() && refused.release.is_none() {
+        if patch.is_none() && failure.preemption.is_none() && failure.claim_to_deallocate.is_none()
+        {
             return;
         }
-        let Ok(permit) = Arc::clone(&self.reports).acquire_owned().await else { return };
+        let Ok(permit) = Arc::clone(&self.report_permits).acquire_owned().await else { return };
         let client = self.client.clone();
         let recorder = self.recorder.clone();
-        let Refused { message, preemption, release, .. } = refused;
+        let SchedulingFailure { message, preemption, claim_to_deallocate, .. } = failure;
         let preemption = preemption.map(|preemption| self.cancel_waiting_victims(&pod, preemption));
         self.report_tasks.spawn(async move {
             if let Some(patch) = patch {
-                report::write(&client, &pod, patch).await;
+                report::write_status(&client, &pod, patch).await;
             }
-            for other in withdrawn {
-                if let Some(patch) = report::unschedulable(
+            for other in lower_nominees {
+                if let Some(patch) = report::unschedulable_patch(
                     &other,
-                    &message_of(&other, &message),
+                    &scheduled_message(&other, &message),
                     Some(None),
                     Timestamp::now(),
                 ) {
-                    report::write(&client, &other, patch).await;
+                    report::write_status(&client, &other, patch).await;
                 }
             }
-            if let Some(claim) = release
+            if let Some(claim) = claim_to_deallocate
                 && let Err(error) = claims::release(&client, &pod, &claim).await
             {
                 tracing::debug!(
@@ -534,14 +554,14 @@ impl Driver {
                     "cannot release the claim's devices",
                 );
             }
-            let all_go = match preemption {
+            let all_evicted = match preemption {
                 Some(preemption) => {
                     report::evict_victims(&client, &recorder, &pod, &preemption).await
                 }
                 None => true,
             };
             drop(permit);
-            (!all_go).then(|| pod.metadata.uid.clone())
+            (!all_evicted).then(|| pod.metadata.uid.clone())
         });
     }
 
@@ -554,8 +574,8 @@ impl Driver {
     }
 }
 
-/// Returns the message of a pod's `PodScheduled` condition, or `otherwise`.
-fn message_of(pod: &Pod, otherwise: &str) -> String {
+/// Returns the message of a pod's `PodScheduled` condition, or `default`.
+fn scheduled_message(pod: &Pod, default: &str) -> String {
     pod.condition(ConditionType::PodScheduled)
-        .map_or_else(|| otherwise.to_owned(), |condition| condition.message.clone())
+        .map_or_else(|| default.to_owned(), |condition| condition.message.clone())
 }

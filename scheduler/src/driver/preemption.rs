@@ -9,35 +9,36 @@ use std::{
 use crate::{cluster::Cluster, model::Pod, plugins::default_preemption::Preemption};
 
 /// After this time, the evictions are assumed to have failed.
-const DEADLINE: Duration = Duration::from_secs(5);
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The node and victim UIDs of a preemption in progress.
 pub struct PendingPreemption {
     node: String,
     victims: Vec<String>,
-    until: Instant,
+    deadline: Instant,
 }
 
 impl PendingPreemption {
     pub fn new(preemption: &Preemption, now: Instant) -> Self {
         let victims = preemption.victims.iter().map(|victim| victim.metadata.uid.clone()).collect();
-        Self { node: preemption.node.clone(), victims, until: now + DEADLINE }
+        Self { node: preemption.node.clone(), victims, deadline: now + EVICTION_TIMEOUT }
     }
 
     /// Whether the deadline has passed.
-    pub fn is_over(&self, now: Instant) -> bool {
-        now >= self.until
+    pub fn is_expired(&self, now: Instant) -> bool {
+        now >= self.deadline
     }
 
     /// Whether the preemptor must still wait: the deadline has not passed, and a victim is not
     /// terminating yet or `nominatedNodeName` is not set yet.
     pub fn is_pending(&self, pod: &Pod, cluster: &Cluster, now: Instant) -> bool {
-        let stays = |other: &Arc<Pod>| {
+        let is_running_victim = |other: &Arc<Pod>| {
             other.metadata.deletion_timestamp.is_none()
                 && self.victims.contains(&other.metadata.uid)
         };
-        let all_go = !cluster.node(&self.node).is_some_and(|info| info.pods.iter().any(stays));
-        !(self.is_over(now) || all_go && pod.status.nominated_node_name == self.node)
+        let all_evicted =
+            !cluster.node(&self.node).is_some_and(|info| info.pods.iter().any(is_running_victim));
+        !(self.is_expired(now) || all_evicted && pod.status.nominated_node_name == self.node)
     }
 }
 
@@ -50,20 +51,24 @@ mod tests {
 
     #[test]
     fn preemption_is_pending_until_all_victims_are_terminating() {
-        let mut all = cluster([node("a", json!({}), json!({}))]);
+        let mut cluster = cluster([node("a", json!({}), json!({}))]);
         let victims = vec![pod("one", json!({}), json!({})), pod("two", json!({}), json!({}))];
-        victims.iter().for_each(|victim| all.place(Arc::clone(victim), "a"));
+        victims.iter().for_each(|victim| cluster.place(Arc::clone(victim), "a"));
         let now = Instant::now();
-        let room = PendingPreemption::new(&Preemption { node: "a".to_owned(), victims }, now);
-        let waits = pod("p", json!({}), json!({"nominated": "a"}));
-        all.displace("one");
-        assert!(room.is_pending(&waits, &all, now));
-        all.place(pod("two", json!({}), json!({"deleted": "2024-01-01T00:00:00Z"})), "a");
-        assert!(!room.is_pending(&waits, &all, now));
+        let preemption = PendingPreemption::new(&Preemption { node: "a".to_owned(), victims }, now);
+        let preemptor = pod("p", json!({}), json!({"nominated": "a"}));
+        cluster.remove_pod("one");
+        assert!(preemption.is_pending(&preemptor, &cluster, now));
+        cluster.place(pod("two", json!({}), json!({"deleted": "2024-01-01T00:00:00Z"})), "a");
+        assert!(!preemption.is_pending(&preemptor, &cluster, now));
         assert!(
-            room.is_pending(&pod("p", json!({}), json!({})), &all, now),
+            preemption.is_pending(&pod("p", json!({}), json!({})), &cluster, now),
             "the preemption is pending until nominatedNodeName is set"
         );
-        assert!(!room.is_pending(&pod("p", json!({}), json!({})), &all, now + DEADLINE));
+        assert!(!preemption.is_pending(
+            &pod("p", json!({}), json!({})),
+            &cluster,
+            now + EVICTION_TIMEOUT
+        ));
     }
 }

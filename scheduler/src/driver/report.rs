@@ -19,9 +19,9 @@ use crate::{model::Pod, plugins::default_preemption::Preemption};
 /// Maximum size of an event's note, in bytes.
 const NOTE_MAX: usize = 1024;
 /// Suffix of a truncated note.
-const CUT: &str = " ...";
+const TRUNCATION_SUFFIX: &str = " ...";
 /// Delays between retries of a status write. They are short, because a late status may be stale.
-const WAITS: [Duration; 3] =
+const RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(10), Duration::from_millis(50), Duration::from_millis(250)];
 
 /// Returns the object reference for a pod's events.
@@ -46,7 +46,10 @@ pub fn pod_event(
     note: &str,
 ) -> SeriesEvent {
     let note = if note.len() > NOTE_MAX {
-        format!("{}{CUT}", &note[..note.floor_char_boundary(NOTE_MAX - CUT.len())])
+        format!(
+            "{}{TRUNCATION_SUFFIX}",
+            &note[..note.floor_char_boundary(NOTE_MAX - TRUNCATION_SUFFIX.len())]
+        )
     } else {
         note.to_owned()
     };
@@ -62,7 +65,7 @@ pub fn pod_event(
 }
 
 /// Builds the `Preempted` event for a victim.
-pub fn preempted(victim: &Pod, preemptor: &Pod, note: &str) -> SeriesEvent {
+pub fn preempted_event(victim: &Pod, preemptor: &Pod, note: &str) -> SeriesEvent {
     let event = pod_event(victim, EventType::Normal, "Preempted", "Preempting", note);
     SeriesEvent {
         by: preemptor.scheduler().to_owned(),
@@ -71,14 +74,14 @@ pub fn preempted(victim: &Pod, preemptor: &Pod, note: &str) -> SeriesEvent {
     }
 }
 
-pub fn time(now: Timestamp) -> String {
+pub fn format_time(now: Timestamp) -> String {
     now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
 /// Builds the status patch for an unschedulable pod, or `None` if its status is up to date.
 /// `nominated` sets `nominatedNodeName`: `Some(None)` clears it and `None` keeps it.
 #[must_use]
-pub fn unschedulable(
+pub fn unschedulable_patch(
     pod: &Pod,
     message: &str,
     nominated: Option<Option<&str>>,
@@ -94,34 +97,34 @@ pub fn unschedulable(
     if is_reported && nominated.is_none() {
         return None;
     }
-    Some(unscheduled(pod, ConditionReason::Unschedulable, message, nominated, now))
+    Some(not_scheduled_patch(pod, ConditionReason::Unschedulable, message, nominated, now))
 }
 
 /// Builds the `SchedulerError` status patch for a failed scheduling or binding cycle.
 #[must_use]
-pub fn failed(pod: &Pod, message: &str, now: Timestamp) -> Value {
-    unscheduled(pod, ConditionReason::SchedulerError, message, Some(None), now)
+pub fn scheduler_error_patch(pod: &Pod, message: &str, now: Timestamp) -> Value {
+    not_scheduled_patch(pod, ConditionReason::SchedulerError, message, Some(None), now)
 }
 
 /// Builds a patch that sets `nominatedNodeName` while a pod waits for volumes or devices, so that
 /// an autoscaler adds no node for it. `None` clears the field.
 #[must_use]
-pub fn expected(pod: &Pod, node: Option<&str>) -> Value {
+pub fn nomination_patch(pod: &Pod, node: Option<&str>) -> Value {
     json!({ "metadata": { "uid": pod.metadata.uid }, "status": { "nominatedNodeName": node } })
 }
 
-fn unscheduled(
+fn not_scheduled_patch(
     pod: &Pod,
     reason: ConditionReason,
     message: &str,
     nominated: Option<Option<&str>>,
     now: Timestamp,
 ) -> Value {
-    let before =
+    let previous =
         pod.condition(ConditionType::PodScheduled).filter(|condition| condition.is_false());
-    let since = before
+    let since = previous
         .and_then(|condition| condition.last_transition_time.clone())
-        .unwrap_or_else(|| time(now));
+        .unwrap_or_else(|| format_time(now));
     let condition = json!({
         "type": "PodScheduled",
         "status": "False",
@@ -141,15 +144,15 @@ fn unscheduled(
 
 /// Patches a pod's status, retrying transient errors because autoscalers depend on it. A deleted or
 /// replaced pod is skipped.
-pub async fn write(client: &Client, pod: &Pod, patch: Value) {
-    let mut waits = WAITS.into_iter();
+pub async fn write_status(client: &Client, pod: &Pod, patch: Value) {
+    let mut delays = RETRY_DELAYS.into_iter();
     while let Err(error) = patch_status(client, pod, patch.clone()).await {
         if error.is_not_found() || error.is_conflict() {
             return;
         }
-        let is_passing = matches!(error, Error::Transport { .. })
+        let is_transient = matches!(error, Error::Transport { .. })
             || error.status().is_some_and(|status| status.code >= 500);
-        let Some(wait) = waits.next().filter(|_| is_passing) else {
+        let Some(delay) = delays.next().filter(|_| is_transient) else {
             tracing::warn!(
                 pod = pod.metadata.name,
                 namespace = pod.metadata.namespace,
@@ -158,7 +161,7 @@ pub async fn write(client: &Client, pod: &Pod, patch: Value) {
             );
             return;
         };
-        tokio::time::sleep(wait).await;
+        tokio::time::sleep(delay).await;
     }
 }
 
@@ -178,7 +181,7 @@ pub async fn evict(client: &Client, victim: &Pod, message: &str) -> Result<(), E
         "status": "True",
         "reason": ConditionReason::PreemptionByScheduler,
         "message": message,
-        "lastTransitionTime": time(Timestamp::now()),
+        "lastTransitionTime": format_time(Timestamp::now()),
         "observedGeneration": meta.generation,
     });
     patch_status(
@@ -199,7 +202,7 @@ pub async fn evict_victims(
 ) -> bool {
     let message =
         format!("{}: preempting to accommodate a higher priority pod", preemptor.scheduler());
-    let mut all_go = true;
+    let mut all_evicted = true;
     for victim in
         preemption.victims.iter().filter(|victim| victim.metadata.deletion_timestamp.is_none())
     {
@@ -209,7 +212,7 @@ pub async fn evict_victims(
                     "Preempted by pod {} on node {}",
                     preemptor.metadata.uid, preemption.node
                 );
-                recorder.record(preempted(victim, preemptor, &note));
+                recorder.record(preempted_event(victim, preemptor, &note));
             }
             Err(error) if error.is_not_found() || error.is_conflict() => {}
             Err(error) => {
@@ -218,11 +221,11 @@ pub async fn evict_victims(
                     %error,
                     "cannot evict a preemption victim",
                 );
-                all_go = false;
+                all_evicted = false;
             }
         }
     }
-    all_go
+    all_evicted
 }
 
 #[cfg(test)]
@@ -241,10 +244,10 @@ mod tests {
 
     /// An API server that counts requests and fails the first two with 503.
     #[derive(Default)]
-    struct Weak(AtomicUsize);
+    struct Flaky(AtomicUsize);
 
     #[async_trait]
-    impl Transport for Weak {
+    impl Transport for Flaky {
         async fn send(
             &self,
             _: http::Request<Bytes>,
@@ -259,16 +262,17 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn status_write_is_retried_after_transient_errors() {
-        let api = Arc::new(Weak::default());
+        let api = Arc::new(Flaky::default());
         let client = Client::new(Arc::clone(&api) as Arc<dyn Transport>, "test");
-        write(&client, &pod("p", json!({}), json!({})), json!({})).await;
+        write_status(&client, &pod("p", json!({}), json!({})), json!({})).await;
         assert_eq!(api.0.load(Ordering::Relaxed), 3);
     }
 
     #[test]
     fn unschedulable_status_is_patched_only_on_change_and_keeps_transition_time() {
         let fresh = pod("p", json!({}), json!({}));
-        let patch = unschedulable(&fresh, "no", Some(Some("n")), Timestamp::UNIX_EPOCH).unwrap();
+        let patch =
+            unschedulable_patch(&fresh, "no", Some(Some("n")), Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(patch["status"]["conditions"][0]["lastTransitionTime"], "1970-01-01T00:00:00Z");
         assert_eq!(patch["status"]["nominatedNodeName"], "n");
         let mut updated = (*fresh).clone();
@@ -280,12 +284,13 @@ mod tests {
             "lastTransitionTime": "then",
         }]))
         .unwrap();
-        assert_eq!(unschedulable(&updated, "no", None, Timestamp::UNIX_EPOCH), None);
-        assert_eq!(unschedulable(&updated, "no", Some(None), Timestamp::UNIX_EPOCH), None);
-        let other = unschedulable(&updated, "other", None, Timestamp::UNIX_EPOCH).unwrap();
+        assert_eq!(unschedulable_patch(&updated, "no", None, Timestamp::UNIX_EPOCH), None);
+        assert_eq!(unschedulable_patch(&updated, "no", Some(None), Timestamp::UNIX_EPOCH), None);
+        let other = unschedulable_patch(&updated, "other", None, Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(other["status"]["conditions"][0]["lastTransitionTime"], "then");
         updated.status.nominated_node_name = "n".into();
-        let taken_back = unschedulable(&updated, "no", Some(None), Timestamp::UNIX_EPOCH).unwrap();
-        assert_eq!(taken_back["status"].get("nominatedNodeName"), Some(&Value::Null));
+        let cleared =
+            unschedulable_patch(&updated, "no", Some(None), Timestamp::UNIX_EPOCH).unwrap();
+        assert_eq!(cleared["status"].get("nominatedNodeName"), Some(&Value::Null));
     }
 }

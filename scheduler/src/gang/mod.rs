@@ -22,39 +22,39 @@ use std::{
 pub use self::trial::Assignment;
 use self::trial::Trial;
 use crate::{
-    cluster::{Assumed, Cluster, GroupKey, Members},
+    cluster::{AssumedPod, Cluster, GroupKey, Members},
     cycle::Scheduler,
     hints::Event,
-    model::{Pod, pod_group::RESERVED},
+    model::{Pod, pod_group::RESERVED_SUFFIX},
     queue::Queue,
 };
 
 /// Maximum time between two rounds while a gang waits.
-const RESYNC: Duration = Duration::from_secs(10);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a round yields to queued pods of a higher priority. It covers their backoff after an
 /// event.
-const YIELD: Duration = Duration::from_millis(150);
+const YIELD_DURATION: Duration = Duration::from_millis(150);
 /// Minimum time between two reports on a gang, and before the first report that pods or the
 /// PodGroup are missing.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// An unchanged report is repeated after this long, because events expire.
-const REPORT_REPEAT: Duration = Duration::from_secs(300);
+const REPORT_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// How long an interrupted binding may stay incomplete before the bound pods are evicted.
-const ROLLBACK_AFTER: Duration = Duration::from_secs(15);
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a gang that has lost pods keeps the rest against another such gang. It leaves time for
 /// a node to be added.
-const DEADLOCK_AFTER: Duration = Duration::from_secs(300);
+const DEADLOCK_TIMEOUT: Duration = Duration::from_secs(300);
 /// Controllers whose pods do not finish.
-const LONG_RUNNING: [&str; 5] =
+const LONG_RUNNING_CONTROLLERS: [&str; 5] =
     ["DaemonSet", "Node", "ReplicaSet", "ReplicationController", "StatefulSet"];
 
 /// The API requests for one gang. The gang gets no other action until [`Gangs::finish`].
 pub enum Action {
-    /// Binds assumed pods. With `is_start`, the PodGroup is first marked as
+    /// Binds assumed pods. With `is_initial`, the PodGroup is first marked as
     /// [`ConditionReason::Binding`].
     Bind {
-        pods: Vec<Assumed>,
-        is_start: bool,
+        pods: Vec<AssumedPod>,
+        is_initial: bool,
     },
     /// Marks the PodGroup as scheduled.
     Confirm,
@@ -73,7 +73,7 @@ pub struct Report {
     pub nominated: BTreeMap<String, String>,
     pub victims: Assignment,
     /// A pod's ResourceClaim to deallocate.
-    pub release: Option<(Arc<Pod>, String)>,
+    pub claim_to_deallocate: Option<(Arc<Pod>, String)>,
     /// Whether the PodGroup must stay marked as [`ConditionReason::Binding`].
     pub is_interrupted: bool,
 }
@@ -113,7 +113,7 @@ pub struct Gangs {
 
 impl Gangs {
     /// When [`Gangs::pop`] has work even without a change to the cluster.
-    pub fn due(&self) -> Option<Instant> {
+    pub fn next_due(&self) -> Option<Instant> {
         if self.round.is_empty() {
             self.next_round.and(self.next_round.max(self.paused_until))
         } else {
@@ -128,12 +128,12 @@ impl Gangs {
     /// Whether `time` has come. If not, schedules a round for then.
     fn has_reached(&mut self, time: Instant, now: Instant) -> bool {
         if now < time {
-            self.wake(time);
+            self.schedule_round(time);
         }
         now >= time
     }
 
-    fn wake(&mut self, time: Instant) {
+    fn schedule_round(&mut self, time: Instant) {
         self.next_round = Some(self.next_round.map_or(time, |next| next.min(time)));
     }
 
@@ -146,7 +146,7 @@ impl Gangs {
     }
 
     /// Number of pods that were reported as unschedulable.
-    pub fn unschedulable(&self) -> usize {
+    pub fn unschedulable_count(&self) -> usize {
         self.gangs
             .values()
             .filter_map(|gang| gang.last_report.as_ref())
@@ -169,7 +169,7 @@ impl Gangs {
         cluster: &mut Cluster,
         now: Instant,
     ) {
-        self.wake(now);
+        self.schedule_round(now);
         let Some(gang) = self.gangs.get_mut(key) else { return };
         nominate(cluster, &unbound, true);
         gang.reserved.extend(unbound);
@@ -182,10 +182,10 @@ impl Gangs {
     pub fn pop(&mut self, cluster: &mut Cluster, queue: &Queue, now: Instant) -> Option<GroupKey> {
         for key in take(&mut cluster.groups.changed) {
             self.gangs.entry(key).or_default().first_seen.get_or_insert(now);
-            self.wake(now);
+            self.schedule_round(now);
         }
         if take(&mut cluster.groups.may_fit) && !self.gangs.is_empty() {
-            self.wake(now);
+            self.schedule_round(now);
         }
         if self.paused_until.is_some_and(|until| now < until) {
             return None;
@@ -211,15 +211,15 @@ impl Gangs {
             ));
         }
         order.sort();
-        let may_yield =
-            !take(&mut self.has_yielded) && order.iter().all(|(_, is_whole, ..)| *is_whole);
+        let may_yield = !take(&mut self.has_yielded)
+            && order.iter().all(|(_, is_not_partial, ..)| *is_not_partial);
         if may_yield
             && order.last().is_some_and(|(Reverse(lowest), ..)| queue.has_ready_above(*lowest))
         {
             self.has_yielded = true;
-            return self.pause(now + YIELD);
+            return self.pause(now + YIELD_DURATION);
         }
-        self.next_round = (!order.is_empty()).then(|| now + RESYNC);
+        self.next_round = (!order.is_empty()).then(|| now + RESYNC_INTERVAL);
         for (position, (.., key)) in order.into_iter().enumerate() {
             self.gangs.entry(key.clone()).or_default().position = position;
             self.round.push_back(key);
@@ -241,17 +241,20 @@ impl Gangs {
         }
         let mut gang = self.gangs.remove(key)?;
         let mut members = cluster.members(key);
-        let is_own = |pod: &Arc<Pod>| schedulers.iter().any(|own| own == pod.scheduler());
-        members.pending.retain(is_own);
-        members.placed.retain(is_own);
-        let condition =
-            cluster.groups.get(key).map(|group| group.scheduled.clone()).unwrap_or_default();
+        let is_handled = |pod: &Arc<Pod>| schedulers.iter().any(|name| name == pod.scheduler());
+        members.pending.retain(is_handled);
+        members.placed.retain(is_handled);
+        let condition = cluster
+            .groups
+            .get(key)
+            .map(|group| group.scheduled_condition.clone())
+            .unwrap_or_default();
         let is_interrupted = members.is_partial() && condition.reason == ConditionReason::Binding;
         let partial_since = gang.partial_since.unwrap_or(now);
         gang.partial_since = members.is_partial().then_some(partial_since);
         gang.stalled = Vec::new();
-        let before = take(&mut gang.reserved);
-        nominate(cluster, &before, false);
+        let previous = take(&mut gang.reserved);
+        nominate(cluster, &previous, false);
         for pod in &members.pending {
             if members.needed == 0 {
                 queue.set(pod, now);
@@ -261,10 +264,10 @@ impl Gangs {
             }
         }
         let is_waiting = members.needed > 0 && !members.pending.is_empty();
-        let action = if is_interrupted && self.has_reached(partial_since + ROLLBACK_AFTER, now) {
+        let action = if is_interrupted && self.has_reached(partial_since + ROLLBACK_TIMEOUT, now) {
             Some(Action::RollBack(members.placed))
         } else if is_waiting {
-            match self.plan(key, &mut gang, &members, &before, cluster, now) {
+            match self.plan(key, &mut gang, &members, &previous, cluster, now) {
                 Some(Action::Wait(report)) => self.throttle(
                     &mut gang,
                     Report { is_interrupted, pending: members.pending, ..report },
@@ -277,10 +280,10 @@ impl Gangs {
                 .then_some(Action::Confirm)
         };
         nominate(cluster, &gang.reserved, true);
-        if sorted_nodes(&before) != sorted_nodes(&gang.reserved)
-            && let Some((pod, _)) = before.into_iter().max_by_key(|(pod, _)| pod.spec.priority)
+        if sorted_nodes(&previous) != sorted_nodes(&gang.reserved)
+            && let Some((pod, _)) = previous.into_iter().max_by_key(|(pod, _)| pod.spec.priority)
         {
-            queue.event(&Event::PodUnawaited(pod), now);
+            queue.on_event(&Event::NominationRemoved(pod), now);
         }
         gang.is_busy = action.is_some();
         if gang.is_busy || is_waiting || is_interrupted {
@@ -289,13 +292,14 @@ impl Gangs {
         action
     }
 
-    /// Plans for a gang with pending pods below its minimum. `before` is its previous reservation.
+    /// Plans for a gang with pending pods below its minimum. `previous` is its previous
+    /// reservation.
     fn plan(
         &mut self,
         key: &GroupKey,
         gang: &mut Gang,
         members: &Members,
-        before: &Assignment,
+        previous: &Assignment,
         cluster: &mut Cluster,
         now: Instant,
     ) -> Option<Action> {
@@ -312,12 +316,12 @@ impl Gangs {
                     "PodGroup {name} does not exist, or a server lacks --enable-gang-scheduling"
                 ),
             };
-            let is_settled = self.has_reached(gang.first_seen? + REPORT_INTERVAL, now);
-            return is_settled.then(|| Action::Wait(Report { message, ..Report::default() }));
+            let is_report_due = self.has_reached(gang.first_seen? + REPORT_INTERVAL, now);
+            return is_report_due.then(|| Action::Wait(Report { message, ..Report::default() }));
         }
         // A new leader knows only the nominations in the pods' status.
         let nodes: HashMap<_, _> =
-            before.iter().map(|(pod, node)| (&pod.metadata.uid, node)).collect();
+            previous.iter().map(|(pod, node)| (&pod.metadata.uid, node)).collect();
         let node = |pod: &Pod| {
             nodes.get(&pod.metadata.uid).copied().unwrap_or(&pod.status.nominated_node_name).clone()
         };
@@ -330,7 +334,7 @@ impl Gangs {
         let mut stalled = HashMap::new();
         for other in self.gangs.values() {
             let is_stuck = other.reserved.is_empty()
-                && other.partial_since.is_some_and(|since| now >= since + DEADLOCK_AFTER);
+                && other.partial_since.is_some_and(|since| now >= since + DEADLOCK_TIMEOUT);
             stalled.extend(other.stalled.iter().map(|pod| (pod.metadata.uid.as_str(), is_stuck)));
         }
         let later: Vec<_> =
@@ -354,10 +358,11 @@ impl Gangs {
             let is_same = last.message == report.message
                 && last.pod_uids == pods
                 && report.victims.is_empty()
-                && report.release.is_none();
-            if !self
-                .has_reached(last.time + if is_same { REPORT_REPEAT } else { REPORT_INTERVAL }, now)
-            {
+                && report.claim_to_deallocate.is_none();
+            if !self.has_reached(
+                last.time + if is_same { REPORT_REPEAT_INTERVAL } else { REPORT_INTERVAL },
+                now,
+            ) {
                 return None;
             }
         }
@@ -381,10 +386,13 @@ impl Gang {
         let victims = take(&mut self.victims);
         if trial.fit(preferred) {
             self.last_report = None;
-            return Action::Bind { pods: trial.keep(), is_start: members.placed.is_empty() };
+            return Action::Bind {
+                pods: trial.into_assumed(),
+                is_initial: members.placed.is_empty(),
+            };
         }
-        let fitting = take(&mut trial.max_placed);
-        let misfit = take(&mut trial.fit_error);
+        let placed = take(&mut trial.max_placed);
+        let fit_error = take(&mut trial.fit_error);
         let priority = members.priority();
         let may_preempt = members.pending.iter().all(|pod| !pod.spec.never_preempts);
         // A pod that controls members, such as a Spark driver, finishes only after them.
@@ -393,10 +401,10 @@ impl Gang {
             .iter()
             .filter_map(|pod| pod.metadata.controller())
             .map(|owner| &owner.uid);
-        let own: HashSet<&String> =
+        let exempt: HashSet<&String> =
             members.placed.iter().map(|pod| &pod.metadata.uid).chain(controllers).collect();
-        let victim = |cluster: &Cluster, pod: &Pod| {
-            (pod.spec.priority < priority && !own.contains(&pod.metadata.uid)).then(|| {
+        let victim_rank = |cluster: &Cluster, pod: &Pod| {
+            (pod.spec.priority < priority && !exempt.contains(&pod.metadata.uid)).then(|| {
                 let is_protected = cluster
                     .budgets
                     .values()
@@ -408,41 +416,45 @@ impl Gang {
                 ))
             })
         };
-        let finishing = |_: &Cluster, pod: &Pod| {
-            let is_endless = pod
+        let finishing_rank = |_: &Cluster, pod: &Pod| {
+            let is_long_running = pod
                 .metadata
                 .controller()
-                .is_some_and(|owner| LONG_RUNNING.contains(&owner.kind.as_str()));
-            let leaves = !is_endless
+                .is_some_and(|owner| LONG_RUNNING_CONTROLLERS.contains(&owner.kind.as_str()));
+            let will_leave = !is_long_running
                 || pod.metadata.deletion_timestamp.is_some()
                 || (may_preempt && pod.spec.priority < priority);
-            (leaves
-                && !own.contains(&pod.metadata.uid)
+            (will_leave
+                && !exempt.contains(&pod.metadata.uid)
                 && !stalled.contains_key(pod.metadata.uid.as_str()))
             .then_some(())
         };
-        let deadlocked = |_: &Cluster, pod: &Pod| {
+        let deadlocked_rank = |_: &Cluster, pod: &Pod| {
             (stalled.get(pod.metadata.uid.as_str()) == Some(&true) && pod.spec.priority <= priority)
                 .then_some(())
         };
 
         trial.remove(&victims);
         let is_preempting = !trial.removed.is_empty() && trial.fit(preferred);
-        let preempts =
-            is_preempting || (may_preempt && trial.vacate(preferred, victim) && trial.reprieve());
-        let waits = !preempts && trial.vacate(preferred, finishing);
+        let preempts = is_preempting
+            || (may_preempt && trial.vacate(preferred, victim_rank) && trial.reprieve());
+        let waits = !preempts && trial.vacate(preferred, finishing_rank);
         let preempts = preempts
             || (!waits
                 && may_preempt
                 && members.is_partial()
-                && trial.vacate(preferred, deadlocked)
+                && trial.vacate(preferred, deadlocked_rank)
                 && trial.reprieve());
 
         let message = format!(
-            "PodGroup {name} needs {} pods placed together, but {fitting} fit. For the next: {}",
-            members.needed, misfit.message
+            "PodGroup {name} needs {} pods placed together, but {placed} fit. For the next: {}",
+            members.needed, fit_error.message
         );
-        let mut report = Report { message, release: misfit.release, ..Report::default() };
+        let mut report = Report {
+            message,
+            claim_to_deallocate: fit_error.claim_to_deallocate,
+            ..Report::default()
+        };
         self.stalled.clone_from(&members.placed);
         if preempts {
             self.reserved = trial.assignment();
@@ -461,7 +473,7 @@ impl Gang {
             report.message += " Other pods are being preempted.";
         } else if waits {
             self.reserved = trial.assignment();
-            report.message += RESERVED;
+            report.message += RESERVED_SUFFIX;
         }
         Action::Wait(report)
     }

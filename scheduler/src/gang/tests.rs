@@ -12,7 +12,7 @@ use crate::{
         Decision,
         tests::{cluster, node, pod},
     },
-    driver::observe::change,
+    driver::event_handlers::apply_pod_change,
     model::{Node, ZONE, pod_group::PodGroup},
 };
 
@@ -44,17 +44,17 @@ impl World {
             )
         };
         let nodes: Vec<_> = (0..nodes).map(zoned).collect();
-        let (pods, groups, queue, gangs, evicted) = Default::default();
+
         Self {
             cluster: cluster(nodes.clone()),
             nodes,
-            pods,
-            groups,
-            queue,
-            gangs,
+            pods: BTreeMap::new(),
+            groups: BTreeMap::new(),
+            queue: Queue::default(),
+            gangs: Gangs::default(),
             now: Instant::now(),
             crash_after: None,
-            evicted,
+            evicted: Vec::new(),
         }
     }
 
@@ -62,7 +62,7 @@ impl World {
         let before = self.pods.remove(name);
         let mut events = Vec::new();
         self.pods.extend(pod.clone().map(|pod| (name.to_owned(), pod)));
-        change(
+        apply_pod_change(
             before,
             pod,
             &mut self.cluster,
@@ -71,7 +71,7 @@ impl World {
             self.now,
             &mut events,
         );
-        events.iter().for_each(|event| self.queue.event(event, self.now));
+        events.iter().for_each(|event| self.queue.on_event(event, self.now));
         self.cluster.groups.may_fit = true;
     }
 
@@ -101,10 +101,10 @@ impl World {
 
     /// The bound pods that are named `prefix-*`.
     fn bound(&self, prefix: &str) -> Vec<String> {
-        let own = self.pods.iter().filter(|(name, pod)| {
+        let matching = self.pods.iter().filter(|(name, pod)| {
             name.split('-').next() == Some(prefix) && !pod.spec.node_name.is_empty()
         });
-        own.map(|(name, _)| name.clone()).collect()
+        matching.map(|(name, _)| name.clone()).collect()
     }
 
     fn change_leader(&mut self) {
@@ -114,11 +114,11 @@ impl World {
         take(&mut self.pods).into_iter().for_each(|(name, pod)| self.set(&name, Some(pod)));
         take(&mut self.groups)
             .into_iter()
-            .for_each(|(name, known)| self.edit_group(&name, |group| *group = known));
+            .for_each(|(name, stored)| self.edit_group(&name, |group| *group = stored));
     }
 
     /// Advances the clock and schedules. Returns early if the leader changes.
-    fn after(&mut self, seconds: u64) {
+    fn run_after(&mut self, seconds: u64) {
         self.now += Duration::from_secs(seconds);
         while let Some(key) = self.gangs.pop(&mut self.cluster, &self.queue, self.now) {
             let Some(action) =
@@ -127,13 +127,13 @@ impl World {
                 continue;
             };
             match action {
-                Action::Bind { pods, is_start } => {
-                    if is_start {
+                Action::Bind { pods, is_initial } => {
+                    if is_initial {
                         self.edit_group(&key.1, |group| {
-                            group.scheduled.reason = ConditionReason::Binding;
+                            group.scheduled_condition.reason = ConditionReason::Binding;
                         });
                     }
-                    for Assumed { pod, node, .. } in
+                    for AssumedPod { pod, node, .. } in
                         pods.into_iter().take(self.crash_after.unwrap_or(usize::MAX))
                     {
                         self.edit(&pod.metadata.name, |pod| pod.spec.node_name = node);
@@ -143,15 +143,15 @@ impl World {
                     }
                 }
                 Action::Confirm => self.edit_group(&key.1, |group| {
-                    group.scheduled.status = ConditionStatus::True;
-                    group.scheduled.reason = ConditionReason::Other;
+                    group.scheduled_condition.status = ConditionStatus::True;
+                    group.scheduled_condition.reason = ConditionReason::Other;
                 }),
                 Action::RollBack(pods) => {
                     pods.iter().for_each(|pod| self.set(&pod.metadata.name, None))
                 }
                 Action::Wait(report) => {
                     self.edit_group(&key.1, |group| {
-                        group.scheduled.message.clone_from(&report.message)
+                        group.scheduled_condition.message.clone_from(&report.message)
                     });
                     for (victim, _) in report.victims {
                         self.evicted.push(victim.metadata.name.clone());
@@ -168,8 +168,8 @@ impl World {
                 Decision::Node { name, .. } => {
                     self.edit(&next.pod.metadata.name, |pod| pod.spec.node_name = name)
                 }
-                Decision::Refused(refused) => {
-                    self.queue.refused(&next.pod.metadata.uid, refused.plugins, self.now)
+                Decision::Unschedulable(failure) => {
+                    self.queue.mark_unschedulable(&next.pod.metadata.uid, failure.plugins, self.now)
                 }
             }
         }
@@ -177,7 +177,7 @@ impl World {
             let bound = self
                 .pods
                 .values()
-                .filter(|pod| pod.spec.node_name == info.name() && !pod.has_ended());
+                .filter(|pod| pod.spec.node_name == info.name() && !pod.is_terminal());
             assert!(
                 info.requested.milli_cpu <= 4000 && info.pods.len() == bound.count(),
                 "{info:?}"
@@ -202,7 +202,7 @@ fn for_seeds(property: impl Fn(World, usize, &mut StdRng)) {
 fn competing_gangs_all_run_whole_despite_a_stream_of_small_pods() {
     for_seeds(|mut world, nodes, random| {
         (0..nodes * 4).for_each(|index| world.add(&format!("small-first{index}"), 1, json!({})));
-        world.after(1);
+        world.run_after(1);
         world.add_gang("huge", &vec![4; nodes + 1], json!({}));
         let mut waiting = BTreeMap::new();
         for name in ["a", "b", "c"] {
@@ -215,7 +215,7 @@ fn competing_gangs_all_run_whole_despite_a_stream_of_small_pods() {
         for step in 0.. {
             assert!(step < 500, "{waiting:?} never ran");
             world.add(&format!("small-{step}"), 1, json!({}));
-            world.after(1);
+            world.run_after(1);
             assert!(world.bound("huge").is_empty() && world.evicted.is_empty());
             if waiting.is_empty() {
                 break;
@@ -237,7 +237,7 @@ fn competing_gangs_all_run_whole_despite_a_stream_of_small_pods() {
             nodes * 4,
             "a gang that can never fit reserves nothing"
         );
-        assert!(world.groups["huge"].scheduled.message.contains("Insufficient cpu"));
+        assert!(world.groups["huge"].scheduled_condition.message.contains("Insufficient cpu"));
     });
 }
 
@@ -246,10 +246,10 @@ fn preemption_evicts_only_if_the_whole_gang_then_fits() {
     for_seeds(|mut world, nodes, random| {
         let cpu: usize = random.random_range(1..=3);
         let count: usize = random.random_range(2..=5);
-        let mut room: usize = 0;
+        let mut capacity: usize = 0;
         for node in 0..nodes {
             let low: usize = random.random_range(0..=4);
-            room += low / cpu;
+            capacity += low / cpu;
             for index in 0..4 {
                 let (class, priority) = if index < low { ("low", index) } else { ("high", 10) };
                 world.add(
@@ -261,16 +261,16 @@ fn preemption_evicts_only_if_the_whole_gang_then_fits() {
         }
         world.add_gang("g", &vec![cpu; count], json!({"priority": 10}));
         world.add("small-0", 1, json!({}));
-        world.after(1);
+        world.run_after(1);
         for victim in world.evicted.clone() {
             assert!(victim.starts_with("low") && world.bound("g").is_empty());
             world.set(&victim, None);
             if random.random_bool(0.3) {
                 world.change_leader();
             }
-            world.after(2);
+            world.run_after(2);
         }
-        let expected = if room >= count { count } else { 0 };
+        let expected = if capacity >= count { count } else { 0 };
         assert_eq!((world.bound("g").len(), world.evicted.len()), (expected, expected * cpu));
     });
 }
@@ -280,7 +280,7 @@ fn leader_change_halfway_ends_with_all_or_none() {
     for_seeds(|mut world, nodes, random| {
         world.add_gang("g", &vec![2; nodes * 2], json!({}));
         world.crash_after = Some(random.random_range(1..nodes * 2));
-        world.after(1);
+        world.run_after(1);
         assert!(!world.bound("g").is_empty());
         world.add_gang("a", &[1, 1], json!({}));
         world.add("small-0", 1, json!({}));
@@ -296,8 +296,8 @@ fn leader_change_halfway_ends_with_all_or_none() {
         if is_taken {
             world.add("intruder", 1, json!({"nodeName": free}));
         }
-        world.after(1);
-        world.after(ROLLBACK_AFTER.as_secs());
+        world.run_after(1);
+        world.run_after(ROLLBACK_TIMEOUT.as_secs());
         assert_eq!(world.bound("g").len(), if is_taken { 0 } else { nodes * 2 });
     });
 }
@@ -309,9 +309,9 @@ fn gangs_that_have_lost_pods_keep_the_rest_unless_they_block_each_other() {
         world.add_gang(name, &[4, 4], json!({}));
         world.edit(&format!("{name}-0"), |pod| pod.spec.node_name = node.to_owned());
     }
-    (0..4).for_each(|_| world.after(60));
+    (0..4).for_each(|_| world.run_after(60));
     assert!(world.evicted.is_empty() && world.pods.len() == 4);
-    (0..4).for_each(|_| world.after(60));
+    (0..4).for_each(|_| world.run_after(60));
     assert_eq!(world.evicted, ["b-0"]);
 }
 
@@ -322,7 +322,7 @@ fn gangs_fit_where_the_best_node_for_each_pod_would_not_do() {
         json!({"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
     let mut world = World::new(3);
     world.add_gang("g", &[4, 4], json!({"labels": {"app": "g"}, "affinity": affinity}));
-    world.after(1);
+    world.run_after(1);
     assert_eq!(world.bound("g").len(), 2);
     let mut world = World::new(2);
     world.add_gang("g", &[2, 2, 1], json!({}));
@@ -332,7 +332,7 @@ fn gangs_fit_where_the_best_node_for_each_pod_would_not_do() {
         json!({"schedulingGroup": {"podGroupName": "g"}, "nodeSelector": {ZONE: "0"}}),
     );
     world.add("other", 2, json!({"nodeName": "n0"}));
-    world.after(1);
+    world.run_after(1);
     assert_eq!(world.bound("g").len(), 3);
 }
 
@@ -342,16 +342,16 @@ fn pods_wait_for_their_group_and_those_beyond_the_minimum_are_scheduled_singly()
     (0..5).for_each(|index| {
         world.add(&format!("g-{index}"), 1, json!({"schedulingGroup": {"podGroupName": "g"}}))
     });
-    world.after(0);
+    world.run_after(0);
     assert!(world.bound("g").is_empty());
     world.edit_group("g", |group| group.min_count = 3);
-    world.after(1);
+    world.run_after(1);
     assert_eq!(world.bound("g").len(), 4);
     world
         .bound("g")
         .iter()
         .for_each(|name| world.edit(name, |pod| pod.status.phase = PodPhase::Succeeded));
-    world.after(1);
+    world.run_after(1);
     assert_eq!(world.bound("g").len(), 5);
 }
 
@@ -361,6 +361,6 @@ fn nothing_is_reserved_behind_pods_that_do_not_finish() {
     world.add("web", 2, json!({"owner": "set", "nodeName": "n0"}));
     world.add_gang("g", &[2, 2], json!({}));
     world.add("small-0", 1, json!({}));
-    world.after(1);
+    world.run_after(1);
     assert_eq!(world.bound("small").len(), 1);
 }

@@ -9,8 +9,8 @@ use std::{
 };
 
 use crate::{
-    cluster::{Assumed, Cluster, Members, NodeInfo},
-    cycle::{Choice, Misfit, Scheduler},
+    cluster::{AssumedPod, Cluster, Members, NodeInfo},
+    cycle::{FitError, NodeChoice, Scheduler},
     model::{Pod, requests::Requests},
 };
 
@@ -25,13 +25,13 @@ pub struct Trial<'a> {
     scheduler: &'a mut Scheduler,
     /// At least one pod is pending.
     members: &'a Members,
-    assumed: Vec<Assumed>,
+    assumed: Vec<AssumedPod>,
     /// The other pods that were taken off their nodes, least important first.
     pub removed: Assignment,
     /// The largest number of pods that fitted together.
     pub max_placed: usize,
     /// Why one more pod than `max_placed` did not fit.
-    pub fit_error: Misfit,
+    pub fit_error: FitError,
 }
 
 impl<'a> Trial<'a> {
@@ -47,16 +47,19 @@ impl<'a> Trial<'a> {
             assumed: Vec::new(),
             removed: Vec::new(),
             max_placed: 0,
-            fit_error: Misfit::default(),
+            fit_error: FitError::default(),
         }
     }
 
     pub fn assignment(&self) -> Assignment {
-        self.assumed.iter().map(|one| (Arc::clone(&one.pod), one.node.clone())).collect()
+        self.assumed
+            .iter()
+            .map(|assumed| (Arc::clone(&assumed.pod), assumed.node.clone()))
+            .collect()
     }
 
     /// Ends the trial, but leaves the gang's pods assumed.
-    pub fn keep(mut self) -> Vec<Assumed> {
+    pub fn into_assumed(mut self) -> Vec<AssumedPod> {
         std::mem::take(&mut self.assumed)
     }
 
@@ -75,8 +78,8 @@ impl<'a> Trial<'a> {
     }
 
     /// Assumes a pod, unless it is placed or not needed.
-    fn add(&mut self, pod: &Arc<Pod>, choice: Choice<'_>) -> Result<(), Misfit> {
-        if !self.is_complete() && self.cluster.place_of(&pod.metadata.uid).is_none() {
+    fn add(&mut self, pod: &Arc<Pod>, choice: NodeChoice<'_>) -> Result<(), FitError> {
+        if !self.is_complete() && self.cluster.node_name_of(&pod.metadata.uid).is_none() {
             let Selection { node, volumes, devices } =
                 self.scheduler.select(pod, self.cluster, choice)?;
             self.assumed.push(self.cluster.assume(Arc::clone(pod), node, volumes, devices));
@@ -85,20 +88,20 @@ impl<'a> Trial<'a> {
     }
 
     /// Adds as many of `pods` as fit. Returns whether the gang has its minimum.
-    fn extend(&mut self, pods: &[Arc<Pod>], choice: Choice<'_>) -> bool {
+    fn extend(&mut self, pods: &[Arc<Pod>], choice: NodeChoice<'_>) -> bool {
         loop {
             let before = self.assumed.len();
-            let mut failed = None::<(&Arc<Pod>, Misfit)>;
+            let mut failed = None::<(&Arc<Pod>, FitError)>;
             for pod in pods {
-                if failed.as_ref().is_none_or(|(other, _)| !are_alike(pod, other))
-                    && let Err(misfit) = self.add(pod, choice)
+                if failed.as_ref().is_none_or(|(other, _)| !are_equivalent(pod, other))
+                    && let Err(fit_error) = self.add(pod, choice)
                 {
-                    failed = Some((pod, misfit));
+                    failed = Some((pod, fit_error));
                 }
             }
-            if let Some((_, misfit)) = failed.filter(|_| self.assumed.len() >= self.max_placed) {
+            if let Some((_, fit_error)) = failed.filter(|_| self.assumed.len() >= self.max_placed) {
                 self.max_placed = self.assumed.len();
-                self.fit_error = misfit;
+                self.fit_error = fit_error;
             }
             // A pod may have an affinity to one that comes later.
             if self.is_complete() || self.assumed.len() == before {
@@ -112,36 +115,38 @@ impl<'a> Trial<'a> {
         &mut self,
         pinned: &[(Arc<Pod>, String)],
         pods: &[Arc<Pod>],
-        choice: Choice<'_>,
+        choice: NodeChoice<'_>,
     ) -> bool {
         self.forget();
-        pinned.iter().for_each(|(pod, node)| drop(self.add(pod, Choice::Only(node))));
+        pinned.iter().for_each(|(pod, node)| drop(self.add(pod, NodeChoice::Only(node))));
         self.extend(pods, choice)
     }
 
     /// Assumes the gang's minimum, preferably as in `preferred`. Returns whether it fits.
     pub fn fit(&mut self, preferred: &[(Arc<Pod>, String)]) -> bool {
         let pods = &self.members.pending;
-        if self.attempt(preferred, pods, Choice::Best) {
+        if self.attempt(preferred, pods, NodeChoice::Best) {
             return true;
         }
         // Spreading can waste capacity that unequal pods need. Pack them, largest first and then
         // smallest first.
         let reversed: Vec<_> = pods.iter().rev().cloned().collect();
-        let is_mixed = pods.iter().any(|pod| !are_alike(pod, &pods[0]));
+        let is_mixed = pods.iter().any(|pod| !are_equivalent(pod, &pods[0]));
         if is_mixed
-            && (self.attempt(&[], pods, Choice::First)
-                || self.attempt(&[], &reversed, Choice::First))
+            && (self.attempt(&[], pods, NodeChoice::First)
+                || self.attempt(&[], &reversed, NodeChoice::First))
         {
             return true;
         }
         self.forget();
-        self.seeds().into_iter().any(|seed| self.attempt(&[seed], pods, Choice::Best))
+        self.first_pod_placements()
+            .into_iter()
+            .any(|placement| self.attempt(&[placement], pods, NodeChoice::Best))
     }
 
     /// Nodes in different domains for the first pod, if its node decides where the others can run:
     /// through pod affinity, or through a shared volume.
-    fn seeds(&mut self) -> Assignment {
+    fn first_pod_placements(&mut self) -> Assignment {
         let pods = &self.members.pending;
         let term = pods.iter().find_map(|pod| pod.spec.pod_affinity.required.first());
         let shares_claim = || {
@@ -170,11 +175,11 @@ impl<'a> Trial<'a> {
     /// Takes those of `pods` off their nodes that are still there.
     pub fn remove(&mut self, pods: &[(Arc<Pod>, String)]) {
         for (pod, node) in pods {
-            let mut there = self.cluster.node(node).into_iter().flat_map(|info| &info.pods);
+            let mut node_pods = self.cluster.node(node).into_iter().flat_map(|info| &info.pods);
             if let Some(current) =
-                there.find(|other| other.metadata.uid == pod.metadata.uid).cloned()
+                node_pods.find(|other| other.metadata.uid == pod.metadata.uid).cloned()
             {
-                self.cluster.displace(&pod.metadata.uid);
+                self.cluster.remove_pod(&pod.metadata.uid);
                 self.removed.push((current, node.clone()));
             }
         }
@@ -193,13 +198,12 @@ impl<'a> Trial<'a> {
         let preferred_nodes: HashSet<&str> =
             preferred.iter().map(|(_, node)| node.as_str()).collect();
         let mut tiers = BTreeMap::<(R, bool), Assignment>::new();
-        let mut room = 0;
-        let smallest = smallest(pods, self.cluster);
+        let mut total_capacity = 0;
+        let min_request = min_requests(pods, self.cluster);
         for (_, info) in self.cluster.nodes() {
-            if !pods
-                .iter()
-                .any(|pod| pod.selects(&info.node) && pod.untolerated(&info.node).is_none())
-            {
+            if !pods.iter().any(|pod| {
+                pod.matches_node_affinity(&info.node) && pod.untolerated_taint(&info.node).is_none()
+            }) {
                 continue;
             }
             let ranked: Vec<_> =
@@ -209,24 +213,25 @@ impl<'a> Trial<'a> {
                 .nominated(info.name())
                 .iter()
                 .filter(|pod| pod.spec.priority >= pods[0].spec.priority);
-            let kept = ranked
+            let remaining = ranked
                 .iter()
                 .filter(|(_, rank)| rank.is_none())
                 .map(|(pod, _)| *pod)
                 .chain(nominated);
-            let here = capacity(info, kept, &smallest).min(pods.len());
-            room += here;
-            for (pod, rank) in
-                ranked.into_iter().filter_map(|(pod, rank)| Some((pod, rank.filter(|_| here > 0)?)))
+            let node_capacity = pod_capacity(info, remaining, &min_request).min(pods.len());
+            total_capacity += node_capacity;
+            for (pod, rank) in ranked
+                .into_iter()
+                .filter_map(|(pod, rank)| Some((pod, rank.filter(|_| node_capacity > 0)?)))
             {
                 let tier = tiers.entry((rank, !preferred_nodes.contains(info.name()))).or_default();
                 tier.push((Arc::clone(pod), info.name().to_owned()));
             }
         }
-        if room < self.members.needed || tiers.is_empty() {
+        if total_capacity < self.members.needed || tiers.is_empty() {
             return false;
         }
-        self.extend(pods, Choice::Best);
+        self.extend(pods, NodeChoice::Best);
         for tier in tiers.values() {
             let nodes: Vec<_> = tier.chunk_by(|a, b| a.1 == b.1).collect();
             for (index, node) in nodes.iter().enumerate() {
@@ -234,7 +239,7 @@ impl<'a> Trial<'a> {
                 // A search visits every node, so it runs only when the number of vacated nodes has
                 // doubled.
                 if ((index + 1).is_power_of_two() || index + 1 == nodes.len())
-                    && self.extend(pods, Choice::Best)
+                    && self.extend(pods, NodeChoice::Best)
                 {
                     return true;
                 }
@@ -257,8 +262,9 @@ impl<'a> Trial<'a> {
         for (other, node) in std::mem::take(&mut self.removed).into_iter().rev() {
             self.cluster.place(Arc::clone(&other), &node);
             let is_spared = by_node.get(node.as_str()).into_iter().flatten().all(|pod| {
-                self.cluster.displace(&pod.metadata.uid);
-                let fits = self.scheduler.select(pod, self.cluster, Choice::Only(&node)).is_ok();
+                self.cluster.remove_pod(&pod.metadata.uid);
+                let fits =
+                    self.scheduler.select(pod, self.cluster, NodeChoice::Only(&node)).is_ok();
                 self.cluster.place(Arc::clone(pod), &node);
                 fits
             });
@@ -266,7 +272,7 @@ impl<'a> Trial<'a> {
                 self.remove(&[(other, node)]);
             }
         }
-        assignment.iter().for_each(|(pod, _)| drop(self.cluster.displace(&pod.metadata.uid)));
+        assignment.iter().for_each(|(pod, _)| drop(self.cluster.remove_pod(&pod.metadata.uid)));
         self.fit(&assignment)
     }
 }
@@ -278,9 +284,9 @@ impl Drop for Trial<'_> {
 }
 
 /// Whether two pods fit the same nodes. The pods of an indexed Job differ in a label, and therefore
-/// in their shape.
-fn are_alike(a: &Pod, b: &Pod) -> bool {
-    a.shape == b.shape
+/// in their signature.
+fn are_equivalent(a: &Pod, b: &Pod) -> bool {
+    a.signature == b.signature
         || (a.spec == b.spec
             && a.device_claims == b.device_claims
             && a.spec.pod_affinity.required.is_empty())
@@ -288,39 +294,48 @@ fn are_alike(a: &Pod, b: &Pod) -> bool {
 
 /// The least that any of the pods requests of CPU, memory and the resources that DRA cannot
 /// provide.
-fn smallest(pods: &[Arc<Pod>], cluster: &Cluster) -> Requests {
-    let least = |amount: &dyn Fn(&Requests) -> i64| {
+fn min_requests(pods: &[Arc<Pod>], cluster: &Cluster) -> Requests {
+    let min = |amount: &dyn Fn(&Requests) -> i64| {
         pods.iter().map(|pod| amount(&pod.spec.requests)).min().unwrap_or(0)
     };
-    let names =
-        pods[0].spec.requests.others.keys().filter(|name| cluster.devices.class_of(name).is_none());
-    let others = names.map(|name| (name.clone(), least(&|own| own.other(name)))).collect();
+    let names = pods[0]
+        .spec
+        .requests
+        .others
+        .keys()
+        .filter(|name| cluster.devices.class_for_resource(name).is_none());
+    let others = names.map(|name| (name.clone(), min(&|requests| requests.other(name)))).collect();
     Requests {
-        milli_cpu: least(&|own| own.milli_cpu),
-        memory: least(&|own| own.memory),
+        milli_cpu: min(&|requests| requests.milli_cpu),
+        memory: min(&|requests| requests.memory),
         ephemeral_storage: 0,
         others,
     }
 }
 
-/// How many pods that request `each` a node could hold beside `kept`.
-fn capacity<'p>(
+/// How many pods that request `request` a node could hold beside `remaining`.
+fn pod_capacity<'p>(
     info: &NodeInfo,
-    kept: impl Iterator<Item = &'p Arc<Pod>>,
-    each: &Requests,
+    remaining: impl Iterator<Item = &'p Arc<Pod>>,
+    request: &Requests,
 ) -> usize {
-    let all = &info.node.status.allocatable.amounts;
+    let allocatable = &info.node.status.allocatable.amounts;
     let mut pods = info.node.status.allocatable.pods;
     let mut used = Requests::default();
-    for pod in kept {
+    for pod in remaining {
         used.add(&pod.spec.requests);
         pods -= 1;
     }
-    let others = each.others.iter().map(|(name, each)| (all.other(name) - used.other(name), *each));
+    let others = request
+        .others
+        .iter()
+        .map(|(name, request)| (allocatable.other(name) - used.other(name), *request));
     let free = others.chain([
-        (all.milli_cpu - used.milli_cpu, each.milli_cpu),
-        (all.memory - used.memory, each.memory),
+        (allocatable.milli_cpu - used.milli_cpu, request.milli_cpu),
+        (allocatable.memory - used.memory, request.memory),
     ]);
-    usize::try_from(free.filter_map(|(free, each)| free.checked_div(each)).fold(pods, i64::min))
-        .unwrap_or(0)
+    usize::try_from(
+        free.filter_map(|(free, request)| free.checked_div(request)).fold(pods, i64::min),
+    )
+    .unwrap_or(0)
 }

@@ -62,7 +62,7 @@ pub(super) struct RawPodAffinity {
         rename = "requiredDuringSchedulingIgnoredDuringExecution",
         deserialize_with = "lenient"
     )]
-    required: Vec<PodTerm>,
+    required: Vec<PodAffinityTerm>,
     #[serde(
         rename = "preferredDuringSchedulingIgnoredDuringExecution",
         deserialize_with = "lenient"
@@ -76,7 +76,7 @@ struct RawWeightedTerm {
     #[serde(deserialize_with = "lenient")]
     weight: i64,
     #[serde(deserialize_with = "lenient")]
-    pod_affinity_term: PodTerm,
+    pod_affinity_term: PodAffinityTerm,
 }
 
 #[derive(Default, Deserialize)]
@@ -114,10 +114,9 @@ enum NodeInclusionPolicy {
     Ignore,
 }
 
-/// A parsed `PodAffinityTerm`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct PodTerm {
+pub struct PodAffinityTerm {
     /// Selects the other pods. `None` matches no pods.
     #[serde(rename = "labelSelector", deserialize_with = "label_selector")]
     pub selector: Option<LabelSelector>,
@@ -133,7 +132,7 @@ pub struct PodTerm {
     pub topology_key: String,
 }
 
-impl PodTerm {
+impl PodAffinityTerm {
     /// Restricts a term that selects no namespaces to `namespace`, that of its pod.
     fn with_default_namespace(mut self, namespace: &str) -> Self {
         if self.namespaces.is_empty() && self.namespace_selector.is_none() {
@@ -142,20 +141,24 @@ impl PodTerm {
         self
     }
 
-    /// Whether the term matches a pod's namespace and labels. `labels_of` returns a namespace's
-    /// labels.
-    pub fn matches<'a>(&self, pod: &Pod, labels_of: impl Fn(&str) -> Option<&'a Labels>) -> bool {
+    /// Whether the term matches a pod's namespace and labels. `namespace_labels` returns a
+    /// namespace's labels.
+    pub fn matches<'a>(
+        &self,
+        pod: &Pod,
+        namespace_labels: impl Fn(&str) -> Option<&'a Labels>,
+    ) -> bool {
         let namespace = &pod.metadata.namespace;
-        let inside = self.namespaces.contains(namespace)
+        let matches_namespace = self.namespaces.contains(namespace)
             || self.namespace_selector.as_ref().is_some_and(|selector| {
                 selector.is_empty()
-                    || labels_of(namespace).is_some_and(|labels| selector.matches(labels))
+                    || namespace_labels(namespace).is_some_and(|labels| selector.matches(labels))
             });
-        inside && self.selects(pod)
+        matches_namespace && self.matches_labels(pod)
     }
 
     /// Whether the term matches a pod's labels, ignoring its namespace.
-    pub fn selects(&self, pod: &Pod) -> bool {
+    pub fn matches_labels(&self, pod: &Pod) -> bool {
         self.selector.as_ref().is_some_and(|selector| selector.matches(&pod.metadata.labels))
     }
 }
@@ -164,9 +167,9 @@ impl PodTerm {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PodAffinity {
     /// Terms that must all be satisfied.
-    pub required: Vec<PodTerm>,
+    pub required: Vec<PodAffinityTerm>,
     /// Preferred terms, with their weights.
-    pub preferred: Vec<(i64, PodTerm)>,
+    pub preferred: Vec<(i64, PodAffinityTerm)>,
 }
 
 impl PodAffinity {
@@ -246,7 +249,7 @@ impl SpreadConstraint {
 
     /// Whether a node is eligible under the constraint's affinity and taint policies.
     pub fn is_node_eligible(&self, pod: &Pod, node: &Node) -> bool {
-        (!self.honors_affinity || pod.selects(node))
-            && (!self.honors_taints || pod.untolerated(node).is_none())
+        (!self.honors_affinity || pod.matches_node_affinity(node))
+            && (!self.honors_taints || pod.untolerated_taint(node).is_none())
     }
 }

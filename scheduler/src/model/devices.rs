@@ -34,8 +34,8 @@ pub struct SliceSpec {
     pub pool: Pool,
     /// The nodes that can access the devices.
     #[serde(flatten)]
-    pub place: NodeSelection,
-    /// Whether each device has its own node selection, which replaces `place`.
+    pub node_selection: NodeSelection,
+    /// Whether each device has its own node selection, which replaces `node_selection`.
     pub per_device_node_selection: Option<bool>,
     #[serde(deserialize_with = "super::list")]
     pub devices: Vec<Device>,
@@ -47,13 +47,14 @@ pub struct SliceSpec {
 impl SliceSpec {
     /// Whether the slice is relevant to a node: the node can access any of its devices, or it
     /// defines shared counters.
-    pub fn concerns(&self, name: &str, labels: &Labels) -> bool {
-        let each = || self.devices.iter().any(|device| device.place.includes(name, labels));
+    pub fn is_relevant_to(&self, name: &str, labels: &Labels) -> bool {
+        let any_device =
+            || self.devices.iter().any(|device| device.node_selection.includes(name, labels));
         !self.shared_counters.is_empty()
             || if self.per_device_node_selection == Some(true) {
-                each()
+                any_device()
             } else {
-                self.place.includes(name, labels)
+                self.node_selection.includes(name, labels)
             }
     }
 }
@@ -81,15 +82,15 @@ pub struct NodeSelection {
 impl NodeSelection {
     /// Whether the node with this name and these labels has access.
     pub fn includes(&self, name: &str, labels: &Labels) -> bool {
-        let selects = |selector: &Value| selects(selector, name, labels);
+        let matches = |selector: &Value| selector_matches(selector, name, labels);
         self.all_nodes == Some(true)
             || self.node_name.as_deref() == Some(name)
-            || self.node_selector.as_ref().is_some_and(selects)
+            || self.node_selector.as_ref().is_some_and(matches)
     }
 }
 
 /// Whether a node selector matches a node.
-pub fn selects(selector: &Value, name: &str, labels: &Labels) -> bool {
+pub fn selector_matches(selector: &Value, name: &str, labels: &Labels) -> bool {
     NodeSelector::parse(selector).is_some_and(|selector| selector.matches(name, labels))
 }
 
@@ -112,7 +113,7 @@ pub struct Device {
     pub binds_to_node: Option<bool>,
     /// The nodes that can access the device, if the slice sets `perDeviceNodeSelection`.
     #[serde(flatten)]
-    pub place: NodeSelection,
+    pub node_selection: NodeSelection,
     /// The pool's shared counters that the device consumes while it is allocated.
     #[serde(deserialize_with = "super::list")]
     pub consumes_counters: Vec<CounterSet>,
@@ -182,8 +183,8 @@ impl Device {
     /// Looks up an attribute by its fully qualified name. Attributes without a domain belong to the
     /// driver's domain.
     pub fn attribute(&self, driver: &str, name: &str) -> Option<&Attribute> {
-        let own = || name.strip_prefix(driver)?.strip_prefix('/');
-        self.attributes.get(name).or_else(|| self.attributes.get(own()?))
+        let unqualified = || name.strip_prefix(driver)?.strip_prefix('/');
+        self.attributes.get(name).or_else(|| self.attributes.get(unqualified()?))
     }
 }
 
@@ -196,7 +197,7 @@ pub struct DeviceClass {
 
 impl DeviceClass {
     /// Whether the class's devices back the given extended resource.
-    pub fn stands_for(&self, resource: &str) -> bool {
+    pub fn backs_resource(&self, resource: &str) -> bool {
         self.spec.extended_resource_name.as_deref() == Some(resource)
             || resource.strip_prefix(DEVICE_CLASS_RESOURCE) == Some(&self.metadata.name)
     }
@@ -226,18 +227,18 @@ pub struct ResourceClaim {
 
 impl ResourceClaim {
     /// `NAMESPACE/NAME`.
-    pub fn path(&self) -> String {
+    pub fn qualified_name(&self) -> String {
         format!("{}/{}", self.metadata.namespace, self.metadata.name)
     }
 
     /// The owning pod's UID, if the claim was created for that pod's extended resources.
-    pub fn extended_for(&self) -> Option<&str> {
-        let is_such = self
+    pub fn extended_resource_owner(&self) -> Option<&str> {
+        let is_generated = self
             .metadata
             .annotations
             .get(EXTENDED_RESOURCE_CLAIM)
             .is_some_and(|value| value == "true");
-        self.metadata.controller().filter(|_| is_such).map(|owner| owner.uid.as_str())
+        self.metadata.controller().filter(|_| is_generated).map(|owner| owner.uid.as_str())
     }
 }
 
@@ -252,7 +253,7 @@ pub struct ClaimSpec {
 #[serde(default)]
 pub struct DeviceClaim {
     #[serde(deserialize_with = "super::list")]
-    pub requests: Vec<Request>,
+    pub requests: Vec<DeviceRequest>,
     #[serde(deserialize_with = "super::list")]
     pub constraints: Vec<Constraint>,
     /// Configuration passed to the drivers.
@@ -263,19 +264,19 @@ pub struct DeviceClaim {
 /// A request for one or more devices.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Request {
+pub struct DeviceRequest {
     pub name: String,
     /// Mutually exclusive with `first_available`.
-    pub exactly: Option<ExactRequest>,
+    pub exactly: Option<ExactDeviceRequest>,
     /// Prioritized subrequests. The first that can be satisfied is used.
     #[serde(deserialize_with = "super::list")]
-    pub first_available: Vec<ExactRequest>,
+    pub first_available: Vec<ExactDeviceRequest>,
 }
 
 /// A request or subrequest for devices of one class.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct ExactRequest {
+pub struct ExactDeviceRequest {
     /// Set only for a `firstAvailable` subrequest.
     pub name: String,
     pub device_class_name: String,
@@ -288,7 +289,7 @@ pub struct ExactRequest {
     /// Admin access does not exclude other claims from the devices.
     pub admin_access: Option<bool>,
     /// Capacity required of each device.
-    pub capacity: Requirements,
+    pub capacity: CapacityRequirements,
     #[serde(deserialize_with = "super::list")]
     pub tolerations: Vec<Toleration>,
 }
@@ -304,7 +305,7 @@ pub enum AllocationMode {
 /// Capacity requirements for a device.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct Requirements {
+pub struct CapacityRequirements {
     /// Amounts by name.
     pub requests: BTreeMap<String, String>,
 }
@@ -345,7 +346,7 @@ pub struct Consumer {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Allocation {
-    pub devices: Results,
+    pub devices: DeviceAllocationResult,
     /// The nodes that can access the devices; `None` means all.
     pub node_selector: Option<Value>,
 }
@@ -353,15 +354,15 @@ pub struct Allocation {
 /// The devices allocated to a claim.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct Results {
+pub struct DeviceAllocationResult {
     #[serde(deserialize_with = "super::list")]
-    pub results: Vec<Allocated>,
+    pub results: Vec<AllocatedDevice>,
 }
 
 /// A device allocated to a claim.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Allocated {
+pub struct AllocatedDevice {
     /// Driver, pool and name.
     #[serde(flatten)]
     pub id: DeviceId,
@@ -411,10 +412,10 @@ struct RawCelSelector {
 }
 
 fn selectors<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Arc<Expression>>, D::Error> {
-    let all = Option::<Vec<Value>>::deserialize(deserializer)?.unwrap_or_default();
+    let selectors = Option::<Vec<Value>>::deserialize(deserializer)?.unwrap_or_default();
     let expression = |selector: &Value| {
         let text = decode::<RawSelector>(selector).cel.expression;
         Arc::new(Expression { selector: Selector::new(&text), text })
     };
-    Ok(all.iter().map(expression).collect())
+    Ok(selectors.iter().map(expression).collect())
 }

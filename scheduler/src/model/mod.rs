@@ -9,7 +9,7 @@ pub mod node;
 pub mod pod;
 pub mod pod_group;
 pub mod requests;
-pub mod resized;
+pub mod resize;
 pub mod storage;
 pub mod workload;
 
@@ -48,7 +48,7 @@ pub struct Meta {
     pub deletion_timestamp: Option<Timestamp>,
     /// Only the controller reference is used.
     #[serde(deserialize_with = "owner_references")]
-    pub owner_references: Shared<Vec<Owner>>,
+    pub owner_references: Shared<Vec<OwnerReference>>,
 }
 
 /// Annotation on a ResourceClaim that the scheduler created for a pod's extended resources.
@@ -59,18 +59,18 @@ pub const EXTENDED_RESOURCE_CLAIM: &str = "resource.kubernetes.io/extended-resou
 fn relevant_annotations<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Shared<Labels>, D::Error> {
-    let mut all = Option::<Labels>::deserialize(deserializer)?.unwrap_or_default();
+    let mut annotations = Option::<Labels>::deserialize(deserializer)?.unwrap_or_default();
     let prefixes = ["pv.kubernetes.io/", "volume.", "cluster-autoscaler.kubernetes.io/"];
-    all.retain(|key, _| {
+    annotations.retain(|key, _| {
         prefixes.iter().any(|prefix| key.starts_with(prefix)) || key == EXTENDED_RESOURCE_CLAIM
     });
-    Ok(all.into())
+    Ok(annotations.into())
 }
 
 fn owner_references<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
-) -> Result<Shared<Vec<Owner>>, D::Error> {
-    list::<D, Owner>(deserializer).map(Shared::from)
+) -> Result<Shared<Vec<OwnerReference>>, D::Error> {
+    list::<D, OwnerReference>(deserializer).map(Shared::from)
 }
 
 /// Parses a resource version; 0 if it is not a number.
@@ -78,10 +78,9 @@ fn resource_version<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result
     Ok(Option::<String>::deserialize(deserializer)?.and_then(|text| text.parse().ok()).unwrap_or(0))
 }
 
-/// An owner reference.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Owner {
+pub struct OwnerReference {
     pub api_version: String,
     pub kind: String,
     pub name: String,
@@ -92,7 +91,7 @@ pub struct Owner {
 
 impl Meta {
     /// The controller owner reference, if any.
-    pub fn controller(&self) -> Option<&Owner> {
+    pub fn controller(&self) -> Option<&OwnerReference> {
         self.owner_references.iter().find(|owner| owner.controller)
     }
 }
@@ -102,8 +101,8 @@ impl Meta {
 pub(crate) fn list<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Vec<T>, D::Error> {
-    let mut grown = Option::<Vec<T>>::deserialize(deserializer)?.unwrap_or_default();
-    let mut exact = Vec::with_capacity(grown.len());
-    exact.append(&mut grown);
+    let mut items = Option::<Vec<T>>::deserialize(deserializer)?.unwrap_or_default();
+    let mut exact = Vec::with_capacity(items.len());
+    exact.append(&mut items);
     Ok(exact)
 }

@@ -62,9 +62,9 @@ pub struct Allocatable {
 
 impl<'de> Deserialize<'de> for Allocatable {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let texts =
+        let quantities =
             Option::<BTreeMap<String, String>>::deserialize(deserializer)?.unwrap_or_default();
-        let parsed = texts
+        let parsed = quantities
             .into_iter()
             .filter_map(|(name, text)| Some((name, text.parse::<Quantity>().ok()?)));
         let amounts: Amounts = parsed.collect();

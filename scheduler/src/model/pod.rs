@@ -31,11 +31,11 @@ use super::{
     decode::decode,
     extended::{self, ExtendedRequest},
     requests::{NonZeroRequests, Requests},
-    resized::{self, ContainerStatus, Texts},
+    resize::{self, ContainerStatus, ResourceList},
 };
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(from = "Raw")]
+#[serde(from = "RawPod")]
 pub struct Pod {
     pub metadata: Meta,
     pub spec: PodSpec,
@@ -43,16 +43,16 @@ pub struct Pod {
     /// Names of the pod's ResourceClaims; `None` for a claim that has not been created yet.
     pub device_claims: Vec<Option<String>>,
     /// The containers' extended resource requests.
-    pub extended: Vec<ExtendedRequest>,
-    /// Pods with the same shape get the same filter results and scores on every node.
-    pub shape: Shape,
+    pub extended_requests: Vec<ExtendedRequest>,
+    /// Pods with the same signature get the same filter results and scores on every node.
+    pub signature: PodSignature,
 }
 
 /// A hash of all pod fields that affect scheduling.
-pub type Shape = u128;
+pub type PodSignature = u128;
 
 #[derive(Deserialize)]
-struct Raw {
+struct RawPod {
     metadata: Meta,
     #[serde(default)]
     spec: Value,
@@ -126,8 +126,7 @@ pub struct CommonSpec {
     pub preferred_nodes: Vec<(i64, NodeSelectorTerm)>,
     pub pod_affinity: PodAffinity,
     pub pod_anti_affinity: PodAffinity,
-    /// Topology spread constraints.
-    pub spread: Vec<SpreadConstraint>,
+    pub spread_constraints: Vec<SpreadConstraint>,
     pub tolerations: Vec<Toleration>,
     /// Effective resource requests of the whole pod.
     pub requests: Requests,
@@ -140,7 +139,7 @@ pub struct CommonSpec {
     /// Names of the pod's PVCs.
     pub claims: Vec<String>,
     /// The subset of `claims` that belongs to generic ephemeral volumes.
-    pub own_claims: BTreeSet<String>,
+    pub ephemeral_claims: BTreeSet<String>,
     pub disks: Vec<Disk>,
     /// Names of the pod's `hostPath` and disk-backed `emptyDir` volumes, whose data is lost if the
     /// pod moves to another node.
@@ -154,7 +153,7 @@ pub struct CommonSpec {
 pub struct PodStatus {
     pub phase: PodPhase,
     /// Without those that report the pod's startup and readiness.
-    #[serde(deserialize_with = "conditions")]
+    #[serde(deserialize_with = "relevant_conditions")]
     pub conditions: Vec<Condition>,
     /// The node nominated by preemption.
     pub nominated_node_name: String,
@@ -165,7 +164,7 @@ pub struct PodStatus {
     #[serde(deserialize_with = "super::list")]
     init_container_statuses: Vec<ContainerStatus>,
     /// Pod-level resources that the node has allocated.
-    allocated_resources: Option<Texts>,
+    allocated_resources: Option<ResourceList>,
     /// ResourceClaims generated for the pod from templates.
     #[serde(deserialize_with = "super::list")]
     resource_claim_statuses: Vec<ResourceClaimStatus>,
@@ -191,7 +190,7 @@ struct ResourceClaimStatus {
     resource_claim_name: Option<String>,
 }
 
-fn conditions<'de, D: serde::Deserializer<'de>>(
+fn relevant_conditions<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<Condition>, D::Error> {
     let unused = [
@@ -200,16 +199,16 @@ fn conditions<'de, D: serde::Deserializer<'de>>(
         ConditionType::ContainersReady,
         ConditionType::Ready,
     ];
-    let mut all = Option::<Vec<Condition>>::deserialize(deserializer)?.unwrap_or_default();
-    all.retain(|condition| !unused.contains(&condition.r#type));
-    all.shrink_to_fit();
-    Ok(all)
+    let mut conditions = Option::<Vec<Condition>>::deserialize(deserializer)?.unwrap_or_default();
+    conditions.retain(|condition| !unused.contains(&condition.r#type));
+    conditions.shrink_to_fit();
+    Ok(conditions)
 }
 
 /// The parts of the status that determine the pod's requests and claims.
 #[derive(Hash)]
 struct Allocations {
-    pod: Option<Texts>,
+    pod: Option<ResourceList>,
     containers: Vec<ContainerStatus>,
     claims: Vec<ResourceClaimStatus>,
     is_infeasible: bool,
@@ -230,20 +229,20 @@ impl PodStatus {
     }
 }
 
-impl From<Raw> for Pod {
-    fn from(mut raw: Raw) -> Self {
+impl From<RawPod> for Pod {
+    fn from(mut raw: RawPod) -> Self {
         let allocations = raw.status.take_allocations();
         Self::new(raw, allocations)
     }
 }
 
 impl Pod {
-    fn new(Raw { metadata, mut spec, status }: Raw, allocations: Allocations) -> Self {
+    fn new(RawPod { metadata, mut spec, status }: RawPod, allocations: Allocations) -> Self {
         let raw_spec: RawSpec = decode(&spec);
         let device_claims = device_claims(&raw_spec, &allocations.claims);
-        let extended = extended::requests(&raw_spec);
-        let shape = shape(&metadata, &spec, &device_claims, &extended);
-        resized::settle(
+        let extended_requests = extended::requests(&raw_spec);
+        let signature = signature(&metadata, &spec, &device_claims, &extended_requests);
+        resize::apply_allocations(
             &mut spec,
             allocations.pod,
             &allocations.containers,
@@ -254,8 +253,8 @@ impl Pod {
             metadata,
             status,
             device_claims,
-            extended,
-            shape,
+            extended_requests,
+            signature,
         }
     }
 }
@@ -269,20 +268,20 @@ fn device_claims(spec: &RawSpec, statuses: &[ResourceClaimStatus]) -> Vec<Option
         },
     });
     // A pod may reference the same claim under several names.
-    let mut known = HashSet::new();
-    names.filter(|claim| claim.is_none() || known.insert(claim.clone())).collect()
+    let mut seen = HashSet::new();
+    names.filter(|claim| claim.is_none() || seen.insert(claim.clone())).collect()
 }
 
-/// Two hashers with random per-process keys, so that shape collisions cannot be crafted and
+/// Two hashers with random per-process keys, so that signature collisions cannot be crafted and
 /// accidental ones are negligible.
 static HASHERS: LazyLock<[RandomState; 2]> = LazyLock::new(Default::default);
 
-fn shape(
+fn signature(
     metadata: &Meta,
     spec: &Value,
     device_claims: &[Option<String>],
-    extended: &[ExtendedRequest],
-) -> Shape {
+    extended_requests: &[ExtendedRequest],
+) -> PodSignature {
     let list = |name: &str| spec[name].as_array().into_iter().flatten();
     let fields = [
         "affinity",
@@ -295,7 +294,7 @@ fn shape(
     ];
     let fields = fields.map(|field| &spec[field]);
     let containers = ["containers", "initContainers"]
-        .map(|name| list(name).map(relevant_parts).collect::<Vec<_>>());
+        .map(|name| list(name).map(relevant_fields).collect::<Vec<_>>());
     // Token volume names differ from pod to pod and do not affect scheduling.
     let volumes: Vec<&Value> = list("volumes").filter(|volume| is_relevant(volume)).collect();
     let controller = metadata.controller().map(|owner| owner.uid.as_str());
@@ -303,10 +302,11 @@ fn shape(
     let name =
         volumes.iter().any(|volume| volume.get("ephemeral").is_some()).then_some(&metadata.name);
     // ResourceClaims are reserved per pod, so pods with claims cannot share results.
-    let user = (!device_claims.is_empty()).then_some(&metadata.uid);
+    let claim_consumer = (!device_claims.is_empty()).then_some(&metadata.uid);
     // The claim for extended resources maps requests to container names.
-    let users: Vec<&String> = extended.iter().map(|request| &request.container).collect();
-    let all = (
+    let container_names: Vec<&String> =
+        extended_requests.iter().map(|request| &request.container).collect();
+    let inputs = (
         &metadata.namespace,
         &metadata.labels,
         controller,
@@ -315,10 +315,10 @@ fn shape(
         containers,
         volumes,
         device_claims,
-        user,
-        users,
+        claim_consumer,
+        container_names,
     );
-    digest(&serde_json::to_vec(&all).unwrap_or_default())
+    digest(&serde_json::to_vec(&inputs).unwrap_or_default())
 }
 
 fn digest(value: &impl Hash) -> u128 {
@@ -326,7 +326,7 @@ fn digest(value: &impl Hash) -> u128 {
     (u128::from(high.hash_one(value)) << 64) | u128::from(low.hash_one(value))
 }
 
-fn relevant_parts(container: &Value) -> (&Value, [&Value; 4]) {
+fn relevant_fields(container: &Value) -> (&Value, [&Value; 4]) {
     (
         &container["resources"]["requests"],
         ["restartPolicy", "restartPolicyRules", "image", "ports"].map(|field| &container[field]),
@@ -334,15 +334,15 @@ fn relevant_parts(container: &Value) -> (&Value, [&Value; 4]) {
 }
 
 fn is_relevant(volume: &Value) -> bool {
-    let harmless = ["projected", "emptyDir", "configMap", "secret", "downwardAPI", "hostPath"];
-    !harmless.iter().any(|kind| volume.get(*kind).is_some())
+    let irrelevant = ["projected", "emptyDir", "configMap", "secret", "downwardAPI", "hostPath"];
+    !irrelevant.iter().any(|kind| volume.get(*kind).is_some())
 }
 
 /// Requests assumed in scoring for a container without any: 100m CPU and 200 MiB.
 static SCORE_DEFAULTS: LazyLock<Amounts> = LazyLock::new(|| {
-    let quantity = kontiki_api::quantity::Quantity::from_milli(100);
+    let cpu = kontiki_api::quantity::Quantity::from_milli(100);
     let memory = kontiki_api::quantity::Quantity::from_whole(200 << 20);
-    Amounts::from([("cpu".to_owned(), quantity), ("memory".to_owned(), memory)])
+    Amounts::from([("cpu".to_owned(), cpu), ("memory".to_owned(), memory)])
 });
 
 /// `spec` is the JSON of `raw`, with the requests that apply during a resize.
@@ -365,7 +365,7 @@ fn pod_spec(raw: RawSpec, spec: &Value, metadata: &Meta) -> PodSpec {
         preferred_nodes: affinity.node_affinity.preferred_terms(),
         pod_affinity: PodAffinity::new(affinity.pod_affinity, namespace),
         pod_anti_affinity: PodAffinity::new(affinity.pod_anti_affinity, namespace),
-        spread: raw
+        spread_constraints: raw
             .topology_spread_constraints
             .into_iter()
             .map(|constraint| SpreadConstraint::new(constraint, labels))
@@ -380,7 +380,10 @@ fn pod_spec(raw: RawSpec, spec: &Value, metadata: &Meta) -> PodSpec {
         images: images.flatten().cloned().collect(),
         container_count: containers.len() + init_containers.len(),
         claims: volumes.iter().filter_map(|volume| volume.claim_name(name)).collect(),
-        own_claims: volumes.iter().filter_map(|volume| volume.ephemeral_claim_name(name)).collect(),
+        ephemeral_claims: volumes
+            .iter()
+            .filter_map(|volume| volume.ephemeral_claim_name(name))
+            .collect(),
         disks: volumes.iter().filter_map(Volume::disk).collect(),
         local_volumes: volumes.iter().filter_map(Volume::local_volume_name).collect(),
         features: features::needed(spec),
@@ -399,15 +402,15 @@ impl Pod {
     }
 
     /// Whether the pod is waiting to be scheduled by one of `schedulers`.
-    pub fn waits_for(&self, schedulers: &[String]) -> bool {
-        schedulers.iter().any(|own| own == self.scheduler())
+    pub fn is_pending_for(&self, schedulers: &[String]) -> bool {
+        schedulers.iter().any(|name| name == self.scheduler())
             && self.spec.node_name.is_empty()
             && self.metadata.deletion_timestamp.is_none()
-            && !self.has_ended()
+            && !self.is_terminal()
     }
 
     /// Whether the pod is in a terminal phase and so uses no node resources.
-    pub fn has_ended(&self) -> bool {
+    pub fn is_terminal(&self) -> bool {
         matches!(self.status.phase, PodPhase::Succeeded | PodPhase::Failed)
     }
 
@@ -417,12 +420,12 @@ impl Pod {
     }
 
     /// Whether a node matches the pod's node selector and required node affinity.
-    pub fn selects(&self, node: &Node) -> bool {
+    pub fn matches_node_affinity(&self, node: &Node) -> bool {
         self.spec.node_affinity.matches(&node.metadata.name, &node.metadata.labels)
     }
 
     /// The node's first `NoSchedule` or `NoExecute` taint that the pod does not tolerate.
-    pub fn untolerated<'a>(&self, node: &'a Node) -> Option<&'a Taint> {
+    pub fn untolerated_taint<'a>(&self, node: &'a Node) -> Option<&'a Taint> {
         untolerated(&node.spec.taints, &self.spec.tolerations, &[NO_SCHEDULE, NO_EXECUTE])
     }
 
@@ -436,7 +439,7 @@ impl Pod {
     }
 
     /// The start time. A pod that its node has not started yet sorts last.
-    pub fn started(&self) -> Timestamp {
+    pub fn start_time_or_max(&self) -> Timestamp {
         self.status.start_time.unwrap_or(Timestamp::MAX)
     }
 }

@@ -10,7 +10,7 @@ use super::{
 };
 
 /// End of the condition's message while a gang waits for other pods to finish.
-pub const RESERVED: &str = " Capacity is reserved as other pods finish.";
+pub const RESERVED_SUFFIX: &str = " Capacity is reserved as other pods finish.";
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Value")]
@@ -19,7 +19,7 @@ pub struct PodGroup {
     /// The gang's `minCount`; 0 with the basic policy.
     pub min_count: usize,
     /// The `PodGroupScheduled` condition; empty if it is absent.
-    pub scheduled: Condition,
+    pub scheduled_condition: Condition,
 }
 
 #[derive(Default, Deserialize)]
@@ -53,14 +53,14 @@ struct PodGroupStatus {
 impl From<Value> for PodGroup {
     fn from(value: Value) -> Self {
         let Object::<PodGroupSpec, PodGroupStatus> { metadata, spec, status } = decode(&value);
-        let scheduled = status
+        let scheduled_condition = status
             .conditions
             .into_iter()
             .find(|condition| condition.r#type == ConditionType::PodGroupScheduled);
         Self {
             metadata,
             min_count: spec.scheduling_policy.gang.min_count,
-            scheduled: scheduled.unwrap_or_default(),
+            scheduled_condition: scheduled_condition.unwrap_or_default(),
         }
     }
 }

@@ -59,7 +59,7 @@ impl Requests {
     }
 
     /// Whether any amount is greater than the corresponding one in `other`.
-    pub fn exceed(&self, other: &Self) -> bool {
+    pub fn exceeds(&self, other: &Self) -> bool {
         self.milli_cpu > other.milli_cpu
             || self.memory > other.memory
             || self.ephemeral_storage > other.ephemeral_storage

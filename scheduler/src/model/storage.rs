@@ -161,7 +161,7 @@ impl Claim {
         self.metadata.annotations.get(SELECTED_NODE).map(String::as_str)
     }
 
-    pub fn is_for_one_pod(&self) -> bool {
+    pub fn is_read_write_once_pod(&self) -> bool {
         self.access_modes.contains(&AccessMode::ReadWriteOncePod)
     }
 }
@@ -258,7 +258,7 @@ impl From<Value> for Volume {
 
 impl Volume {
     /// Whether a node satisfies the volume's node affinity.
-    pub fn is_reached_from(&self, name: &str, labels: &Labels) -> bool {
+    pub fn is_accessible_from(&self, name: &str, labels: &Labels) -> bool {
         self.node_affinity.as_ref().is_none_or(|selector| selector.matches(name, labels))
     }
 
@@ -316,14 +316,14 @@ impl StorageClass {
 
     /// Whether volumes may be provisioned for a node with these labels.
     pub fn allows(&self, labels: &Labels) -> bool {
-        let holds = |one: &TopologyRequirement| {
-            labels.get(&one.key).is_some_and(|value| one.values.contains(value))
+        let is_met = |requirement: &TopologyRequirement| {
+            labels.get(&requirement.key).is_some_and(|value| requirement.values.contains(value))
         };
         self.allowed_topologies.is_empty()
             || self
                 .allowed_topologies
                 .iter()
-                .any(|term| term.match_label_expressions.iter().all(holds))
+                .any(|term| term.match_label_expressions.iter().all(is_met))
     }
 }
 

@@ -12,12 +12,12 @@ pub const WEIGHT: i64 = 1;
 
 const MEGABYTE: i64 = 1 << 20;
 /// A total image size below this scores zero.
-const LEAST: i64 = 23 * MEGABYTE;
+const MIN_THRESHOLD: i64 = 23 * MEGABYTE;
 /// Image bytes per container at which the score reaches its maximum.
-const MOST: i64 = 1000 * MEGABYTE;
+const MAX_CONTAINER_THRESHOLD: i64 = 1000 * MEGABYTE;
 
 /// Appends `:latest` to an untagged image name, to match the names that nodes report.
-fn whole_name(name: &str) -> String {
+fn normalize_image_name(name: &str) -> String {
     let tagged = name.rfind(':') > name.rfind('/');
     if tagged { name.to_owned() } else { format!("{name}:latest") }
 }
@@ -29,13 +29,15 @@ pub fn score(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> i64 {
         return 0;
     }
     let nodes = cluster.len().max(1) as f64;
-    let there = |name: &String| {
-        let name = whole_name(name);
+    let scaled_size = |name: &String| {
+        let name = normalize_image_name(name);
         let state = cluster.image(&name)?;
         info.node.status.images.iter().find(|image| image.names.contains(&name))?;
         Some((state.size_bytes as f64 * state.node_count as f64 / nodes) as i64)
     };
-    let sum: i64 = pod.spec.images.iter().filter_map(there).sum();
-    let most = MOST * i64::try_from(pod.spec.container_count.max(1)).unwrap_or(1);
-    SCORE_MAX * (sum.clamp(LEAST, most) - LEAST) / (most - LEAST)
+    let sum: i64 = pod.spec.images.iter().filter_map(scaled_size).sum();
+    let max_threshold =
+        MAX_CONTAINER_THRESHOLD * i64::try_from(pod.spec.container_count.max(1)).unwrap_or(1);
+    SCORE_MAX * (sum.clamp(MIN_THRESHOLD, max_threshold) - MIN_THRESHOLD)
+        / (max_threshold - MIN_THRESHOLD)
 }

@@ -2,22 +2,22 @@
 //!
 //! Filters that examine a single node are in [`FILTERS`], in the order in which they run; the first
 //! rejection wins. `PodTopologySpread`, `InterPodAffinity` and part of `VolumeRestrictions` examine
-//! the whole cluster: each node's contribution is computed once per change of the node ([`local`])
-//! and then summed ([`global`]).
+//! the whole cluster: each node's contribution is computed once per change of the node
+//! ([`node_result`]) and then summed ([`cluster_counts`]).
 //! <https://kubernetes.io/docs/reference/scheduling/config/#scheduling-plugins>
 
+pub mod cluster_counts;
 pub mod default_preemption;
 pub mod dynamic_resources;
-pub mod global;
 pub mod image_locality;
 pub mod inter_pod_affinity;
-pub mod local;
 pub mod node_affinity;
 pub mod node_declared_features;
 pub mod node_name;
 pub mod node_ports;
 pub mod node_resources_balanced_allocation;
 pub mod node_resources_fit;
+pub mod node_result;
 pub mod node_unschedulable;
 pub mod node_volume_limits;
 pub mod pod_topology_spread;
@@ -44,7 +44,7 @@ pub struct Rejection {
     /// Whether evicting other pods could resolve the rejection.
     pub resolvable: bool,
     /// Whether the rejection aborts the scheduling attempt for all nodes.
-    pub everywhere: bool,
+    pub is_fatal: bool,
 }
 
 impl Rejection {
@@ -55,7 +55,7 @@ impl Rejection {
 
     /// A rejection that preemption cannot resolve.
     pub fn unresolvable(plugin: &'static str, reason: impl Into<String>) -> Self {
-        Self { plugin, reasons: vec![reason.into()], resolvable: false, everywhere: false }
+        Self { plugin, reasons: vec![reason.into()], resolvable: false, is_fatal: false }
     }
 }
 
@@ -83,10 +83,10 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection
 
 /// Scales scores to the range 0 to 100, with the highest at 100. `reversed` inverts the result, for
 /// scores where lower is better.
-pub fn normalized(scores: &mut [i64], reversed: bool) {
+pub fn normalize(scores: &mut [i64], reversed: bool) {
     let highest = scores.iter().copied().max().unwrap_or(0);
     for score in scores {
-        let normal = if highest == 0 { 0 } else { *score * SCORE_MAX / highest };
-        *score = if reversed { SCORE_MAX - normal } else { normal };
+        let scaled = if highest == 0 { 0 } else { *score * SCORE_MAX / highest };
+        *score = if reversed { SCORE_MAX - scaled } else { scaled };
     }
 }

@@ -14,23 +14,23 @@ pub const NAME: &str = "NodeAffinity";
 pub const WEIGHT: i64 = 2;
 
 /// PreFilter: rejects the pod if its node name requirements contradict each other.
-pub fn before_filters(pod: &Pod) -> Option<Rejection> {
+pub fn pre_filter(pod: &Pod) -> Option<Rejection> {
     let names = pod.spec.node_affinity.names()?;
     names.is_empty().then(|| Rejection::unresolvable(NAME, "pod affinity terms conflict"))
 }
 
 /// Rejects nodes that do not match the pod's node selector and required node affinity.
 pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejection> {
-    (!pod.selects(&info.node))
+    (!pod.matches_node_affinity(&info.node))
         .then(|| Rejection::unresolvable(NAME, "node(s) didn't match Pod's node affinity/selector"))
 }
 
 /// Sums the weights of the preferred terms that the node matches.
 pub fn score(pod: &Pod, info: &NodeInfo) -> i64 {
-    let met = pod
+    let matching = pod
         .spec
         .preferred_nodes
         .iter()
         .filter(|(_, term)| term.matches(info.name(), &info.node.metadata.labels));
-    met.map(|(weight, _)| weight).sum()
+    matching.map(|(weight, _)| weight).sum()
 }

@@ -8,7 +8,7 @@ use crate::model::{Node, Pod};
 pub const NAME: &str = "NodeDeclaredFeatures";
 
 /// Whether the node declares every feature that the pod needs.
-pub fn suits(pod: &Pod, node: &Node) -> bool {
+pub fn has_required_features(pod: &Pod, node: &Node) -> bool {
     pod.spec
         .features
         .iter()
@@ -17,7 +17,7 @@ pub fn suits(pod: &Pod, node: &Node) -> bool {
 
 /// Rejects nodes that lack a required feature.
 pub fn filter(pod: &Pod, node: &Node) -> Option<Rejection> {
-    (!suits(pod, node))
+    (!has_required_features(pod, node))
         .then(|| Rejection::unresolvable(NAME, "node(s) didn't match Pod's required features"))
 }
 
@@ -45,7 +45,13 @@ mod tests {
         };
         let able = node(json!(["Other", "RestartAllContainersOnContainerExits"]));
         let other = node(json!(null));
-        assert_eq!((suits(&pod(rules.clone()), &able), suits(&pod(rules), &other)), (true, false));
-        assert!(suits(&pod(json!(null)), &other));
+        assert_eq!(
+            (
+                has_required_features(&pod(rules.clone()), &able),
+                has_required_features(&pod(rules), &other)
+            ),
+            (true, false)
+        );
+        assert!(has_required_features(&pod(json!(null)), &other));
     }
 }

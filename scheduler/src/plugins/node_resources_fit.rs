@@ -17,55 +17,60 @@ pub const WEIGHT: i64 = 1;
 pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection> {
     let mut reasons = Vec::new();
     let mut resolvable = true;
-    let wanted = &pod.spec.requests;
-    let all = &info.node.status.allocatable;
-    let taken = &info.requested;
-    if i64::try_from(info.pods.len()).unwrap_or(i64::MAX) >= all.pods {
+    let requested = &pod.spec.requests;
+    let allocatable = &info.node.status.allocatable;
+    let used = &info.requested;
+    if i64::try_from(info.pods.len()).unwrap_or(i64::MAX) >= allocatable.pods {
         reasons.push("Too many pods".to_owned());
     }
-    let mut check = |name: &str, wanted: i64, all: i64, taken: i64| {
-        if wanted > 0 && wanted > all - taken {
+    let mut check = |name: &str, requested: i64, allocatable: i64, used: i64| {
+        if requested > 0 && requested > allocatable - used {
             reasons.push(format!("Insufficient {name}"));
             // Preemption cannot help if the request exceeds the node's allocatable amount.
-            resolvable &= wanted <= all;
+            resolvable &= requested <= allocatable;
         }
     };
-    check("cpu", wanted.milli_cpu, all.amounts.milli_cpu, taken.milli_cpu);
-    check("memory", wanted.memory, all.amounts.memory, taken.memory);
+    check("cpu", requested.milli_cpu, allocatable.amounts.milli_cpu, used.milli_cpu);
+    check("memory", requested.memory, allocatable.amounts.memory, used.memory);
     check(
         "ephemeral-storage",
-        wanted.ephemeral_storage,
-        all.amounts.ephemeral_storage,
-        taken.ephemeral_storage,
+        requested.ephemeral_storage,
+        allocatable.amounts.ephemeral_storage,
+        used.ephemeral_storage,
     );
-    for (name, amount) in &wanted.others {
-        let all = all.amounts.other(name);
-        if all > 0 || cluster.devices.class_of(name).is_none() {
-            check(name, *amount, all, taken.other(name));
+    for (name, amount) in &requested.others {
+        let allocatable = allocatable.amounts.other(name);
+        if allocatable > 0 || cluster.devices.class_for_resource(name).is_none() {
+            check(name, *amount, allocatable, used.other(name));
         }
     }
     (!reasons.is_empty()).then_some(Rejection {
         plugin: NAME,
         reasons,
         resolvable,
-        everywhere: false,
+        is_fatal: false,
     })
 }
 
 /// `LeastAllocated`: the mean percentage of CPU and memory that would remain free.
 pub fn score(pod: &Pod, info: &NodeInfo) -> i64 {
-    let all = &info.node.status.allocatable.amounts;
-    let free = |wanted: i64, taken: i64, all: i64| {
-        let after = wanted.saturating_add(taken);
-        (all > 0)
-            .then(|| if after > all { 0 } else { (all - after).saturating_mul(SCORE_MAX) / all })
+    let allocatable = &info.node.status.allocatable.amounts;
+    let free = |requested: i64, used: i64, allocatable: i64| {
+        let after = requested.saturating_add(used);
+        (allocatable > 0).then(|| {
+            if after > allocatable {
+                0
+            } else {
+                (allocatable - after).saturating_mul(SCORE_MAX) / allocatable
+            }
+        })
     };
     let request = pod.spec.non_zero_requests;
-    let used = info.non_zero_requested;
-    let parts = [
-        free(request.milli_cpu, used.milli_cpu, all.milli_cpu),
-        free(request.memory, used.memory, all.memory),
+    let node_total = info.non_zero_requested;
+    let scores = [
+        free(request.milli_cpu, node_total.milli_cpu, allocatable.milli_cpu),
+        free(request.memory, node_total.memory, allocatable.memory),
     ];
-    let known = i64::try_from(parts.iter().flatten().count()).unwrap_or(0);
-    if known == 0 { 0 } else { parts.iter().flatten().sum::<i64>() / known }
+    let resource_count = i64::try_from(scores.iter().flatten().count()).unwrap_or(0);
+    if resource_count == 0 { 0 } else { scores.iter().flatten().sum::<i64>() / resource_count }
 }

@@ -18,6 +18,6 @@ static TAINT: LazyLock<Taint> =
 
 /// Rejects cordoned nodes unless the pod tolerates the unschedulable taint.
 pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejection> {
-    let refused = info.node.spec.unschedulable && !pod.tolerates(&TAINT);
-    refused.then(|| Rejection::unresolvable(NAME, "node(s) were unschedulable"))
+    let is_rejected = info.node.spec.unschedulable && !pod.tolerates(&TAINT);
+    is_rejected.then(|| Rejection::unresolvable(NAME, "node(s) were unschedulable"))
 }

@@ -37,7 +37,7 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection
         .get(info.name())
         .map(|node| &node.limits)
         .filter(|limits| !limits.is_empty())?;
-    let mut there: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    let mut handles_by_driver: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     // Volumes of deleted pods count against the limit until they are detached.
     let attached = cluster.attachments(info.name()).filter_map(|attachment| {
         let csi = cluster.volumes.get(&attachment.volume)?.csi.as_ref()?;
@@ -46,19 +46,24 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection
     for (driver, handle) in
         info.pods.iter().flat_map(|other| volumes(other, cluster)).chain(attached)
     {
-        there.entry(driver).or_default().insert(handle);
+        handles_by_driver.entry(driver).or_default().insert(handle);
     }
-    let mut fresh = BTreeSet::new();
+    let mut drivers_with_new_volumes = BTreeSet::new();
     for (driver, handle) in volumes(pod, cluster) {
-        if there.entry(driver).or_default().insert(handle) {
-            fresh.insert(driver);
+        if handles_by_driver.entry(driver).or_default().insert(handle) {
+            drivers_with_new_volumes.insert(driver);
         }
     }
-    let full = |driver: &&str| {
+    let exceeds_limit = |driver: &&str| {
         let limit = limits.get(*driver).and_then(|limit| usize::try_from(*limit).ok());
-        limit.is_some_and(|limit| there.get(*driver).is_some_and(|volumes| volumes.len() > limit))
+        limit.is_some_and(|limit| {
+            handles_by_driver.get(*driver).is_some_and(|volumes| volumes.len() > limit)
+        })
     };
-    fresh.iter().any(full).then(|| Rejection::resolvable(NAME, "node(s) exceed max volume count"))
+    drivers_with_new_volumes
+        .iter()
+        .any(exceeds_limit)
+        .then(|| Rejection::resolvable(NAME, "node(s) exceed max volume count"))
 }
 
 #[cfg(test)]
@@ -77,35 +82,36 @@ mod tests {
 
     #[test]
     fn volume_counts_against_limit_until_detached() {
-        let mut all = cluster([node("a", json!({}), json!({}))]);
+        let mut cluster = cluster([node("a", json!({}), json!({}))]);
         let driver = json!({"name": "x.org", "allocatable": {"count": 1}});
-        all.csi_nodes.insert("a".into(), parse(json!({"spec": {"drivers": [driver]}})));
+        cluster.csi_nodes.insert("a".into(), parse(json!({"spec": {"drivers": [driver]}})));
         for name in ["old", "new"] {
-            all.volumes.insert(
+            cluster.volumes.insert(
                 name.into(),
                 parse(json!({"spec": {"csi": {"driver": "x.org", "volumeHandle": name}}})),
             );
-            all.claims
+            cluster
+                .claims
                 .insert(("n".into(), name.into()), parse(json!({"spec": {"volumeName": name}})));
         }
-        let asking = |claim: &str| {
+        let requesting_pod = |claim: &str| {
             pod(
                 "p",
                 json!({}),
                 json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]}),
             )
         };
-        let is_refused = |all: &Cluster, claim: &str| {
-            filter(&asking(claim), all.node("a").unwrap(), all).is_some()
+        let is_rejected = |cluster: &Cluster, claim: &str| {
+            filter(&requesting_pod(claim), cluster.node("a").unwrap(), cluster).is_some()
         };
-        assert!(!is_refused(&all, "new"));
+        assert!(!is_rejected(&cluster, "new"));
         let source = json!({"persistentVolumeName": "old"});
-        all.set_attachment(
+        cluster.set_attachment(
             "x",
             Some(parse(json!({"spec": {"attacher": "x.org", "nodeName": "a", "source": source}}))),
         );
-        assert!(is_refused(&all, "new") && !is_refused(&all, "old"));
-        all.set_attachment("x", None);
-        assert!(!is_refused(&all, "new"));
+        assert!(is_rejected(&cluster, "new") && !is_rejected(&cluster, "old"));
+        cluster.set_attachment("x", None);
+        assert!(!is_rejected(&cluster, "new"));
     }
 }

@@ -10,8 +10,8 @@ use kontiki_api::selector::{LabelSelector, Requirement};
 
 use super::{
     Rejection, SCORE_MAX,
-    global::{Domains, Global},
-    local::{Local, PodContext},
+    cluster_counts::{ClusterCounts, Domains},
+    node_result::{NodeResult, PodContext},
 };
 use crate::{
     cluster::{Cluster, NodeInfo},
@@ -26,8 +26,14 @@ pub const WEIGHT: i64 = 2;
 /// Returns the pod's soft constraints. A pod without constraints gets the system defaults if it
 /// belongs to a Service or controller.
 pub fn soft_constraints(pod: &Pod, cluster: &Cluster) -> Vec<SpreadConstraint> {
-    if !pod.spec.spread.is_empty() {
-        return pod.spec.spread.iter().filter(|constraint| constraint.soft).cloned().collect();
+    if !pod.spec.spread_constraints.is_empty() {
+        return pod
+            .spec
+            .spread_constraints
+            .iter()
+            .filter(|constraint| constraint.soft)
+            .cloned()
+            .collect();
     }
     let selector = default_selector(pod, cluster);
     if selector.is_empty() { Vec::new() } else { SpreadConstraint::system_defaults(&selector) }
@@ -46,18 +52,18 @@ fn default_selector(pod: &Pod, cluster: &Cluster) -> LabelSelector {
         let kind = ["ReplicaSet", "StatefulSet", "ReplicationController"]
             .into_iter()
             .find(|kind| *kind == owner.kind);
-        let own = kind.and_then(|kind| {
+        let controller = kind.and_then(|kind| {
             cluster.workloads(kind, namespace).find(|workload| workload.metadata.name == owner.name)
         });
-        selectors.extend(own.and_then(|workload| workload.selector.as_ref()));
+        selectors.extend(controller.and_then(|workload| workload.selector.as_ref()));
     }
     // Deduplicate with a set: many selectors may require the same label, and one may have thousands
     // of requirements.
-    let mut known = BTreeSet::new();
+    let mut seen = BTreeSet::new();
     let requirements =
         selectors.into_iter().flat_map(LabelSelector::requirements).filter(|requirement| {
             match *requirement {
-                Requirement::In(key, values) => known.insert((key, values)),
+                Requirement::In(key, values) => seen.insert((key, values)),
                 _ => true,
             }
         });
@@ -65,62 +71,72 @@ fn default_selector(pod: &Pod, cluster: &Cluster) -> LabelSelector {
 }
 
 /// Counts a node's matching `pods` per constraint; `None` if the node is not eligible.
-pub fn counts(
+pub fn count_per_constraint(
     pod: &Pod,
     constraints: &[SpreadConstraint],
-    wants_all: bool,
+    requires_all_topologies: bool,
     info: &NodeInfo,
     pods: &[Arc<Pod>],
 ) -> Vec<Option<i64>> {
-    let has = |constraint: &SpreadConstraint| info.domain(&constraint.topology_key).is_some();
-    if wants_all && !constraints.iter().all(has) {
+    let has_topology_label =
+        |constraint: &SpreadConstraint| info.domain(&constraint.topology_key).is_some();
+    if requires_all_topologies && !constraints.iter().all(has_topology_label) {
         return vec![None; constraints.len()];
     }
     let count = |constraint: &SpreadConstraint| {
-        let counts = has(constraint) && constraint.is_node_eligible(pod, &info.node);
-        counts.then(|| matching(pods, &constraint.selector, &pod.metadata.namespace))
+        let is_eligible =
+            has_topology_label(constraint) && constraint.is_node_eligible(pod, &info.node);
+        is_eligible
+            .then(|| count_matching_pods(pods, &constraint.selector, &pod.metadata.namespace))
     };
     constraints.iter().map(count).collect()
 }
 
 /// Counts the pods in `namespace` that match `selector`, excluding terminating pods.
-fn matching(pods: &[Arc<Pod>], selector: &LabelSelector, namespace: &str) -> i64 {
+fn count_matching_pods(pods: &[Arc<Pod>], selector: &LabelSelector, namespace: &str) -> i64 {
     if selector.is_empty() {
         return 0;
     }
-    let own = pods.iter().filter(|other| {
+    let candidates = pods.iter().filter(|other| {
         other.metadata.deletion_timestamp.is_none() && other.metadata.namespace == namespace
     });
-    i64::try_from(own.filter(|other| selector.matches(&other.metadata.labels)).count())
+    i64::try_from(candidates.filter(|other| selector.matches(&other.metadata.labels)).count())
         .unwrap_or(i64::MAX)
 }
 
 /// The minimum pod count across domains, for each constraint; 0 if there are fewer domains than
 /// `minDomains`.
-pub fn fewest(domains: &[Domains<'_>], constraints: &[SpreadConstraint]) -> Vec<i64> {
-    let of = |(domains, constraint): (&Domains<'_>, &SpreadConstraint)| {
-        let known = domains.values().filter(|domain| domain.nodes > 0);
-        let (count, fewest) = known
-            .fold((0, i64::MAX), |(count, fewest), domain| (count + 1, fewest.min(domain.pods)));
-        if count < constraint.min_domains { 0 } else { fewest }
+pub fn min_pods(domains: &[Domains<'_>], constraints: &[SpreadConstraint]) -> Vec<i64> {
+    let minimum = |(domains, constraint): (&Domains<'_>, &SpreadConstraint)| {
+        let eligible = domains.values().filter(|domain| domain.nodes > 0);
+        let (count, min_pods) = eligible.fold((0, i64::MAX), |(count, min_pods), domain| {
+            (count + 1, min_pods.min(domain.pods))
+        });
+        if count < constraint.min_domains { 0 } else { min_pods }
     };
-    domains.iter().zip(constraints).map(of).collect()
+    domains.iter().zip(constraints).map(minimum).collect()
 }
 
 /// Rejects nodes that lack a topology label or on which the pod would exceed `maxSkew`.
-pub fn check(global: &Global<'_>, subject: &PodContext, info: &NodeInfo) -> Option<Rejection> {
+pub fn filter(
+    cluster_counts: &ClusterCounts<'_>,
+    context: &PodContext,
+    info: &NodeInfo,
+) -> Option<Rejection> {
     const REASON: &str = "node(s) didn't match pod topology spread constraints";
-    for (index, constraint) in subject.hard.iter().enumerate() {
+    for (index, constraint) in context.hard.iter().enumerate() {
         let Some(value) = info.domain(&constraint.topology_key) else {
             return Some(Rejection::unresolvable(
                 NAME,
                 format!("{REASON} (missing required label)"),
             ));
         };
-        let there = global.hard[index].get(value).map_or(0, |domain| domain.pods);
-        let own = i64::from(constraint.selector.matches(&subject.pod.metadata.labels));
+        let match_count = cluster_counts.hard[index].get(value).map_or(0, |domain| domain.pods);
+        let self_match = i64::from(constraint.selector.matches(&context.pod.metadata.labels));
         // Without eligible nodes there is no minimum, and so no skew.
-        if there.saturating_add(own).saturating_sub(global.fewest[index]) > constraint.max_skew {
+        if match_count.saturating_add(self_match).saturating_sub(cluster_counts.min_pods[index])
+            > constraint.max_skew
+        {
             return Some(Rejection::resolvable(NAME, REASON));
         }
     }
@@ -129,21 +145,24 @@ pub fn check(global: &Global<'_>, subject: &PodContext, info: &NodeInfo) -> Opti
 
 /// Scores the feasible nodes. Domains with fewer matching pods score higher.
 pub fn scores(
-    global: &Global<'_>,
-    subject: &PodContext,
-    fitting: &[(&NodeInfo, &Local)],
+    cluster_counts: &ClusterCounts<'_>,
+    context: &PodContext,
+    feasible: &[(&NodeInfo, &NodeResult)],
 ) -> Option<Vec<i64>> {
-    if subject.soft.is_empty() {
+    if context.soft.is_empty() {
         return None;
     }
-    let left_out = |info: &NodeInfo| {
-        subject.soft_wants_all
-            && !subject.soft.iter().all(|one| info.domain(&one.topology_key).is_some())
+    let is_ignored = |info: &NodeInfo| {
+        context.requires_all_topologies
+            && !context
+                .soft
+                .iter()
+                .all(|constraint| info.domain(&constraint.topology_key).is_some())
     };
-    let counted: Vec<bool> = fitting.iter().map(|(info, _)| !left_out(info)).collect();
+    let counted: Vec<bool> = feasible.iter().map(|(info, _)| !is_ignored(info)).collect();
     let weight = |constraint: &SpreadConstraint| {
         let nodes = || {
-            fitting
+            feasible
                 .iter()
                 .zip(&counted)
                 .filter(|(_, counted)| **counted)
@@ -156,29 +175,29 @@ pub fn scores(
         };
         (domains as f64 + 2.0).ln()
     };
-    let weights: Vec<f64> = subject.soft.iter().map(weight).collect();
-    let raw = |(info, local): &(&NodeInfo, &Local)| {
+    let weights: Vec<f64> = context.soft.iter().map(weight).collect();
+    let raw = |(info, node_result): &(&NodeInfo, &NodeResult)| {
         let mut score = 0.0;
-        for (index, constraint) in subject.soft.iter().enumerate() {
+        for (index, constraint) in context.soft.iter().enumerate() {
             let Some(value) = info.domain(&constraint.topology_key) else { continue };
             let pods = if constraint.topology_key == HOSTNAME {
-                local.soft.get(index).copied().flatten().unwrap_or(0)
+                node_result.soft.get(index).copied().flatten().unwrap_or(0)
             } else {
-                global.soft[index].get(value).map_or(0, |domain| domain.pods)
+                cluster_counts.soft[index].get(value).map_or(0, |domain| domain.pods)
             };
             score += pods as f64 * weights[index] + (constraint.max_skew - 1) as f64;
         }
         score.round() as i64
     };
-    let raw: Vec<i64> = fitting.iter().map(raw).collect();
-    let known =
+    let raw: Vec<i64> = feasible.iter().map(raw).collect();
+    let counted_scores =
         || raw.iter().zip(&counted).filter(|(_, counted)| **counted).map(|(score, _)| *score);
-    let least = known().min().unwrap_or(0);
-    let most = known().max().unwrap_or(0);
-    let normal = |(score, counted): (&i64, &bool)| match (counted, most) {
+    let min = counted_scores().min().unwrap_or(0);
+    let max = counted_scores().max().unwrap_or(0);
+    let normalize = |(score, counted): (&i64, &bool)| match (counted, max) {
         (false, _) => 0,
         (true, 0) => SCORE_MAX,
-        (true, most) => SCORE_MAX * (most + least - score) / most,
+        (true, max) => SCORE_MAX * (max + min - score) / max,
     };
-    Some(raw.iter().zip(&counted).map(normal).collect())
+    Some(raw.iter().zip(&counted).map(normalize).collect())
 }

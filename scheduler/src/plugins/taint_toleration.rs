@@ -15,7 +15,7 @@ pub const WEIGHT: i64 = 3;
 
 /// Rejects nodes with an untolerated `NoSchedule` or `NoExecute` taint.
 pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejection> {
-    pod.untolerated(&info.node)
+    pod.untolerated_taint(&info.node)
         .map(|_| Rejection::unresolvable(NAME, "node(s) had untolerated taint(s)"))
 }
 

@@ -18,7 +18,7 @@ const LABELS: [(&str, &str); 4] = [
 ];
 
 /// PreFilter: rejects the pod if one of its claims references a PV that does not exist.
-pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
+pub fn pre_filter(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
     let claims =
         pod.spec.claims.iter().filter_map(|name| cluster.claim(&pod.metadata.namespace, name));
     let mut volumes = claims.map(|claim| &claim.volume_name).filter(|name| !name.is_empty());
@@ -35,15 +35,15 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection
     let claims =
         pod.spec.claims.iter().filter_map(|name| cluster.claim(&pod.metadata.namespace, name));
     for volume in claims.filter_map(|claim| cluster.volumes.get(&claim.volume_name)) {
-        for (label, newer) in LABELS {
+        for (label, stable_label) in LABELS {
             let Some(value) = volume.metadata.labels.get(label) else { continue };
             // A label may hold several values, separated by `__`.
             let mut values = value.split("__");
             if values.clone().any(str::is_empty) {
                 continue;
             }
-            let own = labels.get(label).or_else(|| labels.get(newer));
-            if !own.is_some_and(|own| values.any(|one| one == own)) {
+            let node_value = labels.get(label).or_else(|| labels.get(stable_label));
+            if !node_value.is_some_and(|node_value| values.any(|allowed| allowed == node_value)) {
                 return Some(Rejection::unresolvable(NAME, "node(s) had no available volume zone"));
             }
         }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use kontiki_scheduler::{
-    cluster::{Cluster, group_of},
+    cluster::{Cluster, pod_group_key},
     model::{Node, Pod},
 };
 
-use super::EXPENDABLE_BELOW;
+use super::EXPENDABLE_PRIORITY_CUTOFF;
 use crate::state::has_elapsed;
 
 const SCALE_DOWN_DISABLED: &str = "cluster-autoscaler.kubernetes.io/scale-down-disabled";
@@ -21,17 +21,17 @@ const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 const TERMINATION_SLACK: Duration = Duration::from_secs(30);
 
 /// Whether a pod is tied to its node: a DaemonSet pod or a mirror pod.
-pub fn belongs_to_node(pod: &Pod) -> bool {
+pub fn is_node_bound(pod: &Pod) -> bool {
     pod.metadata
         .controller()
         .is_some_and(|owner| matches!(owner.kind.as_str(), "DaemonSet" | "Node"))
 }
 
 /// Whether a pod must be rescheduled when its node is removed.
-pub fn must_move(pod: &Pod) -> bool {
-    !belongs_to_node(pod)
+pub fn needs_rescheduling(pod: &Pod) -> bool {
+    !is_node_bound(pod)
         && pod.metadata.deletion_timestamp.is_none()
-        && pod.spec.priority >= EXPENDABLE_BELOW
+        && pod.spec.priority >= EXPENDABLE_PRIORITY_CUTOFF
 }
 
 /// Whether a drain waits for a pod. A node that is not Ready never confirms that a pod has
@@ -39,7 +39,7 @@ pub fn must_move(pod: &Pod) -> bool {
 pub fn delays_removal(pod: &Pod, node: &Node, now: Timestamp) -> bool {
     let is_overdue =
         |deadline| !node.status.is_ready || has_elapsed(deadline, TERMINATION_SLACK, now);
-    !belongs_to_node(pod) && !pod.metadata.deletion_timestamp.is_some_and(is_overdue)
+    !is_node_bound(pod) && !pod.metadata.deletion_timestamp.is_some_and(is_overdue)
 }
 
 /// Why a node must not be removed, regardless of its pods.
@@ -66,7 +66,7 @@ pub fn pod_blocker(pod: &Pod) -> Option<String> {
     let safe_volumes = pod.metadata.annotations.get(SAFE_VOLUMES).map_or("", String::as_str);
     let is_safe = |volume: &str| safe_volumes.split(',').any(|safe| safe.trim() == volume);
     match safe_to_evict(pod) {
-        _ if !must_move(pod) => None,
+        _ if !needs_rescheduling(pod) => None,
         Some(true) => None,
         Some(false) => blocked_by(pod, &format!("has the annotation {SAFE_TO_EVICT}=false")),
         None if pod.metadata.controller().is_none() => blocked_by(pod, "has no controller"),
@@ -81,7 +81,7 @@ pub fn pod_blocker(pod: &Pod) -> Option<String> {
 pub fn gang_blocker(pod: &Pod, cluster: &Cluster) -> Option<String> {
     let group = cluster
         .groups
-        .get(&group_of(pod)?)
+        .get(&pod_group_key(pod)?)
         .filter(|group| group.min_count > 1 && safe_to_evict(pod) != Some(true))?;
     blocked_by(pod, &format!("belongs to the gang {}", group.metadata.name))
 }
@@ -90,12 +90,12 @@ pub fn gang_blocker(pod: &Pod, cluster: &Cluster) -> Option<String> {
 /// enforces them.
 pub fn budget_blocker(pod: &Pod, cluster: &Cluster) -> Option<String> {
     let namespace = &pod.metadata.namespace;
-    let of_namespace = cluster
+    let in_namespace = cluster
         .budgets
         .range((namespace.clone(), String::new())..)
         .take_while(|(key, _)| key.0 == *namespace);
     let budgets: Vec<_> =
-        of_namespace.map(|(_, budget)| budget).filter(|budget| budget.protects(pod)).collect();
+        in_namespace.map(|(_, budget)| budget).filter(|budget| budget.protects(pod)).collect();
     if let Some(budget) = budgets.iter().find(|budget| budget.disruptions_allowed < 1) {
         return blocked_by(
             pod,

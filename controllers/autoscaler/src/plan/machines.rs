@@ -14,7 +14,7 @@ use kontiki_scheduler::{cluster::Cluster, model::Node};
 
 use super::{Action, CallResult, Pass, TO_BE_DELETED, eviction, template};
 use crate::{
-    metrics::Count,
+    metrics::CounterEvent,
     provider::{Group, Removal},
     state::{Backoff, GroupState, Machine, Phase, RemovalReason, State, has_elapsed},
 };
@@ -23,7 +23,7 @@ use crate::{
 /// long, or one scan interval if that is shorter.
 const BINDING_DELAY: Duration = Duration::from_secs(2);
 
-fn deleting(reason: RemovalReason) -> Phase {
+fn deleting_phase(reason: RemovalReason) -> Phase {
     Phase::Deleting { reason, backoff: Backoff::default() }
 }
 
@@ -36,20 +36,20 @@ impl Pass<'_> {
         let group = &result.group;
         let now = self.input.now;
         let Some(state) = state.groups.get_mut(group) else { return };
-        let is_subject = |machine: &Machine| result.machines.contains(&machine.id);
+        let is_affected = |machine: &Machine| result.machines.contains(&machine.id);
         if result.is_creation {
             let Some(error) = &result.error else { return };
             let failed: Vec<_> = state
                 .machines
                 .iter_mut()
-                .filter(|machine| is_subject(machine) && machine.is_starting())
+                .filter(|machine| is_affected(machine) && machine.is_starting())
                 .collect();
             // Do not report twice: by the time a hung call fails, its machines have already timed
             // out.
             if !failed.is_empty() {
-                failed
-                    .into_iter()
-                    .for_each(|machine| machine.enter(deleting(RemovalReason::FailedToStart), now));
+                failed.into_iter().for_each(|machine| {
+                    machine.enter(deleting_phase(RemovalReason::FailedToStart), now)
+                });
                 self.fail_scale_up(
                     group,
                     &mut state.backoff,
@@ -60,12 +60,12 @@ impl Pass<'_> {
             }
             return;
         }
-        let Some(index) = state.machines.iter().position(is_subject) else { return };
+        let Some(index) = state.machines.iter().position(is_affected) else { return };
         let name = state.machines[index].name().to_owned();
         let Phase::Deleting { reason, backoff } = &mut state.machines[index].phase else { return };
         if let Some(error) = &result.error {
             backoff.fail(error, &self.planner.settings, now, self.input.jitter);
-            self.actions.push(Action::Count(Count::ProviderError));
+            self.actions.push(Action::Count(CounterEvent::ProviderError));
             self.group_event(
                 EventType::Warning,
                 "ScaleDownFailed",
@@ -73,7 +73,7 @@ impl Pass<'_> {
             );
             return;
         }
-        self.actions.push(Action::Count(Count::Removed(*reason)));
+        self.actions.push(Action::Count(CounterEvent::Removed(*reason)));
         let event = if *reason == RemovalReason::FailedToStart {
             "DeleteUnregistered"
         } else {
@@ -92,7 +92,7 @@ impl Pass<'_> {
         error: &str,
     ) {
         backoff.fail(error, &self.planner.settings, self.input.now, self.input.jitter);
-        self.actions.push(Action::Count(Count::FailedScaleUp(metric)));
+        self.actions.push(Action::Count(CounterEvent::FailedScaleUp(metric)));
         self.group_event(
             EventType::Warning,
             event,
@@ -121,14 +121,14 @@ impl Pass<'_> {
         state.min_size = group.min_size;
         state.max_size = group.max_size;
         state.nodes = nodes;
-        self.fail_broken_instances(group, state);
+        self.fail_errored_instances(group, state);
 
         let mut machines = std::mem::take(&mut state.machines);
         machines.retain_mut(|machine| {
             let node =
                 machine.node.as_ref().and_then(|name| cluster.node(name)).map(|info| &info.node);
             if let Some(node) = node {
-                self.keep_for_volumes(machine, node, cluster);
+                self.cancel_removal_for_volumes(machine, node, cluster);
             }
             match machine.phase {
                 Phase::Starting { .. } => return self.advance_start(group, machine, node, state),
@@ -152,12 +152,15 @@ impl Pass<'_> {
                 && !backoff.is_active(self.input.now)
                 && !self.input.running.contains(&machine.id)
             {
-                let expected = machines
+                let expected_machines = machines
                     .iter()
                     .filter(|other| other.is_starting() && is_unregistered(other))
                     .count();
-                let removal =
-                    Removal { id: machine.id.clone(), node: machine.node.clone(), expected };
+                let removal = Removal {
+                    id: machine.id.clone(),
+                    node: machine.node.clone(),
+                    expected_machines,
+                };
                 self.actions.push(Action::Delete { group: Arc::new(group.clone()), removal });
             }
         }
@@ -165,8 +168,13 @@ impl Pass<'_> {
     }
 
     /// Cancels the removal of a node that holds a volume.
-    fn keep_for_volumes(&mut self, machine: &mut Machine, node: &Node, cluster: &Cluster) {
-        if machine.is_leaving()
+    fn cancel_removal_for_volumes(
+        &mut self,
+        machine: &mut Machine,
+        node: &Node,
+        cluster: &Cluster,
+    ) {
+        if machine.is_being_removed()
             && !self.input.running.contains(&machine.id)
             && let Some(volume) = eviction::volume_blocker(node, cluster)
         {
@@ -188,7 +196,7 @@ impl Pass<'_> {
     fn match_target_size(&self, target: usize, nodes: &BTreeSet<String>, state: &mut GroupState) {
         let new: Vec<&String> = nodes
             .difference(&state.nodes)
-            .filter(|name| state.machine_of(name).is_none())
+            .filter(|name| state.machine_for_node(name).is_none())
             .collect();
         let mut waiting: Vec<_> = state
             .machines
@@ -203,10 +211,10 @@ impl Pass<'_> {
         let mut tracked =
             state.machines.iter().filter(|machine| !nodes.contains(machine.name())).count();
         while tracked > missing {
-            let is_found = |machine: &Machine| {
+            let is_placeholder = |machine: &Machine| {
                 is_unregistered(machine) && machine.phase == Phase::Starting { is_requested: false }
             };
-            let Some(index) = state.machines.iter().rposition(is_found) else { break };
+            let Some(index) = state.machines.iter().rposition(is_placeholder) else { break };
             state.machines.remove(index);
             tracked -= 1;
         }
@@ -214,8 +222,8 @@ impl Pass<'_> {
             return;
         }
         let now = self.input.now;
-        for number in tracked..missing {
-            let id = format!("instance-{:x}-{number}", now.as_millisecond());
+        for ordinal in tracked..missing {
+            let id = format!("instance-{:x}-{ordinal}", now.as_millisecond());
             state.machines.push(Machine {
                 id,
                 node: None,
@@ -226,11 +234,11 @@ impl Pass<'_> {
     }
 
     /// Fails one pending request for each instance that the provider could not create.
-    fn fail_broken_instances(&mut self, group: &Group, state: &mut GroupState) {
-        let known = state
+    fn fail_errored_instances(&mut self, group: &Group, state: &mut GroupState) {
+        let already_failed = state
             .machines
             .iter()
-            .filter(|machine| is_unregistered(machine) && machine.is_leaving())
+            .filter(|machine| is_unregistered(machine) && machine.is_being_removed())
             .count();
         let waiting = state
             .machines
@@ -239,8 +247,8 @@ impl Pass<'_> {
         // An outdated list may still show the instances that were just deleted.
         let errors =
             if self.input.are_groups_outdated { &[][..] } else { &group.instance_errors[..] };
-        for (machine, error) in waiting.zip(errors.iter().skip(known)) {
-            machine.enter(deleting(RemovalReason::FailedToStart), self.input.now);
+        for (machine, error) in waiting.zip(errors.iter().skip(already_failed)) {
+            machine.enter(deleting_phase(RemovalReason::FailedToStart), self.input.now);
             self.fail_scale_up(
                 &group.name,
                 &mut state.backoff,
@@ -272,10 +280,10 @@ impl Pass<'_> {
                 return false;
             }
         }
-        let deadline = group.settings.provision_time;
-        if has_elapsed(machine.since, deadline, self.input.now) {
-            let what = if node.is_some() { "become ready" } else { "join" };
-            let error = format!("{} did not {what} within {deadline:?}", machine.name());
+        let timeout = group.settings.provision_time;
+        if has_elapsed(machine.since, timeout, self.input.now) {
+            let milestone = if node.is_some() { "become ready" } else { "join" };
+            let error = format!("{} did not {milestone} within {timeout:?}", machine.name());
             self.fail_scale_up(
                 &group.name,
                 &mut state.backoff,
@@ -290,7 +298,7 @@ impl Pass<'_> {
                 Some(node) => {
                     Phase::Draining { tainted: None, was_cordoned: node.spec.unschedulable, reason }
                 }
-                None => deleting(reason),
+                None => deleting_phase(reason),
             };
             machine.enter(phase, self.input.now);
         }
@@ -303,7 +311,7 @@ impl Pass<'_> {
         let Phase::Draining { tainted, was_cordoned, reason } = &mut machine.phase else { return };
         let was_cordoned = *was_cordoned;
         let reason = *reason;
-        let Some(node) = node else { return machine.enter(deleting(reason), now) };
+        let Some(node) = node else { return machine.enter(deleting_phase(reason), now) };
         let name = &node.metadata.name;
         let pods = self.pods_by_node.get(name.as_str()).into_iter().flatten().copied();
         let pods: Vec<_> = pods.filter(|pod| eviction::delays_removal(pod, node, now)).collect();
@@ -317,16 +325,16 @@ impl Pass<'_> {
                 example.unwrap_or_default()
             )
         });
-        let is_quiet = pods.is_empty() && is_tainted(node);
-        let obstacle = eviction::node_blocker(node)
+        let is_drained = pods.is_empty() && is_tainted(node);
+        let blocker = eviction::node_blocker(node)
             .or_else(|| pods.iter().find_map(|pod| eviction::pod_blocker(pod)));
-        if let Some(obstacle) = obstacle.or(timeout.filter(|_| !is_quiet)) {
+        if let Some(blocker) = blocker.or(timeout.filter(|_| !is_drained)) {
             self.event(
                 "Node",
                 &node.metadata,
                 EventType::Warning,
                 "ScaleDownFailed",
-                format!("node is kept: {obstacle}"),
+                format!("node is kept: {blocker}"),
             );
             return machine.enter(Phase::Restoring { was_cordoned }, now);
         }
@@ -335,9 +343,9 @@ impl Pass<'_> {
             return self.actions.push(Action::Cordon { node: name.clone() });
         }
         if has_elapsed(*tainted.get_or_insert(now), BINDING_DELAY.min(settings.scan_interval), now)
-            && is_quiet
+            && is_drained
         {
-            return machine.enter(deleting(reason), now);
+            return machine.enter(deleting_phase(reason), now);
         }
         for pod in pods.into_iter().filter(|pod| pod.metadata.deletion_timestamp.is_none()) {
             self.explain(

@@ -30,7 +30,7 @@ use kontiki_scheduler::{
 pub use self::template::DaemonSet;
 use crate::{
     Settings,
-    metrics::Count,
+    metrics::CounterEvent,
     provider::{Group, Removal},
     state::{State, has_elapsed},
     storage,
@@ -39,7 +39,7 @@ use crate::{
 /// Taint of a node that is being drained. Service proxies and load balancers recognize it.
 pub const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
 /// Pods below this priority neither trigger a scale-up nor block a scale-down.
-const EXPENDABLE_BELOW: i64 = -10;
+const EXPENDABLE_PRIORITY_CUTOFF: i64 = -10;
 /// Autoscaling pauses if the unready nodes exceed both of these limits, which suggests an outage.
 const UNREADY_NODES_MAX: usize = 3;
 const UNREADY_PERCENT_MAX: usize = 45;
@@ -80,7 +80,7 @@ pub enum Action {
     Restore { node: String, cordoned: bool },
     Evict(Arc<Pod>),
     Event { object: ObjectReference, type_: EventType, reason: &'static str, message: String },
-    Count(Count),
+    Count(CounterEvent),
 }
 
 #[derive(Default)]
@@ -142,7 +142,7 @@ impl Planner {
         self.explained.retain(|_, event| !has_elapsed(event.time, EXPLANATION_INTERVAL, input.now));
         let mut pods_by_node: BTreeMap<&str, Vec<&Arc<Pod>>> = BTreeMap::new();
         for pod in
-            input.pods.iter().filter(|pod| !pod.spec.node_name.is_empty() && !pod.has_ended())
+            input.pods.iter().filter(|pod| !pod.spec.node_name.is_empty() && !pod.is_terminal())
         {
             pods_by_node.entry(&pod.spec.node_name).or_default().push(pod);
         }
@@ -160,11 +160,11 @@ impl Pass<'_> {
         // Skip if listing the groups failed: a machine that has already joined could be treated as
         // missing.
         if let Ok(groups) = input.groups {
-            for (name, gone) in state
+            for (name, removed) in state
                 .groups
                 .extract_if(.., |name, _| groups.iter().all(|group| group.name != *name))
             {
-                for machine in &gone.machines {
+                for machine in &removed.machines {
                     let message = format!(
                         "group {name} is gone; its machine {} is left as it is",
                         machine.name()
@@ -180,7 +180,7 @@ impl Pass<'_> {
                 );
             }
         }
-        let pending = placement::unschedulable(input.pods);
+        let pending = placement::unschedulable_pods(input.pods);
         let mut statistics =
             Statistics { unschedulable_pods: pending.len(), ..count_nodes(cluster, state) };
         let Statistics { ready, unready, .. } = statistics;
@@ -255,9 +255,9 @@ impl Pass<'_> {
 fn count_nodes(cluster: &Cluster, state: &State) -> Statistics {
     let mut statistics = Statistics::default();
     for (_, info) in cluster.nodes() {
-        match state.groups.values().find_map(|group| group.machine_of(info.name())) {
+        match state.groups.values().find_map(|group| group.machine_for_node(info.name())) {
             Some(machine) if machine.is_starting() => statistics.not_started += 1,
-            Some(machine) if machine.is_leaving() => {}
+            Some(machine) if machine.is_being_removed() => {}
             _ if info.node.status.is_ready => statistics.ready += 1,
             _ => statistics.unready += 1,
         }

@@ -8,12 +8,12 @@ use kontiki_scheduler::plugins::Rejection;
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use kontiki_scheduler::{
-    cluster::{Cluster, GroupKey, Members, group_of},
+    cluster::{Cluster, GroupKey, Members, pod_group_key},
     model::Pod,
     simulation::Simulation,
 };
 
-use super::{EXPENDABLE_BELOW, template::is_simulated};
+use super::{EXPENDABLE_PRIORITY_CUTOFF, template::is_simulated};
 
 /// Why a pod fits on no node of a simulation.
 #[derive(Debug, thiserror::Error)]
@@ -25,17 +25,17 @@ pub enum PlacementError {
 }
 
 /// The pods for which the scheduler found no node, in the order in which they are placed.
-pub fn unschedulable(pods: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
+pub fn unschedulable_pods(pods: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
     let is_unschedulable = |pod: &&Arc<Pod>| {
         pod.spec.node_name.is_empty()
             && pod.metadata.deletion_timestamp.is_none()
-            && !pod.has_ended()
-            && pod.spec.priority >= EXPENDABLE_BELOW
+            && !pod.is_terminal()
+            && pod.spec.priority >= EXPENDABLE_PRIORITY_CUTOFF
             && pod
                 .condition(ConditionType::PodScheduled)
                 .is_some_and(|scheduled| scheduled.reason == ConditionReason::Unschedulable)
     };
-    sorted(pods.iter().filter(is_unschedulable).cloned().collect())
+    sort_for_packing(pods.iter().filter(is_unschedulable).cloned().collect())
 }
 
 /// Splits pending pods into the gangs that are below their minimum, by priority and age, and the
@@ -47,7 +47,7 @@ pub fn split_gangs(
     let mut groups: BTreeMap<GroupKey, Members> = BTreeMap::new();
     let mut singles = pods.to_vec();
     singles.retain(|pod| {
-        group_of(pod).is_none_or(|key| {
+        pod_group_key(pod).is_none_or(|key| {
             groups.entry(key).or_insert_with_key(|key| cluster.members(key)).needed == 0
         })
     });
@@ -61,7 +61,7 @@ pub fn split_gangs(
     (gangs, singles)
 }
 
-pub fn sorted(mut pods: Vec<Arc<Pod>>) -> Vec<Arc<Pod>> {
+pub fn sort_for_packing(mut pods: Vec<Arc<Pod>>) -> Vec<Arc<Pod>> {
     let rank = |pod: &Pod| {
         Reverse((pod.spec.priority, pod.spec.requests.milli_cpu, pod.spec.requests.memory))
     };
@@ -70,11 +70,12 @@ pub fn sorted(mut pods: Vec<Arc<Pod>>) -> Vec<Arc<Pod>> {
 }
 
 /// Places a pod on the first node that passes the scheduler's filters, preferring real nodes, and
-/// returns the node's name. On failure, returns the rejection reason for the node named `explain`.
+/// returns the node's name. On failure, returns the rejection reason for the node named
+/// `reported_node`.
 pub fn place(
     simulation: &mut Simulation<'_>,
     pod: &Arc<Pod>,
-    explain: &str,
+    reported_node: &str,
 ) -> Result<String, PlacementError> {
     let mut unbound = Arc::clone(pod);
     if !pod.spec.node_name.is_empty() {
@@ -87,7 +88,8 @@ pub fn place(
         .map(|info| info.name())
         .min_by_key(|name| (is_simulated(name), *name));
     let Some(node) = first.map(str::to_owned) else {
-        let rejection = filtered.rejected.into_iter().find(|(info, _)| info.name() == explain);
+        let rejection =
+            filtered.rejected.into_iter().find(|(info, _)| info.name() == reported_node);
         return Err(rejection.map_or(PlacementError::RequiresOtherNodes, |(_, rejection)| {
             PlacementError::Rejected(rejection)
         }));
@@ -106,11 +108,12 @@ pub fn place_pending(simulation: &mut Simulation<'_>, pods: &[Arc<Pod>]) -> Vec<
     for pod in nominated {
         simulation.place(Arc::clone(pod), &pod.status.nominated_node_name, None);
     }
-    let mut rejected_shapes = std::collections::HashSet::new();
+    let mut rejected_signatures = std::collections::HashSet::new();
     let mut fits = |pod: &Arc<Pod>| {
-        let fits = !rejected_shapes.contains(&pod.shape) && place(simulation, pod, "").is_ok();
+        let fits =
+            !rejected_signatures.contains(&pod.signature) && place(simulation, pod, "").is_ok();
         if !fits {
-            rejected_shapes.insert(pod.shape);
+            rejected_signatures.insert(pod.signature);
         }
         fits
     };

@@ -48,11 +48,11 @@ impl Pass<'_> {
         state: &mut State,
     ) {
         let now = self.input.now;
-        let leaving: Vec<&Machine> = state
+        let being_removed: Vec<&Machine> = state
             .groups
             .values()
             .flat_map(|group| &group.machines)
-            .filter(|machine| machine.is_leaving())
+            .filter(|machine| machine.is_being_removed())
             .collect();
         let evicts = |machine: &&Machine| {
             matches!(
@@ -68,9 +68,9 @@ impl Pass<'_> {
                 Phase::Deleting { backoff, .. } if backoff.failures > 0,
             )
         };
-        let mut removals = leaving.iter().filter(is_active).count();
-        let mut is_evicting = leaving.iter().any(evicts);
-        for name in leaving.iter().filter_map(|machine| machine.node.as_ref()) {
+        let mut removals = being_removed.iter().filter(is_active).count();
+        let mut is_evicting = being_removed.iter().any(evicts);
+        for name in being_removed.iter().filter_map(|machine| machine.node.as_ref()) {
             // Ignore placement failures: unschedulable pods become pending and trigger a scale-up.
             drop(move_pods(simulation, name));
         }
@@ -110,16 +110,16 @@ impl Pass<'_> {
             *spare -= 1;
             let since = previous.get(uid).copied().unwrap_or(now);
             let has_pods = self.pods_on(name).any(|pod| eviction::delays_removal(pod, &node, now));
-            let (wait, reason) = match (node.status.is_ready, has_pods) {
+            let (required_time, reason) = match (node.status.is_ready, has_pods) {
                 (false, _) => (group.settings.unready_time, RemovalReason::Unready),
                 (true, true) => (group.settings.unneeded_time, RemovalReason::Underutilized),
                 (true, false) => (group.settings.unneeded_time, RemovalReason::Empty),
             };
-            let is_settled = state
+            let is_past_cooldown = state
                 .last_scale_up
                 .is_none_or(|last| has_elapsed(last, self.planner.settings.delay_after_add, now));
-            if !has_elapsed(since, wait, now)
-                || !is_settled
+            if !has_elapsed(since, required_time, now)
+                || !is_past_cooldown
                 || removals >= REMOVALS_MAX
                 || (has_pods && is_evicting)
             {
@@ -160,7 +160,7 @@ impl Pass<'_> {
         for group in groups.iter().filter(|group| group.problem.is_none()) {
             let Some(state) = state.groups.get(&group.name) else { continue };
             let names = state.nodes.iter().filter(|name| {
-                !group.fixed_nodes.contains(*name) && state.machine_of(name).is_none()
+                !group.fixed_nodes.contains(*name) && state.machine_for_node(name).is_none()
             });
             for info in names.filter_map(|name| simulation.cluster().node(name)) {
                 let Utilization { fraction: utilization, threshold } =
@@ -174,16 +174,17 @@ impl Pass<'_> {
     }
 
     fn blocker(&self, node: &Node, simulation: &Simulation<'_>) -> Option<String> {
-        let of_pod = |pod: &Arc<Pod>| {
+        let pod_blocker = |pod: &Arc<Pod>| {
             eviction::pod_blocker(pod)
                 .or_else(|| eviction::budget_blocker(pod, simulation.cluster()))
                 .or_else(|| eviction::gang_blocker(pod, simulation.cluster()))
         };
-        let pods = self.pods_on(&node.metadata.name).filter(|pod| eviction::must_move(pod));
+        let pods =
+            self.pods_on(&node.metadata.name).filter(|pod| eviction::needs_rescheduling(pod));
         // Take the minimum so that every pass reports the same reason.
         eviction::node_blocker(node)
             .or_else(|| eviction::volume_blocker(node, simulation.cluster()))
-            .or_else(|| pods.filter_map(of_pod).min())
+            .or_else(|| pods.filter_map(pod_blocker).min())
     }
 }
 
@@ -201,18 +202,18 @@ fn utilization<'p>(
 ) -> Utilization {
     let mut requested = Requests::default();
     let is_ignored =
-        |pod: &Pod| settings.ignore_daemon_sets_utilization && eviction::belongs_to_node(pod);
+        |pod: &Pod| settings.ignore_daemon_sets_utilization && eviction::is_node_bound(pod);
     pods.filter(|pod| !is_ignored(pod)).for_each(|pod| requested.add(&pod.spec.requests));
-    let all = &node.status.allocatable.amounts;
-    let fraction = |requested: i64, all: i64| requested as f64 / all.max(1) as f64;
-    match all.others.iter().find(|(resource, _)| resource.ends_with("/gpu")) {
+    let allocatable = &node.status.allocatable.amounts;
+    let fraction = |requested: i64, allocatable: i64| requested as f64 / allocatable.max(1) as f64;
+    match allocatable.others.iter().find(|(resource, _)| resource.ends_with("/gpu")) {
         Some((resource, gpus)) => Utilization {
             fraction: fraction(requested.other(resource), *gpus),
             threshold: settings.gpu_utilization_threshold,
         },
         None => {
-            let cpu = fraction(requested.milli_cpu, all.milli_cpu);
-            let memory = fraction(requested.memory, all.memory);
+            let cpu = fraction(requested.milli_cpu, allocatable.milli_cpu);
+            let memory = fraction(requested.memory, allocatable.memory);
             Utilization { fraction: cpu.max(memory), threshold: settings.utilization_threshold }
         }
     }
@@ -222,7 +223,9 @@ fn utilization<'p>(
 /// simulated removals moved onto it.
 fn move_pods(simulation: &mut Simulation<'_>, node: &str) -> Result<(), UnmovablePod> {
     let pods = simulation.cluster().node(node).into_iter().flat_map(|info| &info.pods);
-    let pods = placement::sorted(pods.filter(|pod| eviction::must_move(pod)).cloned().collect());
+    let pods = placement::sort_for_packing(
+        pods.filter(|pod| eviction::needs_rescheduling(pod)).cloned().collect(),
+    );
     simulation.remove_node(node);
     pods.iter().try_for_each(|pod| match placement::place(simulation, pod, "") {
         Ok(_) => Ok(()),

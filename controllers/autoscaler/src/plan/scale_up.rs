@@ -10,13 +10,13 @@ use std::{collections::HashMap, sync::Arc};
 use kontiki_client::events::EventType;
 use kontiki_scheduler::{
     cluster::Members,
-    model::{Node, Pod, pod::Shape, pod_group::RESERVED},
+    model::{Node, Pod, pod::PodSignature, pod_group::RESERVED_SUFFIX},
     simulation::Simulation,
 };
 
 use super::{Action, Pass, placement};
 use crate::{
-    metrics::Count,
+    metrics::CounterEvent,
     provider::Group,
     state::{GroupState, Machine, Phase, State},
 };
@@ -28,7 +28,7 @@ struct Estimate {
     placed: Vec<Arc<Pod>>,
     remaining: Vec<Arc<Pod>>,
     /// Why the remaining pods were not placed.
-    reasons: HashMap<Shape, NoScaleUpReason>,
+    reasons: HashMap<PodSignature, NoScaleUpReason>,
     /// The unused fractions of CPU and of memory, added up and averaged over the new nodes.
     waste: f64,
 }
@@ -77,13 +77,17 @@ impl Pass<'_> {
         let mut templates = Vec::new();
         for group in groups {
             let state = state.groups.entry(group.name.clone()).or_default();
-            self.sample(group, state, simulation.cluster());
+            self.update_sample(group, state, simulation.cluster());
             let template = self.template(group);
             let lacks_template =
                 template.is_none().then(|| "it has neither a node nor a template".to_owned());
             state.problem = group.problem.clone().or(lacks_template);
             let missing = group.min_size.saturating_sub(state.remaining_size());
-            self.request(group, state, missing.min(self.capacity(group, state).unwrap_or(0)));
+            self.request_machines(
+                group,
+                state,
+                missing.min(self.capacity(group, state).unwrap_or(0)),
+            );
             templates.push(template);
         }
         if pending.is_empty() {
@@ -106,45 +110,44 @@ impl Pass<'_> {
                 capacity: self.capacity(group, state),
             });
         }
-        let (gangs, mut awaited) = placement::split_gangs(simulation.cluster(), pending);
-        let singles = awaited.clone();
+        let (gangs, mut to_keep) = placement::split_gangs(simulation.cluster(), pending);
+        let singles = to_keep.clone();
         for (key, Members { pending: pods, needed, .. }) in gangs {
-            let fits = self.grow(&mut candidates, &pods, needed, simulation, state);
-            let is_reserved = simulation
-                .cluster()
-                .groups
-                .get(&key)
-                .is_some_and(|group| group.scheduled.message.ends_with(RESERVED));
+            let fits = self.scale_up_for(&mut candidates, &pods, needed, simulation, state);
+            let is_reserved =
+                simulation.cluster().groups.get(&key).is_some_and(|group| {
+                    group.scheduled_condition.message.ends_with(RESERVED_SUFFIX)
+                });
             if is_reserved && !fits {
                 // The scheduler keeps other pods out of this capacity.
                 placement::place_pending(simulation, &pods);
             }
             if is_reserved || fits {
-                awaited.extend(pods);
+                to_keep.extend(pods);
             }
         }
-        self.grow(&mut candidates, &singles, 0, simulation, state);
-        awaited
+        self.scale_up_for(&mut candidates, &singles, 0, simulation, state);
+        to_keep
     }
 
     /// Places pods and requests the nodes that they need. If fewer than `needed` would fit, changes
     /// nothing and returns false.
-    fn grow(
+    fn scale_up_for(
         &mut self,
         candidates: &mut [Candidate<'_>],
-        all: &[Arc<Pod>],
+        pending: &[Arc<Pod>],
         needed: usize,
         simulation: &mut Simulation<'_>,
         state: &mut State,
     ) -> bool {
         let start = simulation.checkpoint();
-        let mut left = candidates.to_vec();
-        let mut pods = placement::place_pending(simulation, all);
+        let mut remaining_candidates = candidates.to_vec();
+        let mut pods = placement::place_pending(simulation, pending);
         let mut chosen = Vec::new();
         let mut estimates = Vec::<Estimate>::new();
         while !pods.is_empty() {
             estimates.clear();
-            for Candidate { template, capacity, .. } in &left {
+            for Candidate { template, capacity, .. } in &remaining_candidates {
                 let checkpoint = simulation.checkpoint();
                 estimates.push(self.estimate(simulation, *template, *capacity, &pods));
                 simulation.roll_back(checkpoint);
@@ -154,27 +157,27 @@ impl Pass<'_> {
             else {
                 break;
             };
-            let Candidate { template, capacity, .. } = left[best];
+            let Candidate { template, capacity, .. } = remaining_candidates[best];
             let Estimate { nodes, placed, remaining, .. } =
                 self.estimate(simulation, template, capacity, &pods);
-            left[best].capacity = capacity.map(|capacity| capacity - nodes);
+            remaining_candidates[best].capacity = capacity.map(|capacity| capacity - nodes);
             pods = remaining;
             chosen.push((best, nodes, placed));
         }
-        let fitting = all.len() - pods.len();
-        let gang = (fitting < needed).then(|| {
+        let fitting = pending.len() - pods.len();
+        let gang_reason = (fitting < needed).then(|| {
             format!(
                 "its PodGroup needs {needed} pods placed together, but at most {fitting} would fit"
             )
         });
         for pod in &pods {
             let reason = |(Candidate { group, .. }, estimate): (&Candidate<'_>, &Estimate)| {
-                Some(format!("{}: {}", group.name, estimate.reasons.get(&pod.shape)?))
+                Some(format!("{}: {}", group.name, estimate.reasons.get(&pod.signature)?))
             };
-            let reasons: Vec<String> = gang
+            let reasons: Vec<String> = gang_reason
                 .iter()
                 .cloned()
-                .chain(left.iter().zip(&estimates).filter_map(reason))
+                .chain(remaining_candidates.iter().zip(&estimates).filter_map(reason))
                 .collect();
             let reasons =
                 if reasons.is_empty() { "no node group".to_owned() } else { reasons.join("; ") };
@@ -185,7 +188,7 @@ impl Pass<'_> {
                 format!("pod didn't trigger scale-up: {reasons}"),
             );
         }
-        if gang.is_some() {
+        if gang_reason.is_some() {
             simulation.roll_back(start);
             return false;
         }
@@ -202,7 +205,7 @@ impl Pass<'_> {
             for pod in &placed {
                 self.explain("Pod", &pod.metadata, "TriggeredScaleUp", message.clone());
             }
-            self.request(group, state, nodes);
+            self.request_machines(group, state, nodes);
             candidates[index].capacity = self.capacity(group, state);
         }
         true
@@ -213,8 +216,10 @@ impl Pass<'_> {
     fn capacity(&self, group: &Group, state: &GroupState) -> Result<usize, GroupLimit> {
         // Do not scale up while an unregistered machine is being deleted: the deletion resets the
         // target size to the requests that existed when it started.
-        let is_cleaning_up =
-            state.machines.iter().any(|machine| machine.node.is_none() && machine.is_leaving());
+        let is_cleaning_up = state
+            .machines
+            .iter()
+            .any(|machine| machine.node.is_none() && machine.is_being_removed());
         match group.max_size.saturating_sub(state.size()) {
             _ if group.problem.is_some() => Err(GroupLimit::Unsupported),
             _ if state.backoff.is_active(self.input.now) || is_cleaning_up => {
@@ -239,7 +244,7 @@ impl Pass<'_> {
         let mut estimate = Estimate::default();
         let mut added = Vec::new();
         for pod in pods {
-            if estimate.reasons.contains_key(&pod.shape) {
+            if estimate.reasons.contains_key(&pod.signature) {
                 estimate.remaining.push(Arc::clone(pod));
                 continue;
             }
@@ -265,7 +270,7 @@ impl Pass<'_> {
             match placed {
                 Ok(_) => estimate.placed.push(Arc::clone(pod)),
                 Err(reason) => {
-                    estimate.reasons.insert(pod.shape, reason);
+                    estimate.reasons.insert(pod.signature, reason);
                     estimate.remaining.push(Arc::clone(pod));
                 }
             }
@@ -274,16 +279,16 @@ impl Pass<'_> {
             |requested: i64, allocatable: i64| 1.0 - requested as f64 / allocatable.max(1) as f64;
         for info in added.iter().filter_map(|name| simulation.cluster().node(name)) {
             let requested = &info.requested;
-            let all = &info.node.status.allocatable.amounts;
-            estimate.waste += (unused(requested.milli_cpu, all.milli_cpu)
-                + unused(requested.memory, all.memory))
+            let amounts = &info.node.status.allocatable.amounts;
+            estimate.waste += (unused(requested.milli_cpu, amounts.milli_cpu)
+                + unused(requested.memory, amounts.memory))
                 / added.len() as f64;
         }
         Estimate { nodes: added.len(), ..estimate }
     }
 
     /// Records `count` new machines, and has the provider create them.
-    fn request(&mut self, group: &Group, state: &mut GroupState, count: usize) {
+    fn request_machines(&mut self, group: &Group, state: &mut GroupState, count: usize) {
         let ids: Vec<String> = free_names(group, state).take(count).cloned().collect();
         if ids.is_empty() {
             return;
@@ -308,7 +313,7 @@ impl Pass<'_> {
             group.max_size
         );
         self.group_event(EventType::Normal, "ScaledUpGroup", message);
-        self.actions.push(Action::Count(Count::ScaledUp(ids.len())));
+        self.actions.push(Action::Count(CounterEvent::ScaledUp(ids.len())));
         let group = Arc::new(group.clone());
         let calls = ids.chunks(if is_named { 1 } else { ids.len() });
         self.actions.extend(

@@ -16,7 +16,7 @@ use super::{Pass, TO_BE_DELETED};
 use crate::{provider::Group, state::GroupState};
 
 /// Name prefix of simulated nodes. A real Node's name cannot contain a colon.
-const SIMULATED: &str = "simulated:";
+const SIMULATED_PREFIX: &str = "simulated:";
 /// Prefixes of the taints that a node has until it is ready for pods.
 const STARTUP_TAINTS: [&str; 6] = [
     "node.kubernetes.io/not-ready",
@@ -66,19 +66,19 @@ fn has_prefix(taint: &Taint, prefixes: &[&str]) -> bool {
 }
 
 pub fn is_simulated(node: &str) -> bool {
-    node.starts_with(SIMULATED)
+    node.starts_with(SIMULATED_PREFIX)
 }
 
 /// Whether a node accepts pods. A device plugin reports its resources some time after the node is
 /// Ready.
 pub fn has_started(node: &Node, group: &Group) -> bool {
-    let mut promised = group
+    let mut expected_resources = group
         .template
         .iter()
         .flat_map(|template| template.status.allocatable.amounts.others.keys());
     node.status.is_ready
         && !node.spec.taints.iter().any(|taint| has_prefix(taint, &STARTUP_TAINTS))
-        && promised.all(|resource| {
+        && expected_resources.all(|resource| {
             !resource.contains('/') || node.status.allocatable.amounts.other(resource) > 0
         })
 }
@@ -86,11 +86,10 @@ pub fn has_started(node: &Node, group: &Group) -> bool {
 impl Pass<'_> {
     /// Stores the group's newest started node as a sample, which predicts new nodes more accurately
     /// than the provider's template.
-    pub(super) fn sample(&mut self, group: &Group, state: &GroupState, cluster: &Cluster) {
-        let names = state
-            .nodes
-            .iter()
-            .filter(|name| !group.fixed_nodes.contains(*name) && state.machine_of(name).is_none());
+    pub(super) fn update_sample(&mut self, group: &Group, state: &GroupState, cluster: &Cluster) {
+        let names = state.nodes.iter().filter(|name| {
+            !group.fixed_nodes.contains(*name) && state.machine_for_node(name).is_none()
+        });
         let nodes = names
             .filter_map(|name| cluster.node(name))
             .map(|info| &info.node)
@@ -123,7 +122,7 @@ impl Pass<'_> {
     /// Adds a node like `template`, and returns its name.
     pub(super) fn add_node(&self, simulation: &mut Simulation<'_>, template: &Node) -> String {
         let mut node = template.clone();
-        let name = format!("{SIMULATED}{:06}", simulation.cluster().len());
+        let name = format!("{SIMULATED_PREFIX}{:06}", simulation.cluster().len());
         node.metadata.name.clone_from(&name);
         node.metadata.labels.insert(HOSTNAME.to_owned(), name.clone());
         simulation.add_node(node);

@@ -25,7 +25,7 @@ struct World {
     budgets: Vec<Value>,
     volume: Option<Value>,
     /// The minimum of the PodGroup `g`.
-    minimum: usize,
+    min_count: usize,
     daemon_sets: Vec<Arc<DaemonSet>>,
     results: Vec<CallResult>,
     running: BTreeSet<String>,
@@ -47,15 +47,15 @@ fn node(name: &str, cpu: &str) -> Node {
 
 fn group(name: &str, cpu: &str, max_size: usize) -> Group {
     Group {
-        new_names: (1..=9).map(|number| format!("{name}{number}")).collect(),
+        new_names: (1..=9).map(|index| format!("{name}{index}")).collect(),
         template: Some(node("", cpu)),
         ..Group::new(name, 0, max_size, Settings::default().group)
     }
 }
 
-/// A ReplicaSet's pod; unschedulable if `node` is empty. `more` overrides fields of its metadata
-/// and spec.
-fn pod(name: &str, node: &str, cpu: &str, more: Value) -> Arc<Pod> {
+/// A ReplicaSet's pod; unschedulable if `node` is empty. `overrides` overrides fields of its
+/// metadata and spec.
+fn pod(name: &str, node: &str, cpu: &str, overrides: Value) -> Arc<Pod> {
     let mut pod = json!({
         "metadata": {
             "name": name,
@@ -71,7 +71,7 @@ fn pod(name: &str, node: &str, cpu: &str, more: Value) -> Arc<Pod> {
         "status": { "conditions": [{ "type": "PodScheduled", "reason": "Unschedulable" }] },
     });
     for part in ["metadata", "spec"] {
-        more[part]
+        overrides[part]
             .as_object()
             .into_iter()
             .flatten()
@@ -90,7 +90,7 @@ impl World {
             pods: Vec::new(),
             budgets: Vec::new(),
             volume: None,
-            minimum: 0,
+            min_count: 0,
             daemon_sets: Vec::new(),
             results: Vec::new(),
             running: BTreeSet::new(),
@@ -104,10 +104,11 @@ impl World {
         self.groups[0].nodes.insert(name.to_owned());
     }
 
-    fn pending(&mut self, count: usize, cpu: &str, more: &Value) {
+    fn pending(&mut self, count: usize, cpu: &str, overrides: &Value) {
         let first = self.pods.len();
         self.pods.extend(
-            (first..first + count).map(|number| pod(&format!("p{number}"), "", cpu, more.clone())),
+            (first..first + count)
+                .map(|index| pod(&format!("p{index}"), "", cpu, overrides.clone())),
         );
     }
 
@@ -131,7 +132,7 @@ impl World {
     }
 
     /// Runs a pass some seconds later, and describes its actions.
-    fn after(&mut self, seconds: u64) -> String {
+    fn run_after(&mut self, seconds: u64) -> String {
         self.now += Duration::from_secs(seconds);
         let mut cluster = Cluster::default();
         self.nodes.iter().for_each(|node| cluster.set_node(Arc::new(node.clone())));
@@ -150,7 +151,7 @@ impl World {
         self.pods.iter().for_each(|pod| cluster.groups.set_pod(None, Some(pod)));
         let gang = json!({
             "metadata": { "name": "g" },
-            "spec": { "schedulingPolicy": { "gang": { "minCount": self.minimum } } },
+            "spec": { "schedulingPolicy": { "gang": { "minCount": self.min_count } } },
         });
         cluster.groups.set(("n".into(), "g".into()), Some(Arc::new(gang.into())));
         cluster.reorder();
@@ -219,22 +220,22 @@ impl World {
 fn pods_are_bin_packed_and_nodes_requested_once_across_leader_change() {
     let mut world = World::new(vec![group("a", "2", 9)]);
     world.pending(5, "900m", &Value::Null);
-    assert_eq!(world.after(0), "create a1, create a2, create a3");
+    assert_eq!(world.run_after(0), "create a1, create a2, create a3");
     world.assert_event("TriggeredScaleUp: pod triggered scale-up: [{a 0->3 (max: 9)}]");
-    assert_eq!(world.after(1), "");
+    assert_eq!(world.run_after(1), "");
     world.change_leader();
-    assert_eq!(world.after(1), "");
+    assert_eq!(world.run_after(1), "");
     world.join("a2");
-    assert_eq!(world.after(1), "");
+    assert_eq!(world.run_after(1), "");
     assert_eq!(world.state.summary(world.now).groups, ["a: 1 Ready, 2 starting (min 0, max 9)"]);
 }
 
 #[test]
 fn group_grows_to_min_size_and_stops_at_max_size() {
     let mut world = World::new(vec![Group { min_size: 1, ..group("a", "2", 2) }]);
-    assert_eq!(world.after(0), "create a1");
+    assert_eq!(world.run_after(0), "create a1");
     world.pending(4, "2", &Value::Null);
-    assert_eq!(world.after(1), "create a2");
+    assert_eq!(world.run_after(1), "create a2");
     world.assert_event("pod didn't trigger scale-up: a: max node group size reached");
 }
 
@@ -246,7 +247,7 @@ fn group_is_chosen_by_scheduler_filters_and_least_waste() {
     world.pending(1, "1", &Value::Null);
     world.pending(1, "32", &Value::Null);
     world.pending(1, "1", &json!({ "spec": { "priority": -11 } }));
-    assert_eq!(world.after(0), "create small1");
+    assert_eq!(world.run_after(0), "create small1");
     world.assert_event("large: Insufficient cpu; gpu: node(s) had untolerated taint");
 }
 
@@ -262,8 +263,8 @@ fn pods_that_spread_over_zones_grow_both_groups() {
     let affinity =
         json!({ "podAntiAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": [term] } });
     world.pending(3, "100m", &json!({ "spec": { "affinity": affinity } }));
-    assert_eq!(world.after(0), "create a1, create b1");
-    assert_eq!(world.after(1), "");
+    assert_eq!(world.run_after(0), "create a1, create b1");
+    assert_eq!(world.run_after(1), "");
 }
 
 #[test]
@@ -275,12 +276,12 @@ fn estimate_accounts_for_daemon_sets_and_actual_node_size() {
         json!({ "metadata": { "name": "d", "namespace": "n" }, "spec": { "template": template } });
     world.daemon_sets.push(Arc::new(serde_json::from_value(daemon_set).unwrap()));
     world.pending(1, "3500m", &Value::Null);
-    assert_eq!(world.after(0), "");
+    assert_eq!(world.run_after(0), "");
     world.pending(1, "3", &Value::Null);
-    assert_eq!(world.after(1), "create a1");
+    assert_eq!(world.run_after(1), "create a1");
     // The real node is smaller than the template.
     world.join("a1");
-    assert_eq!(world.after(1), "");
+    assert_eq!(world.run_after(1), "");
 }
 
 #[test]
@@ -302,68 +303,68 @@ fn node_missing_group_labels_or_devices_counts_as_starting() {
             "spec": { "containers": [{ "resources": { "requests": { "x.io/gpu": "1" } } }] },
         }),
     );
-    assert_eq!(world.after(0), "create a1");
+    assert_eq!(world.run_after(0), "create a1");
     world.join("a1");
-    assert_eq!(world.after(1), "label a1");
+    assert_eq!(world.run_after(1), "label a1");
     world.nodes[0].metadata.labels.insert("g".to_owned(), "a".to_owned());
-    assert_eq!(world.after(1), "");
-    assert_eq!(world.after(900), "");
-    assert_eq!(world.after(1), "cordon a1");
+    assert_eq!(world.run_after(1), "");
+    assert_eq!(world.run_after(900), "");
+    assert_eq!(world.run_after(1), "cordon a1");
 }
 
 #[test]
 fn provider_failures_back_off_and_failed_machine_counts_towards_max_size() {
     let mut world = World::new(vec![group("a", "2", 1)]);
     world.pending(1, "1", &Value::Null);
-    assert_eq!(world.after(0), "create a1");
+    assert_eq!(world.run_after(0), "create a1");
     world.finish("a1", true, Some("no quota"));
-    assert_eq!(world.after(1), "delete a1");
+    assert_eq!(world.run_after(1), "delete a1");
     world.assert_event("FailedToScaleUpGroup: scale-up of group a failed: no quota");
     world.finish("a1", false, Some("locked"));
-    assert_eq!(world.after(1), "");
-    assert_eq!(world.after(300), "delete a1");
-    assert_eq!(world.after(3000), "");
+    assert_eq!(world.run_after(1), "");
+    assert_eq!(world.run_after(300), "delete a1");
+    assert_eq!(world.run_after(3000), "");
     world.finish("a1", false, None);
-    assert_eq!(world.after(1), "create a1");
-    assert_eq!(world.after(900), "delete a1");
+    assert_eq!(world.run_after(1), "create a1");
+    assert_eq!(world.run_after(900), "delete a1");
     world.assert_event("ScaleUpTimedOut");
     world.finish("a1", false, None);
-    assert_eq!(world.after(599), "");
-    assert_eq!(world.after(1), "create a1");
+    assert_eq!(world.run_after(599), "");
+    assert_eq!(world.run_after(1), "create a1");
 }
 
 #[test]
 fn a_target_size_is_raised_once_and_its_missing_machines_are_cleaned_up() {
     let mut world = World::new(vec![Group { target_size: Some(0), ..group("a", "2", 9) }]);
     world.pending(2, "2", &Value::Null);
-    assert_eq!(world.after(0), "create a1+a2");
+    assert_eq!(world.run_after(0), "create a1+a2");
     world.change_leader();
-    assert_eq!(world.after(1), "");
+    assert_eq!(world.run_after(1), "");
     // The provider reports one more machine than was requested, so a third pod needs no scale-up.
     world.groups[0].target_size = Some(3);
     world.pending(1, "2", &Value::Null);
-    assert_eq!(world.after(1), "");
+    assert_eq!(world.run_after(1), "");
     world.join("vm-7");
     world.groups[0].instance_errors.push("out of stock".to_owned());
-    assert_eq!(world.after(1), "delete unregistered");
-    assert_eq!(world.after(1), "");
-    assert_eq!(world.after(900), "delete unregistered");
+    assert_eq!(world.run_after(1), "delete unregistered");
+    assert_eq!(world.run_after(1), "");
+    assert_eq!(world.run_after(900), "delete unregistered");
     // Until the next poll, the target size still includes a machine that was deleted.
     world.finish("a2", false, None);
-    assert_eq!(world.after(1), "");
+    assert_eq!(world.run_after(1), "");
     assert_eq!(
         world.state.summary(world.now).groups,
         ["a: 1 Ready, 1 being removed (min 0, max 9)"]
     );
 }
 
-fn two_underused_nodes(more: Value) -> World {
+fn two_underused_nodes(overrides: Value) -> World {
     let mut world = World::new(vec![group("a", "2", 9)]);
     world.join("a1");
     world.join("a2");
     world.pods = vec![
         pod("stays", "a1", "900m", json!({ "metadata": { "labels": {} } })),
-        pod("p", "a2", "100m", more),
+        pod("p", "a2", "100m", overrides),
     ];
     world
 }
@@ -377,38 +378,38 @@ fn one_of_two_underused_nodes_is_drained_and_deleted() {
         "0",
         json!({ "metadata": { "ownerReferences": [{ "kind": "DaemonSet", "controller": true }] } }),
     ));
-    assert_eq!(world.after(0), "");
-    assert_eq!(world.after(590), "");
-    assert_eq!(world.after(10), "cordon a2");
+    assert_eq!(world.run_after(0), "");
+    assert_eq!(world.run_after(590), "");
+    assert_eq!(world.run_after(10), "cordon a2");
     world.assert_event(
         "NoScaleDown: node is underused, but is kept: pod n/stays fits on no other node",
     );
     world.nodes[1].spec.taints.push(Taint::new(TO_BE_DELETED, "NoSchedule"));
     world.change_leader();
-    assert_eq!(world.after(10), "evict p");
+    assert_eq!(world.run_after(10), "evict p");
     world.pods.remove(1);
-    assert_eq!(world.after(10), "delete a2");
+    assert_eq!(world.run_after(10), "delete a2");
 }
 
 #[test]
 fn a_drain_that_does_not_finish_is_reverted() {
     let mut world = two_underused_nodes(Value::Null);
-    world.after(0);
-    assert_eq!(world.after(600), "cordon a2");
+    world.run_after(0);
+    assert_eq!(world.run_after(600), "cordon a2");
     world.nodes[1].spec.taints.push(Taint::new(TO_BE_DELETED, "NoSchedule"));
-    assert_eq!(world.after(600), "");
+    assert_eq!(world.run_after(600), "");
     world.assert_event(
         "ScaleDownFailed: node is kept: the drain did not finish within 600s: pod n/p is still \
          there",
     );
-    assert_eq!(world.after(1), "restore a2");
+    assert_eq!(world.run_after(1), "restore a2");
 }
 
 #[test]
 fn scale_down_blockers_are_reported_in_events() {
     let annotated = |key: &str, value: &str| json!({ format!("{PREFIX}/{key}"): value });
     let scratch = json!({ "volumes": [{ "name": "v", "emptyDir": {} }] });
-    for (more, expected) in [
+    for (overrides, expected) in [
         (
             json!({ "metadata": { "annotations": annotated("safe-to-evict", "false") } }),
             Some("safe-to-evict=false"),
@@ -438,7 +439,7 @@ fn scale_down_blockers_are_reported_in_events() {
             Some("is protected by the PodDisruptionBudget b"),
         ),
     ] {
-        let mut world = two_underused_nodes(more);
+        let mut world = two_underused_nodes(overrides);
         let selector = json!({ "matchLabels": { "app": "b" } });
         world.budgets.push(json!({
             "metadata": { "name": "b", "namespace": "n" },
@@ -448,9 +449,9 @@ fn scale_down_blockers_are_reported_in_events() {
             .metadata
             .annotations
             .insert(format!("{PREFIX}/scale-down-disabled"), "true".to_owned());
-        world.after(0);
+        world.run_after(0);
         assert_eq!(
-            world.after(600),
+            world.run_after(600),
             if expected.is_some() { "" } else { "cordon a2" },
             "{expected:?}"
         );
@@ -463,12 +464,12 @@ fn empty_nodes_are_removed_in_bulk_to_min_size_except_during_outage() {
     let mut world = World::new(vec![Group { min_size: 2, ..group("a", "2", 9) }]);
     ["a1", "a2", "a3", "a4"].into_iter().for_each(|name| world.join(name));
     world.nodes.iter_mut().for_each(|node| node.status.is_ready = false);
-    world.after(0);
-    assert_eq!(world.after(3600), "");
+    world.run_after(0);
+    assert_eq!(world.run_after(3600), "");
     world.assert_event("autoscaling is paused: 4 of 4 nodes are not Ready");
     world.nodes.iter_mut().for_each(|node| node.status.is_ready = true);
-    world.after(10);
-    assert_eq!(world.after(600), "cordon a1, cordon a2");
+    world.run_after(10);
+    assert_eq!(world.run_after(600), "cordon a1, cordon a2");
     world.assert_event("group a is at its minimum size");
 }
 
@@ -486,12 +487,12 @@ fn node_with_local_volume_is_kept_whether_ready_unready_or_draining() {
         let mut world = World::new(vec![group("a", "2", 9)]);
         world.join("a1");
         world.nodes[0].status.is_ready = is_ready;
-        world.after(0);
+        world.run_after(0);
         if is_draining {
-            assert_eq!(world.after(3600), "cordon a1");
+            assert_eq!(world.run_after(3600), "cordon a1");
         }
         world.volume = Some(json!({ "metadata": { "name": "v" }, "spec": spec }));
-        assert_eq!([1, 3600, 3600].map(|seconds| world.after(seconds)), ["", "", ""]);
+        assert_eq!([1, 3600, 3600].map(|seconds| world.run_after(seconds)), ["", "", ""]);
         world.assert_event("kept: it holds volume v of claim n/data");
     }
 }
@@ -505,19 +506,21 @@ fn nodes_are_added_for_a_whole_gang_or_not_at_all() {
     use rand::{Rng, SeedableRng, rngs::StdRng};
     for seed in 0..100 {
         let mut random = StdRng::seed_from_u64(seed);
-        let [first, second, pods, minimum] =
-            [3_usize, 2, 12, 12].map(|most| random.random_range(1..=most));
-        let mut world =
-            World { minimum, ..World::new(vec![group("a", "2", first), group("b", "2", second)]) };
+        let [first, second, pods, min_count] =
+            [3_usize, 2, 12, 12].map(|max| random.random_range(1..=max));
+        let mut world = World {
+            min_count,
+            ..World::new(vec![group("a", "2", first), group("b", "2", second)])
+        };
         world.nodes.push(node("fixed", "2"));
         world.pending(pods, "1", &member());
         let fitting = pods.min((1 + first + second) * 2);
-        let expected = if fitting >= minimum { fitting.div_ceil(2) - 1 } else { 0 };
-        assert_eq!(world.after(0).matches("create").count(), expected, "seed {seed}");
-        assert_eq!(world.after(1), "", "seed {seed}");
-        if (fitting + 1..=pods).contains(&minimum) {
+        let expected = if fitting >= min_count { fitting.div_ceil(2) - 1 } else { 0 };
+        assert_eq!(world.run_after(0).matches("create").count(), expected, "seed {seed}");
+        assert_eq!(world.run_after(1), "", "seed {seed}");
+        if (fitting + 1..=pods).contains(&min_count) {
             world.assert_event(&format!(
-                "needs {minimum} pods placed together, but at most {fitting} would fit"
+                "needs {min_count} pods placed together, but at most {fitting} would fit"
             ));
         }
     }
@@ -525,13 +528,13 @@ fn nodes_are_added_for_a_whole_gang_or_not_at_all() {
 
 #[test]
 fn nodes_are_kept_for_a_running_gang_but_not_for_one_that_cannot_fit() {
-    let mut world = World { minimum: 9, ..World::new(vec![group("a", "2", 2)]) };
+    let mut world = World { min_count: 9, ..World::new(vec![group("a", "2", 2)]) };
     world.join("a1");
     world.join("a2");
     world.pods.push(pod("running", "a1", "100m", member()));
     world.pending(8, "1", &member());
-    world.after(0);
-    world.after(60);
-    assert!(world.after(3600).ends_with("cordon a2"));
+    world.run_after(0);
+    world.run_after(60);
+    assert!(world.run_after(3600).ends_with("cordon a2"));
     world.assert_event("belongs to the gang g");
 }

@@ -29,7 +29,7 @@ const OUTPUT_MAX: usize = 8192;
 const EXCERPT_MAX: usize = 400;
 /// How long error output is awaited after the exit. A process that the program left running may
 /// keep the pipe open.
-const OUTPUT_DELAY: Duration = Duration::from_millis(200);
+const OUTPUT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Runs the programs of a [`Config`].
 pub struct CommandProvider {
@@ -143,7 +143,7 @@ async fn run(mut command: Command, secret: Option<&str>) -> Result<()> {
     let status = child.wait().await?;
     guard.0.take();
     if !status.success() {
-        drop(tokio::time::timeout(OUTPUT_DELAY, reader).await);
+        drop(tokio::time::timeout(OUTPUT_TIMEOUT, reader).await);
     }
     ensure!(status.success(), "{status}: {}", excerpt(&output.lock(), secret));
     Ok(())

@@ -85,13 +85,13 @@ impl pb::Instance {
         Some(format!("instance {}: {}: {}", self.id, error.error_code, error.error_message))
     }
 
-    fn is(&self, node: &pb::ExternalGrpcNode) -> bool {
+    fn matches(&self, node: &pb::ExternalGrpcNode) -> bool {
         self.id == node.provider_id || self.id == node.name
     }
 }
 
 /// The message of a response, or an error that names the call.
-fn reply<T>(call: &str, response: Result<Response<T>, Status>) -> Result<T> {
+fn into_message<T>(call: &str, response: Result<Response<T>, Status>) -> Result<T> {
     response.map(Response::into_inner).map_err(|status| {
         let cause = std::iter::successors(status.source(), |error| (*error).source()).last();
         anyhow!(
@@ -102,31 +102,38 @@ fn reply<T>(call: &str, response: Result<Response<T>, Status>) -> Result<T> {
     })
 }
 
-/// Like `reply`, but returns `None` if the provider does not implement the call.
-fn optional_reply<T>(call: &str, response: Result<Response<T>, Status>) -> Result<Option<T>> {
+/// Like `into_message`, but returns `None` if the provider does not implement the call.
+fn into_optional_message<T>(
+    call: &str,
+    response: Result<Response<T>, Status>,
+) -> Result<Option<T>> {
     match response {
         Err(status) if status.code() == Code::Unimplemented => Ok(None),
-        response => reply(call, response).map(Some),
+        response => into_message(call, response).map(Some),
     }
 }
 
-fn request(group: &str) -> pb::GroupRequest {
+fn group_request(group: &str) -> pb::GroupRequest {
     pb::GroupRequest { id: group.to_owned() }
 }
 
-fn size(number: i32) -> usize {
+fn to_size(number: i32) -> usize {
     usize::try_from(number).unwrap_or(0)
 }
 
 async fn target_size(connection: &mut Connection, group: &str) -> Result<usize> {
-    Ok(size(
-        reply("NodeGroupTargetSize", connection.node_group_target_size(request(group)).await)?
-            .target_size,
+    Ok(to_size(
+        into_message(
+            "NodeGroupTargetSize",
+            connection.node_group_target_size(group_request(group)).await,
+        )?
+        .target_size,
     ))
 }
 
-async fn instances(connection: &mut Connection, group: &str) -> Result<Vec<pb::Instance>> {
-    Ok(reply("NodeGroupNodes", connection.node_group_nodes(request(group)).await)?.instances)
+async fn list_instances(connection: &mut Connection, group: &str) -> Result<Vec<pb::Instance>> {
+    Ok(into_message("NodeGroupNodes", connection.node_group_nodes(group_request(group)).await)?
+        .instances)
 }
 
 async fn delete_nodes(
@@ -135,11 +142,12 @@ async fn delete_nodes(
     nodes: Vec<pb::ExternalGrpcNode>,
 ) -> Result<()> {
     let request = pb::NodeGroupDeleteNodesRequest { nodes, id: group.to_owned() };
-    reply("NodeGroupDeleteNodes", connection.node_group_delete_nodes(request).await).map(drop)
+    into_message("NodeGroupDeleteNodes", connection.node_group_delete_nodes(request).await)
+        .map(drop)
 }
 
 /// The nodes of each group, by the group's ID.
-async fn members(
+async fn nodes_by_group(
     connection: &Connection,
     nodes: Vec<pb::ExternalGrpcNode>,
 ) -> Result<HashMap<String, Vec<pb::ExternalGrpcNode>>> {
@@ -160,7 +168,7 @@ async fn members(
                     Ok((String::new(), node))
                 }
                 response => anyhow::Ok((
-                    reply("NodeGroupForNode", response)?.node_group.unwrap_or_default().id,
+                    into_message("NodeGroupForNode", response)?.node_group.unwrap_or_default().id,
                     node,
                 )),
             }
@@ -174,23 +182,24 @@ async fn members(
     Ok(members)
 }
 
-async fn describe(
+async fn describe_group(
     connection: &mut Connection,
-    listed: &pb::NodeGroup,
+    node_group: &pb::NodeGroup,
     nodes: &[pb::ExternalGrpcNode],
     defaults: &GroupSettings,
 ) -> Result<Group> {
-    let id = &listed.id;
-    let mut group = Group::new(id, size(listed.min_size), size(listed.max_size), *defaults);
+    let id = &node_group.id;
+    let mut group =
+        Group::new(id, to_size(node_group.min_size), to_size(node_group.max_size), *defaults);
     group.nodes = nodes.iter().map(|node| node.name.clone()).collect();
     group.new_names = random_names("instance");
     let target = target_size(connection, id).await?;
     group.target_size = Some(target);
     if target > nodes.len() {
         let is_unregistered = |instance: &&pb::Instance| {
-            !instance.is_deleting() && !nodes.iter().any(|node| instance.is(node))
+            !instance.is_deleting() && !nodes.iter().any(|node| instance.matches(node))
         };
-        group.instance_errors = instances(connection, id)
+        group.instance_errors = list_instances(connection, id)
             .await?
             .iter()
             .filter(is_unregistered)
@@ -199,23 +208,23 @@ async fn describe(
     }
     // As upstream does, fall back to an existing node if the template cannot be read, and to the
     // defaults if the options cannot be read.
-    let template = optional_reply(
+    let template = into_optional_message(
         "NodeGroupTemplateNodeInfo",
-        connection.node_group_template_node_info(request(id)).await,
+        connection.node_group_template_node_info(group_request(id)).await,
     );
-    match template.and_then(|response| response.map_or(Ok(None), convert::template)) {
+    match template.and_then(|response| response.map_or(Ok(None), convert::decode_template)) {
         Ok(template) => group.template = template,
         Err(error) => tracing::debug!(group = id, "{error:#}"),
     }
     let options = pb::NodeGroupAutoscalingOptionsRequest {
         id: id.clone(),
-        defaults: Some(convert::options(defaults)),
+        defaults: Some(convert::encode_options(defaults)),
     };
     let options = connection.node_group_get_options(options).await.ok();
     if let Some(options) =
         options.and_then(|response| response.into_inner().node_group_autoscaling_options)
     {
-        group.settings = convert::settings(&options, defaults);
+        group.settings = convert::decode_settings(&options, defaults);
         group.problem = options
             .zero_or_max_node_scaling
             .then(|| "zeroOrMaxNodeScaling is not supported".to_owned());
@@ -259,12 +268,13 @@ impl GrpcProvider {
 impl Provider for GrpcProvider {
     async fn groups(&self, _: &[Arc<Node>], defaults: &GroupSettings) -> Result<Vec<Group>> {
         let mut connection = self.connect().await?;
-        optional_reply("Refresh", connection.refresh(pb::Empty {}).await)?;
-        let listed = reply("NodeGroups", connection.node_groups(pb::Empty {}).await)?.node_groups;
-        let members = members(&connection, self.nodes().await?).await?;
+        into_optional_message("Refresh", connection.refresh(pb::Empty {}).await)?;
+        let node_groups =
+            into_message("NodeGroups", connection.node_groups(pb::Empty {}).await)?.node_groups;
+        let members = nodes_by_group(&connection, self.nodes().await?).await?;
         let mut groups = Vec::new();
         let mut seen = HashSet::new();
-        for group in &listed {
+        for group in &node_groups {
             ensure!(
                 !group.id.is_empty() && seen.insert(&group.id),
                 "NodeGroups: the ID {:?} is empty or repeated",
@@ -272,7 +282,7 @@ impl Provider for GrpcProvider {
             );
             let nodes = members.get(&group.id).map_or(&[][..], Vec::as_slice);
             groups.push(
-                describe(&mut connection, group, nodes, defaults)
+                describe_group(&mut connection, group, nodes, defaults)
                     .await
                     .with_context(|| format!("group {}", group.id))?,
             );
@@ -285,35 +295,39 @@ impl Provider for GrpcProvider {
         let request =
             pb::ResizeRequest { delta: i32::try_from(ids.len())?, id: group.name.clone() };
         let mut connection = self.connect().await?;
-        reply("NodeGroupIncreaseSize", connection.node_group_increase_size(request).await).map(drop)
+        into_message("NodeGroupIncreaseSize", connection.node_group_increase_size(request).await)
+            .map(drop)
     }
 
     async fn delete(&self, group: &Group, removal: &Removal) -> Result<()> {
         let _resizing = self.resizing.lock().await;
         let mut connection = self.connect().await?;
         let id = &group.name;
-        optional_reply("Refresh", connection.refresh(pb::Empty {}).await)?;
+        into_optional_message("Refresh", connection.refresh(pb::Empty {}).await)?;
         let nodes = self.nodes().await?;
-        let members = members(&connection, nodes.clone()).await?.remove(id).unwrap_or_default();
-        let mut instances = instances(&mut connection, id).await?;
+        let members =
+            nodes_by_group(&connection, nodes.clone()).await?.remove(id).unwrap_or_default();
+        let mut instances = list_instances(&mut connection, id).await?;
         instances.retain(|instance| !instance.is_deleting());
         if let Some(node) = nodes.iter().find(|node| Some(&node.name) == removal.node.as_ref()) {
             // A retried deletion must not lower the target size again, so delete only if the
             // instance still exists. If instance IDs cannot be matched to Nodes, compare the
             // instance and Node counts instead.
             let is_member = members.iter().any(|member| member.name == node.name);
-            let matches_ids =
-                instances.iter().any(|instance| members.iter().any(|member| instance.is(member)));
+            let matches_ids = instances
+                .iter()
+                .any(|instance| members.iter().any(|member| instance.matches(member)));
             let is_unmatched = is_member && !matches_ids && instances.len() >= members.len();
-            if is_unmatched || instances.iter().any(|instance| instance.is(node)) {
+            if is_unmatched || instances.iter().any(|instance| instance.matches(node)) {
                 delete_nodes(&mut connection, id, vec![node.clone()]).await?;
             }
         } else {
             let excess = target_size(&mut connection, id)
                 .await?
-                .saturating_sub(members.len() + removal.expected);
-            let has_unmatched =
-                members.iter().any(|member| !instances.iter().any(|instance| instance.is(member)));
+                .saturating_sub(members.len() + removal.expected_machines);
+            let has_unmatched = members
+                .iter()
+                .any(|member| !instances.iter().any(|instance| instance.matches(member)));
             shrink(&mut connection, id, excess, &instances, &nodes, has_unmatched).await?;
         }
         match &removal.node {
@@ -340,7 +354,7 @@ async fn shrink(
     let mut unregistered: Vec<&pb::Instance> = Vec::new();
     if !has_unmatched {
         unregistered.extend(
-            instances.iter().filter(|instance| !nodes.iter().any(|node| instance.is(node))),
+            instances.iter().filter(|instance| !nodes.iter().any(|node| instance.matches(node))),
         );
     }
     unregistered.sort_by_key(|instance| instance.error().is_none());
@@ -351,24 +365,28 @@ async fn shrink(
     if unfulfilled > 0 {
         let request =
             pb::ResizeRequest { delta: -i32::try_from(unfulfilled)?, id: group.to_owned() };
-        reply(
+        into_message(
             "NodeGroupDecreaseTargetSize",
             connection.node_group_decrease_target_size(request).await,
         )?;
     }
-    let doomed = unregistered.get(..excess - unfulfilled);
-    let doomed = doomed.context(
+    let to_delete = unregistered.get(..excess - unfulfilled);
+    let to_delete = to_delete.context(
         "cannot tell which instance has no Node: each Node's spec.providerID must be its \
          instance's ID",
     )?;
-    if doomed.is_empty() {
+    if to_delete.is_empty() {
         return Ok(());
     }
-    let stand_in = |id: &String| pb::ExternalGrpcNode {
+    let placeholder_node = |id: &String| pb::ExternalGrpcNode {
         provider_id: id.clone(),
         name: id.clone(),
         ..Default::default()
     };
-    delete_nodes(connection, group, doomed.iter().map(|instance| stand_in(&instance.id)).collect())
-        .await
+    delete_nodes(
+        connection,
+        group,
+        to_delete.iter().map(|instance| placeholder_node(&instance.id)).collect(),
+    )
+    .await
 }

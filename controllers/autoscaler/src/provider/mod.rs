@@ -28,7 +28,7 @@ use crate::GroupSettings;
 /// themselves.
 pub const GROUP_LABEL: &str = "kontiki.io/node-group";
 /// Maximum number of machines added to a group between two polls of its provider.
-const NEW_NAMES: usize = 100;
+const NEW_NAMES_MAX: usize = 100;
 
 /// A source of machines. Each call has a deadline, at which its future is dropped.
 #[async_trait]
@@ -108,7 +108,7 @@ pub struct Removal {
     pub node: Option<String>,
     /// In a group with a target size, the number of other machines that are still expected to
     /// register.
-    pub expected: usize,
+    pub expected_machines: usize,
 }
 
 /// What a new machine needs in order to join the cluster.
@@ -130,7 +130,7 @@ pub trait Enrollment: Send + Sync {
 }
 
 fn random_names(prefix: &str) -> Vec<String> {
-    (0..NEW_NAMES).map(|_| format!("{prefix}-{:08x}", rand::random::<u32>())).collect()
+    (0..NEW_NAMES_MAX).map(|_| format!("{prefix}-{:08x}", rand::random::<u32>())).collect()
 }
 
 /// Builds a template node. Defaults to Linux, this server's architecture and a capacity of 110

@@ -7,23 +7,25 @@ use kontiki_api::object::SectionName;
 use kontiki_client::projection::{Shared, Update};
 use parking_lot::Mutex;
 
-use super::{CommonSpec, ExtendedRequest, Meta, Pod, PodSpec, PodStatus, Raw, Shape, digest};
+use super::{
+    CommonSpec, ExtendedRequest, Meta, Pod, PodSignature, PodSpec, PodStatus, RawPod, digest,
+};
 
 /// Replicas need one entry for each stage of their startup or resize.
-const PARSED_MAX: usize = 8;
+const PARSED_SPECS_MAX: usize = 8;
 
 /// A view whose address identifies a spec's template.
 struct SpecTemplate;
 
 /// A parsed spec. It is kept with the metadata's template, because it also depends on the
 /// namespace, labels and owner.
-struct Parsed {
+struct ParsedSpec {
     template: Arc<SpecTemplate>,
     /// Digest of the allocations in the status.
-    allocated: u128,
+    allocations_digest: u128,
     common: Shared<CommonSpec>,
-    extended: Vec<ExtendedRequest>,
-    shape: Shape,
+    extended_requests: Vec<ExtendedRequest>,
+    signature: PodSignature,
 }
 
 fn metadata(update: &Update<'_, Pod>) -> Option<Meta> {
@@ -31,10 +33,12 @@ fn metadata(update: &Update<'_, Pod>) -> Option<Meta> {
     if let Some(previous) = update.unchanged(SectionName::Metadata) {
         return Some(Meta { resource_version, ..previous.metadata.clone() });
     }
-    let own: Meta = update.decode(SectionName::Metadata)?;
-    let (labels, annotations, owner_references) =
-        update.share(SectionName::Metadata, (own.labels, own.annotations, own.owner_references))?;
-    Some(Meta { resource_version, labels, annotations, owner_references, ..own })
+    let decoded: Meta = update.decode(SectionName::Metadata)?;
+    let (labels, annotations, owner_references) = update.share(
+        SectionName::Metadata,
+        (decoded.labels, decoded.annotations, decoded.owner_references),
+    )?;
+    Some(Meta { resource_version, labels, annotations, owner_references, ..decoded })
 }
 
 impl Pod {
@@ -44,46 +48,55 @@ impl Pod {
         let mut status = update.decode::<PodStatus>(SectionName::Status)?;
         let allocations = status.take_allocations();
         let template = update.object.section(SectionName::Spec)?.view(|_| SpecTemplate);
-        let allocated = digest(&allocations);
+        let allocations_digest = digest(&allocations);
         let memo = update
             .object
             .section(SectionName::Metadata)?
-            .view(|_| Mutex::new(Vec::<Parsed>::new()));
+            .view(|_| Mutex::new(Vec::<ParsedSpec>::new()));
         let mut memo = memo.lock();
-        if let Some(known) = memo
-            .iter()
-            .find(|known| Arc::ptr_eq(&known.template, &template) && known.allocated == allocated)
-        {
+        if let Some(parsed) = memo.iter().find(|parsed| {
+            Arc::ptr_eq(&parsed.template, &template)
+                && parsed.allocations_digest == allocations_digest
+        }) {
             let previous =
                 update.unchanged(SectionName::Spec).map(|previous| previous.spec.node_name.clone());
             let spec = PodSpec {
                 node_name: previous.or_else(|| update.node_name())?,
-                common: known.common.clone(),
+                common: parsed.common.clone(),
             };
-            let extended = known.extended.clone();
-            let shape = known.shape;
+            let extended_requests = parsed.extended_requests.clone();
+            let signature = parsed.signature;
             return Some(Self {
                 metadata,
                 spec,
                 status,
                 device_claims: Vec::new(),
-                extended,
-                shape,
+                extended_requests,
+                signature,
             });
         }
         let mut pod = Self::new(
-            Raw { metadata, spec: update.decode(SectionName::Spec)?, status },
+            RawPod { metadata, spec: update.decode(SectionName::Spec)?, status },
             allocations,
         );
         // With such claims, the result also depends on the pod's name or UID.
-        if pod.device_claims.is_empty() && pod.spec.own_claims.is_empty() {
-            if let Some(equal) = memo.iter().find(|known| known.common == pod.spec.common) {
+        if pod.device_claims.is_empty() && pod.spec.ephemeral_claims.is_empty() {
+            if let Some(equal) = memo.iter().find(|parsed| parsed.common == pod.spec.common) {
                 pod.spec.common = equal.common.clone();
             }
-            memo.truncate(PARSED_MAX - 1);
+            memo.truncate(PARSED_SPECS_MAX - 1);
             let common = pod.spec.common.clone();
-            let extended = pod.extended.clone();
-            memo.insert(0, Parsed { template, allocated, common, extended, shape: pod.shape });
+            let extended_requests = pod.extended_requests.clone();
+            memo.insert(
+                0,
+                ParsedSpec {
+                    template,
+                    allocations_digest,
+                    common,
+                    extended_requests,
+                    signature: pod.signature,
+                },
+            );
         }
         Some(pod)
     }

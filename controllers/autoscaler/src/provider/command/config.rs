@@ -207,7 +207,7 @@ impl GroupConfig {
 }
 
 fn allocatable(amounts: BTreeMap<String, Value>) -> Result<BTreeMap<String, String>> {
-    let mut texts = BTreeMap::new();
+    let mut quantities = BTreeMap::new();
     for (resource, amount) in amounts {
         let is_standard =
             matches!(resource.as_str(), "cpu" | "memory" | "pods" | "ephemeral-storage");
@@ -225,13 +225,13 @@ fn allocatable(amounts: BTreeMap<String, Value>) -> Result<BTreeMap<String, Stri
                  500m or 4Gi"
             );
         }
-        texts.insert(resource, text);
+        quantities.insert(resource, text);
     }
     ensure!(
-        texts.contains_key("cpu") && texts.contains_key("memory"),
+        quantities.contains_key("cpu") && quantities.contains_key("memory"),
         "template.allocatable needs cpu and memory"
     );
-    Ok(texts)
+    Ok(quantities)
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The template in a response, if it has one.
-pub fn template(response: pb::NodeGroupTemplateNodeInfoResponse) -> Result<Option<Node>> {
+pub fn decode_template(response: pb::NodeGroupTemplateNodeInfoResponse) -> Result<Option<Node>> {
     let node = match response.node_info {
         _ if !response.node_bytes.is_empty() => {
             pb::Node::decode(&response.node_bytes[..]).context("invalid nodeBytes")?
@@ -32,17 +32,17 @@ pub fn template(response: pb::NodeGroupTemplateNodeInfoResponse) -> Result<Optio
 }
 
 /// Encodes the default options, setting both the older and the current field of each duration.
-pub fn options(settings: &GroupSettings) -> pb::NodeGroupAutoscalingOptions {
-    let older = |duration: Duration| {
+pub fn encode_options(settings: &GroupSettings) -> pb::NodeGroupAutoscalingOptions {
+    let legacy = |duration: Duration| {
         Some(pb::MetaDuration { duration: i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX) })
     };
     let current = |duration: Duration| prost_types::Duration::try_from(duration).ok();
     pb::NodeGroupAutoscalingOptions {
         scale_down_utilization_threshold: settings.utilization_threshold,
         scale_down_gpu_utilization_threshold: settings.gpu_utilization_threshold,
-        scale_down_unneeded_time: older(settings.unneeded_time),
-        scale_down_unready_time: older(settings.unready_time),
-        max_node_provision_time: older(settings.provision_time),
+        scale_down_unneeded_time: legacy(settings.unneeded_time),
+        scale_down_unready_time: legacy(settings.unready_time),
+        max_node_provision_time: legacy(settings.provision_time),
         zero_or_max_node_scaling: false,
         ignore_daemon_sets_utilization: settings.ignore_daemon_sets_utilization,
         scale_down_unneeded_duration: current(settings.unneeded_time),
@@ -53,17 +53,17 @@ pub fn options(settings: &GroupSettings) -> pb::NodeGroupAutoscalingOptions {
 
 /// Decodes a group's settings. Each duration has an older and a current field, and a provider may
 /// return the unsupported field unchanged, so the value that differs from the default is used.
-pub fn settings(
+pub fn decode_settings(
     options: &pb::NodeGroupAutoscalingOptions,
     defaults: &GroupSettings,
 ) -> GroupSettings {
     let duration = |current: Option<prost_types::Duration>,
-                    older: Option<pb::MetaDuration>,
+                    legacy: Option<pb::MetaDuration>,
                     default: Duration| {
         let current = current.and_then(|current| Duration::try_from(current).ok());
-        let older =
-            older.and_then(|older| u64::try_from(older.duration).ok()).map(Duration::from_nanos);
-        current.into_iter().chain(older).find(|duration| *duration != default).unwrap_or(default)
+        let legacy =
+            legacy.and_then(|legacy| u64::try_from(legacy.duration).ok()).map(Duration::from_nanos);
+        current.into_iter().chain(legacy).find(|duration| *duration != default).unwrap_or(default)
     };
     let provision_time = duration(
         options.max_node_provision_duration,

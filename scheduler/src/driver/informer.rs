@@ -18,24 +18,24 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 /// The pending changes of one resource.
-pub struct Inbox<T> {
+pub struct Informer<T> {
     pending: Arc<Mutex<HashMap<ObjectKey, Option<Arc<T>>>>>,
     reflector: Reflector<T>,
 }
 
-impl<T: DeserializeOwned + Send + Sync + 'static> Inbox<T> {
+impl<T: DeserializeOwned + Send + Sync + 'static> Informer<T> {
     /// Starts a reflector that signals `notify` on every change.
-    pub fn open(
+    pub fn start(
         client: &Client,
         key: ResourceKey,
         notify: &Arc<Notify>,
         cancel: &CancellationToken,
     ) -> Self {
-        Self::projecting(client, key, |_| None, notify, cancel)
+        Self::start_projected(client, key, |_| None, notify, cancel)
     }
 
-    /// Like [`Self::open`]. `project` decodes the objects of a server in this process.
-    pub fn projecting(
+    /// Like [`Self::start`]. `project` decodes the objects of a server in this process.
+    pub fn start_projected(
         client: &Client,
         key: ResourceKey,
         project: Project<T>,
@@ -43,10 +43,10 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Inbox<T> {
         cancel: &CancellationToken,
     ) -> Self {
         let changes: Arc<Mutex<HashMap<ObjectKey, Option<Arc<T>>>>> = Arc::default();
-        let inbox = Arc::clone(&changes);
+        let buffer = Arc::clone(&changes);
         let notify = Arc::clone(notify);
         let on_change = move |change: &Change<T>| {
-            inbox.lock().insert(change.key.clone(), change.new.clone());
+            buffer.lock().insert(change.key.clone(), change.new.clone());
             notify.notify_one();
         };
         let (reflector, prepared) =
@@ -66,17 +66,17 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Inbox<T> {
     pub fn apply_to<K: Ord>(
         &self,
         table: &mut BTreeMap<K, Arc<T>>,
-        name: impl Fn(ObjectKey) -> K,
+        table_key: impl Fn(ObjectKey) -> K,
     ) -> bool {
         let changes = self.take();
-        let any = !changes.is_empty();
+        let has_changes = !changes.is_empty();
         for (key, object) in changes {
             match object {
-                Some(object) => table.insert(name(key), object),
-                None => table.remove(&name(key)),
+                Some(object) => table.insert(table_key(key), object),
+                None => table.remove(&table_key(key)),
             };
         }
-        any
+        has_changes
     }
 
     /// Waits for the initial list.

@@ -20,38 +20,38 @@ use super::{
     claims, report,
 };
 use crate::{
-    devices::result::Plan as Devices,
-    metrics::{self, ExtensionPoint, Outcome, StepStatus},
+    devices::result::Plan as DevicePlan,
+    metrics::{self, ExtensionPoint, Outcome, StatusCode},
     model::{Node, Pod},
-    plugins::volume_binding::Plan as Volumes,
+    plugins::volume_binding::Plan as VolumePlan,
 };
 
 /// The binding cycle of one pod, with its reserved node, volumes and devices.
-pub struct Attempt {
+pub struct BindingCycle {
     pub client: Client,
     pub recorder: SeriesRecorder,
     pub pod: Arc<Pod>,
     /// Name of the selected node.
     pub node: String,
     /// Volumes to bind or provision first.
-    pub volumes: Volumes,
+    pub volumes: VolumePlan,
     /// Devices to allocate first.
-    pub devices: Devices,
+    pub devices: DevicePlan,
     /// Limits how many bindings make API requests concurrently.
     pub permits: Arc<Semaphore>,
     /// Serializes writes to each ResourceClaim.
-    pub claims: Arc<claims::ClaimLocks>,
+    pub claim_locks: Arc<claims::ClaimLocks>,
     /// Claims whose allocations have been written so far.
-    pub given: claims::Given,
+    pub written_claims: claims::WrittenClaims,
     /// Cancels this binding.
     pub cancellation: Arc<BindCancellation>,
 }
 
-impl Attempt {
+impl BindingCycle {
     /// Whether the pod must wait for storage or DRA drivers, which may take minutes or never
     /// finish.
-    pub fn waits(&self) -> bool {
-        !self.volumes.is_empty() || self.devices.waits()
+    pub fn waits_for_drivers(&self) -> bool {
+        !self.volumes.is_empty() || self.devices.has_binding_conditions()
     }
 
     /// Runs PreBind and Bind. If the pod does not wait for drivers, the caller holds
@@ -61,21 +61,21 @@ impl Attempt {
             Ok(()) => self.bind().await,
             failed => failed,
         };
-        self.conclude(result).await
+        self.finish(result).await
     }
 
     /// Releases the devices of a failed binding, and reports the failure.
-    pub async fn conclude(&self, mut result: Result<(), BindError>) -> Result<(), BindError> {
-        if result.is_err() && self.devices.make.is_some() {
-            withdraw(&self.client, &self.pod).await;
+    pub async fn finish(&self, mut result: Result<(), BindError>) -> Result<(), BindError> {
+        if result.is_err() && self.devices.create.is_some() {
+            delete_extended_claims(&self.client, &self.pod).await;
         }
         if matches!(result, Err(BindError::Cancelled | BindError::Gang(_))) {
             // Release the devices allocated for this node, because they would make the pod
             // unschedulable on all other nodes.
-            claims::give_back(&self.client, &self.pod).await;
+            claims::release_all(&self.client, &self.pod).await;
             let node = self.client.get::<Node>(NODES, "", &self.node).await;
             if node.is_err_and(|error| error.is_not_found()) {
-                result = Err(BindError::NodeGone(self.node.clone()));
+                result = Err(BindError::NodeNotFound(self.node.clone()));
             }
         }
         if let Err(error) = &result {
@@ -89,19 +89,19 @@ impl Attempt {
         let client = &self.client;
         let pod = &self.pod;
         let meta = &self.pod.metadata;
-        if error.is_settled() && !self.waits() {
+        if error.is_conflict_or_not_found() && !self.waits_for_drivers() {
             return;
         }
-        let _turn = self.permit().await;
-        if error.is_settled() {
+        let _permit = self.step_permit().await;
+        if error.is_conflict_or_not_found() {
             // The conflict or NotFound error may be about a claim or volume while the pod is still
             // pending, so clear the pod's nominated node.
-            report::write(client, pod, report::expected(pod, None)).await;
+            report::write_status(client, pod, report::nomination_patch(pod, None)).await;
             return;
         }
         match client.get::<Pod>(PODS, &meta.namespace, &meta.name).await {
             // The binding may have succeeded even though its response was lost.
-            Ok(now) if !now.spec.node_name.is_empty() => return,
+            Ok(current) if !current.spec.node_name.is_empty() => return,
             Err(error) if error.is_not_found() => return,
             _ => {}
         }
@@ -114,10 +114,10 @@ impl Attempt {
         metrics::count_attempt(pod.scheduler(), Outcome::Error, Duration::ZERO);
         let message = match error {
             BindError::Api(_) | BindError::Gang(_) => format!("binding rejected: {error}"),
-            BindError::Devices(_) | BindError::Preparation(_) => {
+            BindError::ClaimChanged(_) | BindError::BindingConditions(_) => {
                 format!("running PreBind plugin \"DynamicResources\": {error}")
             }
-            BindError::Cancelled | BindError::NodeGone(_) if self.volumes.is_empty() => {
+            BindError::Cancelled | BindError::NodeNotFound(_) if self.volumes.is_empty() => {
                 format!("running PreBind plugin \"DynamicResources\": {error}")
             }
             _ => format!("running PreBind plugin \"VolumeBinding\": binding volumes: {error}"),
@@ -129,56 +129,70 @@ impl Attempt {
             "Scheduling",
             &message,
         ));
-        report::write(client, pod, report::failed(pod, &message, Timestamp::now())).await;
+        report::write_status(
+            client,
+            pod,
+            report::scheduler_error_patch(pod, &message, Timestamp::now()),
+        )
+        .await;
     }
 
-    async fn permit(&self) -> Option<OwnedSemaphorePermit> {
-        if self.waits() { Arc::clone(&self.permits).acquire_owned().await.ok() } else { None }
+    async fn step_permit(&self) -> Option<OwnedSemaphorePermit> {
+        if self.waits_for_drivers() {
+            Arc::clone(&self.permits).acquire_owned().await.ok()
+        } else {
+            None
+        }
     }
 
     /// The permit that the caller holds. A binding that waits for drivers takes none, so that it
     /// cannot block other bindings.
     pub async fn outer_permit(&self) -> Option<OwnedSemaphorePermit> {
-        if self.waits() { None } else { Arc::clone(&self.permits).acquire_owned().await.ok() }
+        if self.waits_for_drivers() {
+            None
+        } else {
+            Arc::clone(&self.permits).acquire_owned().await.ok()
+        }
     }
 
     pub async fn pre_bind(&self) -> Result<(), BindError> {
-        if self.waits() || !self.devices.is_empty() {
-            self.timed(ExtensionPoint::PreBind, self.prepare()).await?;
+        if self.waits_for_drivers() || !self.devices.is_empty() {
+            self.timed(ExtensionPoint::PreBind, self.prepare_volumes_and_devices()).await?;
         }
         Ok(())
     }
 
     pub async fn bind(&self) -> Result<(), BindError> {
-        let _turn = self.permit().await;
+        let _permit = self.step_permit().await;
         if !self.cancellation.commit() {
             return Err(BindError::Cancelled);
         }
-        self.timed(ExtensionPoint::Bind, bind::pod(&self.client, &self.pod, &self.node)).await
+        self.timed(ExtensionPoint::Bind, bind::bind_pod(&self.client, &self.pod, &self.node)).await
     }
 
     /// PreBind: binds the pod's volumes and allocates its devices.
-    async fn prepare(&self) -> Result<(), BindError> {
+    async fn prepare_volumes_and_devices(&self) -> Result<(), BindError> {
         let client = &self.client;
         let pod = &self.pod;
         let node = &self.node;
-        if self.waits() && pod.status.nominated_node_name != *node {
-            let _turn = self.permit().await;
-            report::write(client, pod, report::expected(pod, Some(node))).await;
+        if self.waits_for_drivers() && pod.status.nominated_node_name != *node {
+            let _permit = self.step_permit().await;
+            report::write_status(client, pod, report::nomination_patch(pod, Some(node))).await;
         }
         if !self.volumes.is_empty() {
-            let began = Instant::now();
-            let turn = self.permit().await;
+            let started_at = Instant::now();
+            let permit = self.step_permit().await;
             bind::request_volumes(client, node, &self.volumes).await?;
-            drop(turn);
-            self.unless_recalled(bind::volumes(client, node, &self.volumes)).await?;
-            metrics::observe_volumes(began.elapsed());
+            drop(permit);
+            self.unless_cancelled(bind::wait_for_volumes(client, node, &self.volumes)).await?;
+            metrics::observe_volumes(started_at.elapsed());
         }
-        let turn = self.permit().await;
-        let prepare =
-            claims::allocate(client, pod, &self.devices, &self.claims, &self.given).await?;
-        drop(turn);
-        if !prepare.is_empty() {
+        let permit = self.step_permit().await;
+        let with_conditions =
+            claims::allocate(client, pod, &self.devices, &self.claim_locks, &self.written_claims)
+                .await?;
+        drop(permit);
+        if !with_conditions.is_empty() {
             let note = format!("waiting for binding conditions for device on node {node}");
 
             self.recorder.record(report::pod_event(
@@ -188,13 +202,18 @@ impl Attempt {
                 "Scheduling",
                 &note,
             ));
-            self.unless_recalled(claims::ready(client, pod, &prepare)).await?;
+            self.unless_cancelled(claims::wait_for_binding_conditions(
+                client,
+                pod,
+                &with_conditions,
+            ))
+            .await?;
         }
         Ok(())
     }
 
     /// Awaits `wait`, unless the binding is cancelled first.
-    async fn unless_recalled(
+    async fn unless_cancelled(
         &self,
         wait: impl Future<Output = Result<(), BindError>>,
     ) -> Result<(), BindError> {
@@ -210,13 +229,13 @@ impl Attempt {
         point: ExtensionPoint,
         step: impl Future<Output = Result<(), BindError>>,
     ) -> Result<(), BindError> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let result = step.await;
-        metrics::observe_step(
+        metrics::observe_extension_point(
             point,
             self.pod.scheduler(),
-            StepStatus::of(&result),
-            began.elapsed(),
+            StatusCode::from_result(&result),
+            started_at.elapsed(),
         );
         result
     }
@@ -224,8 +243,8 @@ impl Attempt {
 
 /// Deletes an unbound pod's extended resource claim. If that fails, the pod's next scheduling
 /// attempt retries it.
-pub async fn withdraw(client: &Client, pod: &Pod) {
-    if let Err(error) = claims::withdraw(client, pod).await {
+pub async fn delete_extended_claims(client: &Client, pod: &Pod) {
+    if let Err(error) = claims::delete_extended_claims(client, pod).await {
         tracing::debug!(
             pod = pod.metadata.name,
             %error,

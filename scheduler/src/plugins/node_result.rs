@@ -1,4 +1,4 @@
-//! The plugin results of one node for one pod shape: computed once per change of the node and
+//! The plugin results of one node for one pod signature: computed once per change of the node and
 //! reused for all such pods.
 
 use crate::devices::ResolveError;
@@ -25,11 +25,11 @@ pub struct PodContext {
     pub soft: Vec<SpreadConstraint>,
     /// Whether a node that lacks any soft constraint's topology label is excluded from all soft
     /// constraints.
-    pub soft_wants_all: bool,
+    pub requires_all_topologies: bool,
     /// The pod's `ReadWriteOncePod` claims.
     pub exclusive_claims: Vec<String>,
     /// Whether the pod matches all of its own required affinity terms.
-    pub meets_itself: bool,
+    pub matches_own_affinity: bool,
     /// The pod's device requests, or the reason why no node can satisfy them.
     pub devices: Result<DeviceRequests, ResolveError>,
 }
@@ -38,21 +38,35 @@ impl PodContext {
     pub fn new(pod: Arc<Pod>, cluster: &Cluster) -> Self {
         let soft = pod_topology_spread::soft_constraints(&pod, cluster);
         // The system defaults also apply to nodes that lack a topology label.
-        let soft_wants_all = !pod.spec.spread.is_empty();
-        let hard = pod.spec.spread.iter().filter(|constraint| !constraint.soft).cloned().collect();
+        let requires_all_topologies = !pod.spec.spread_constraints.is_empty();
+        let hard = pod
+            .spec
+            .spread_constraints
+            .iter()
+            .filter(|constraint| !constraint.soft)
+            .cloned()
+            .collect();
         let exclusive = volume_restrictions::exclusive_claims(&pod, cluster);
         let exclusive_claims = exclusive.into_iter().map(str::to_owned).collect();
         let terms = &pod.spec.pod_affinity.required;
-        let meets_itself =
+        let matches_own_affinity =
             terms.iter().all(|term| term.matches(&pod, |namespace| cluster.namespace(namespace)));
-        let devices = DeviceRequests::of(&pod, &cluster.devices);
-        Self { hard, soft, soft_wants_all, exclusive_claims, meets_itself, devices, pod }
+        let devices = DeviceRequests::resolve(&pod, &cluster.devices);
+        Self {
+            hard,
+            soft,
+            requires_all_topologies,
+            exclusive_claims,
+            matches_own_affinity,
+            devices,
+            pod,
+        }
     }
 
     /// The slots of the nodes whose pods can affect the result on other nodes.
     pub fn related_nodes(&self, cluster: &Cluster) -> Vec<usize> {
         let spread = self.hard.iter().chain(&self.soft).map(|constraint| &constraint.selector);
-        cluster.index.related(&self.pod, spread, &self.exclusive_claims, cluster.slots())
+        cluster.index.related_slots(&self.pod, spread, &self.exclusive_claims, cluster.slot_count())
     }
 
     /// Whether the pod needs cluster-wide state, even if no existing pod has affinity terms.
@@ -76,18 +90,18 @@ pub struct Scores {
     pub devices: i64,
     /// The weighted sum of the scores that need no normalization: `NodeResourcesFit`,
     /// `NodeResourcesBalancedAllocation` and `ImageLocality`.
-    pub settled: i64,
+    pub weighted_sum: i64,
 }
 
 /// Filter results, scores and pod counts of one node.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Local {
+pub struct NodeResult {
     /// The node generation that these results were computed for.
     pub generation: u64,
     /// The first rejection by the single-node filters.
-    pub refusal: Option<Rejection>,
+    pub rejection: Option<Rejection>,
     /// Rejection by a single-node plugin that runs after the cluster-wide plugins.
-    pub late: Option<Rejection>,
+    pub late_rejection: Option<Rejection>,
     pub scores: Scores,
     /// Matching pods per hard constraint; `None` if the node is not eligible.
     pub hard: Vec<Option<i64>>,
@@ -97,83 +111,84 @@ pub struct Local {
     /// Number of pods that match all of the incoming pod's required affinity terms.
     pub affinity: i64,
     /// Pods per required anti-affinity term. Empty if no pod matches.
-    pub anti: Vec<i64>,
+    pub anti_affinity: Vec<i64>,
     /// Number of existing pods' required anti-affinity terms that match the incoming pod, by
     /// topology key.
-    pub kept_out: Vec<(String, i64)>,
+    pub existing_anti_affinity: Vec<(String, i64)>,
     /// Summed weights of the matching inter-pod affinity terms, by topology key.
-    pub preferences: Vec<(String, i64)>,
+    pub affinity_weights: Vec<(String, i64)>,
     /// Number of uses of the pod's `ReadWriteOncePod` claims on this node.
-    pub exclusive: i64,
+    pub exclusive_claim_uses: i64,
 }
 
-impl Local {
+impl NodeResult {
     /// Runs the plugins on one node.
     #[must_use]
-    pub fn of(subject: &PodContext, info: &NodeInfo, cluster: &Cluster) -> Self {
-        Self::evaluate(subject, info, cluster, true)
+    pub fn new(context: &PodContext, info: &NodeInfo, cluster: &Cluster) -> Self {
+        Self::evaluate(context, info, cluster, true)
     }
 
-    /// Like [`Local::of`], but does not count the pods of a node that is not among
+    /// Like [`NodeResult::new`], but does not count the pods of a node that is not among
     /// [`PodContext::related_nodes`].
     #[must_use]
     pub fn evaluate(
-        subject: &PodContext,
+        context: &PodContext,
         info: &NodeInfo,
         cluster: &Cluster,
         is_related: bool,
     ) -> Self {
-        let pod = &*subject.pod;
-        let mut local = Self {
+        let pod = &*context.pod;
+        let mut node_result = Self {
             generation: info.generation,
-            refusal: filter(pod, info, cluster),
+            rejection: filter(pod, info, cluster),
             ..Self::default()
         };
         let mut devices = 0;
-        if local.refusal.is_none() {
-            local.late = match dynamic_resources::evaluate(subject, info) {
-                Ok(rank) => {
-                    devices = rank;
+        if node_result.rejection.is_none() {
+            node_result.late_rejection = match dynamic_resources::evaluate(context, info) {
+                Ok(score) => {
+                    devices = score;
                     node_declared_features::filter(pod, &info.node)
                 }
-                Err(refusal) => Some(refusal),
+                Err(rejection) => Some(rejection),
             };
         }
-        if local.refusal.is_none() && local.late.is_none() {
-            let settled = node_resources_fit::WEIGHT * node_resources_fit::score(pod, info)
+        if node_result.rejection.is_none() && node_result.late_rejection.is_none() {
+            let weighted_sum = node_resources_fit::WEIGHT * node_resources_fit::score(pod, info)
                 + node_resources_balanced_allocation::WEIGHT
                     * node_resources_balanced_allocation::score(pod, info)
                 + image_locality::WEIGHT * image_locality::score(pod, info, cluster);
             let taints = taint_toleration::score(pod, info);
             let affinity = node_affinity::score(pod, info);
-            local.scores = Scores { taints, affinity, devices, settled };
+            node_result.scores = Scores { taints, affinity, devices, weighted_sum };
         }
-        local.hard = pod_topology_spread::counts(
+        node_result.hard = pod_topology_spread::count_per_constraint(
             pod,
-            &subject.hard,
+            &context.hard,
             true,
             info,
             if is_related { &info.pods } else { &[] },
         );
         if !is_related {
-            return local;
+            return node_result;
         }
-        local.soft = pod_topology_spread::counts(
+        node_result.soft = pod_topology_spread::count_per_constraint(
             pod,
-            &subject.soft,
-            subject.soft_wants_all,
+            &context.soft,
+            context.requires_all_topologies,
             info,
             &info.pods,
         );
-        inter_pod_affinity::count_matches(pod, info, cluster, &mut local);
-        if local.soft.iter().flatten().all(|count| *count == 0) {
-            local.soft = Vec::new();
+        inter_pod_affinity::count_matches(pod, info, cluster, &mut node_result);
+        if node_result.soft.iter().flatten().all(|count| *count == 0) {
+            node_result.soft = Vec::new();
         }
-        if local.anti.iter().all(|count| *count == 0) {
-            local.anti = Vec::new();
+        if node_result.anti_affinity.iter().all(|count| *count == 0) {
+            node_result.anti_affinity = Vec::new();
         }
-        let claims: Vec<&str> = subject.exclusive_claims.iter().map(String::as_str).collect();
-        local.exclusive = volume_restrictions::uses(&claims, &pod.metadata.namespace, info);
-        local
+        let claims: Vec<&str> = context.exclusive_claims.iter().map(String::as_str).collect();
+        node_result.exclusive_claim_uses =
+            volume_restrictions::count_uses(&claims, &pod.metadata.namespace, info);
+        node_result
     }
 }
