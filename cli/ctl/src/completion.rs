@@ -41,7 +41,8 @@ impl Line {
         let mut command = program.find_subcommand(name)?;
         command.get_arguments().find(|flag| flag.get_help_heading() == Some(CONNECTION_HEADING))?;
         while let Some((name, inner)) = matches.subcommand() {
-            (command, matches) = (command.find_subcommand(name)?, inner);
+            command = command.find_subcommand(name)?;
+            matches = inner;
         }
         let operands = command
             .get_positionals()

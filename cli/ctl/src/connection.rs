@@ -48,7 +48,7 @@ pub struct Connection {
 }
 
 /// As in kubectl, a number without a unit is in seconds.
-fn parse_timeout(text: &str) -> Result<Duration, String> {
+fn parse_timeout(text: &str) -> Result<Duration> {
     text.parse::<u32>()
         .map(|seconds| Duration::from_secs(seconds.into()))
         .or_else(|_| duration::parse(text))

@@ -261,7 +261,7 @@ impl Pods {
         }
         if self.sum {
             row("", "", "", ["________".into(), "________".into()]);
-            row("", "", "", Usage::total(pods.iter().map(|pod| pod.0)).cells());
+            row("", "", "", Usage::total(pods.iter().map(|&(usage, ..)| usage)).cells());
         }
         table
     }

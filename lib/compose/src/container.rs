@@ -215,7 +215,8 @@ fn split(line: &str) -> Result<Vec<String>> {
                 bail!("{character} needs a shell: write sh -c '...', or quote it")
             }
             (Some(open), _) if open == character => {
-                (quote, word) = (None, Some(word.unwrap_or_default()))
+                quote = None;
+                word = Some(word.unwrap_or_default());
             }
             _ => word.get_or_insert_default().push(character),
         }

@@ -117,12 +117,12 @@ impl<'a> Builder<'a> {
             entry.ignore("volume.nocopy", "a new volume is empty");
         }
         let (key, definition) = self.definition(entry, "volumes")?;
-        let (given, is_external) = identify(key, &definition);
+        let Identity { name: given, is_external } = identify(key, &definition);
         let name = object_name(given);
         let others = self.root.get("volumes").entries();
         let collides = others
             .iter()
-            .map(|(key, other)| identify(key, other).0)
+            .map(|(key, other)| identify(key, other).name)
             .any(|other| other != given && object_name(other) == name);
         if collides || !is_dns_label(&name) {
             definition.refuse(format!(
@@ -230,7 +230,7 @@ impl<'a> Builder<'a> {
         let (key, definition) = self.definition(entry, section)?;
         definition.forbid("driver driver_opts template_driver", "use `file` or `environment`");
         definition.ignore("labels", "they are not stored");
-        let (name, is_external) = identify(key, &definition);
+        let Identity { name, is_external } = identify(key, &definition);
         let sources = definition.present("file environment content");
         definition.refuse_unread();
         let name = match (&sources[..], is_external) {
@@ -277,14 +277,19 @@ pub fn claim_spec() -> Value {
     json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}})
 }
 
-/// The name of a top-level definition, and whether it is external.
-fn identify<'a>(key: &'a str, definition: &Field<'a>) -> (&'a str, bool) {
+/// How a top-level volume, config or secret is identified outside the file.
+struct Identity<'a> {
+    name: &'a str,
+    is_external: bool,
+}
+
+fn identify<'a>(key: &'a str, definition: &Field<'a>) -> Identity<'a> {
     let name = definition.get("name").text().unwrap_or(key);
     let external = definition.get("external");
     if external.value.is_object() {
-        (external.get("name").text().unwrap_or(name), true)
+        Identity { name: external.get("name").text().unwrap_or(name), is_external: true }
     } else {
-        (name, external.is_true())
+        Identity { name, is_external: external.is_true() }
     }
 }
 

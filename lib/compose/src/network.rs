@@ -82,7 +82,7 @@ impl<'a> Builder<'a> {
             }));
         }
         hosts.sort();
-        for group in hosts.chunk_by(|one, other| one.0 == other.0) {
+        for group in hosts.chunk_by(|(left, _), (right, _)| left == right) {
             let names: Vec<&String> = group.iter().map(|(_, name)| name).collect();
             push(&mut pod["hostAliases"], json!({"ip": group[0].0, "hostnames": names}));
         }
@@ -93,8 +93,8 @@ impl<'a> Builder<'a> {
     pub fn add_services(&mut self, workload: &Value, claimed: &mut Claimed) -> bool {
         let name = object_name(self.name);
         let field = self.service.get("ports");
-        let (published, needs_loopback) = ports(&field);
-        let (exposed, _) = ports(&self.service.get("expose"));
+        let PortList { ports: published, needs_loopback } = ports(&field);
+        let exposed = ports(&self.service.get("expose")).ports;
         let mut fixed = Vec::new();
         let mut chosen = Vec::new();
         for port in &published {
@@ -198,8 +198,14 @@ fn address(text: &str) -> Option<IpAddr> {
     text.trim_matches(['[', ']']).parse().ok()
 }
 
-/// Also returns whether an entry has a loopback address.
-fn ports(list: &Field<'_>) -> (BTreeSet<Port>, bool) {
+/// The entries of `ports` or `expose`.
+struct PortList {
+    ports: BTreeSet<Port>,
+    /// Whether an entry has a loopback address.
+    needs_loopback: bool,
+}
+
+fn ports(list: &Field<'_>) -> PortList {
     let mut ports = BTreeSet::new();
     let mut needs_loopback = false;
     for entry in list.items() {
@@ -224,7 +230,7 @@ fn ports(list: &Field<'_>) -> (BTreeSet<Port>, bool) {
         }
         ports.extend(entry.check(pair(target, published, protocol)).unwrap_or_default());
     }
-    (ports, needs_loopback)
+    PortList { ports, needs_loopback }
 }
 
 /// Pairs two ranges. A single target takes the first port of a published range.

@@ -1,6 +1,6 @@
 //! The flags that several of the commands share.
 
-use anyhow::{Error, Result, anyhow, ensure};
+use anyhow::{Context, Error, Result, anyhow, ensure};
 use kontiki_api::selector::LabelSelector;
 use kontiki_proto::api;
 
@@ -19,9 +19,9 @@ use crate::{
 pub type Pair = (String, String);
 
 /// Parses `KEY=VALUE`.
-pub fn pair(text: &str) -> Result<Pair, &'static str> {
+pub fn pair(text: &str) -> Result<Pair> {
     let (key, value) =
-        text.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or("expected KEY=VALUE")?;
+        text.split_once('=').filter(|(key, _)| !key.is_empty()).context("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 

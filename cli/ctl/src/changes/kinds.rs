@@ -4,6 +4,7 @@
 use std::{collections::HashSet, time::Duration};
 
 use anyhow::Result;
+use kontiki_backoff::Exponential;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -16,18 +17,30 @@ use crate::{
 
 /// How long a CRD may take to be established.
 const ESTABLISH_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_BACKOFF: Exponential =
+    Exponential::new(Duration::from_millis(50), Duration::from_secs(1));
+
+/// The `apiVersion` and `kind` of an object.
+#[derive(PartialEq, Eq, Hash)]
+pub struct TypeMeta {
+    pub api_version: String,
+    pub kind: String,
+}
+
+impl From<&Manifest> for TypeMeta {
+    fn from(manifest: &Manifest) -> Self {
+        Self { api_version: manifest.api_version().to_owned(), kind: manifest.kind().to_owned() }
+    }
+}
 
 /// The API versions and kinds that a CRD serves; none for any other object.
-pub fn defined_by(object: &Value) -> impl Iterator<Item = (String, String)> {
+pub fn defined_by(object: &Value) -> impl Iterator<Item = TypeMeta> {
     let spec =
         if object["kind"] == "CustomResourceDefinition" { &object["spec"] } else { &Value::Null };
     let served = items(&spec["versions"]).iter().filter(|version| version["served"] == true);
-    served.map(|version| {
-        (
-            format!("{}/{}", text(&spec["group"]), text(&version["name"])),
-            text(&spec["names"]["kind"]).to_owned(),
-        )
+    served.map(|version| TypeMeta {
+        api_version: format!("{}/{}", text(&spec["group"]), text(&version["name"])),
+        kind: text(&spec["names"]["kind"]).to_owned(),
     })
 }
 
@@ -35,7 +48,7 @@ pub fn defined_by(object: &Value) -> impl Iterator<Item = (String, String)> {
 #[derive(Default)]
 pub struct Kinds {
     refreshed: Option<Discovery>,
-    expected: HashSet<(String, String)>,
+    expected: HashSet<TypeMeta>,
 }
 
 impl Kinds {
@@ -50,12 +63,11 @@ impl Kinds {
         let kind = manifest.kind();
         let discovery = self.refreshed.as_ref().unwrap_or(session.discovery().await?);
         let mut resource = discovery.for_kind(api_version, kind);
-        if resource.is_none() && self.expected.remove(&(api_version.to_owned(), kind.to_owned())) {
+        if resource.is_none() && self.expected.remove(&TypeMeta::from(manifest)) {
             let deadline = Instant::now() + ESTABLISH_TIMEOUT;
-            let mut delay = POLL_INTERVAL;
+            let mut backoff = POLL_BACKOFF.start();
             while resource.is_none() && Instant::now() < deadline {
-                tokio::time::sleep(delay).await;
-                delay = (delay * 2).min(Duration::from_secs(1));
+                tokio::time::sleep(backoff.next_delay()).await;
                 resource = self
                     .refreshed
                     .insert(Discovery::fetch(&session.client).await?)

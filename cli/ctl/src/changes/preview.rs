@@ -30,9 +30,9 @@ pub async fn dependent(
         ));
         Ok(value)
     };
-    let kind = (manifest.api_version().to_owned(), manifest.kind().to_owned());
+    let type_meta = kinds::TypeMeta::from(manifest);
     if let Some(crd) =
-        created.iter().find(|object| kinds::defined_by(object).any(|defined| defined == kind))
+        created.iter().find(|object| kinds::defined_by(object).any(|defined| defined == type_meta))
     {
         let mut value = manifest.value.clone();
         if crd["spec"]["scope"] == "Namespaced" && meta::namespace(&value).is_empty() {
@@ -40,9 +40,9 @@ pub async fn dependent(
         }
         return as_written(value);
     }
-    let (Some(missing), Some(resource)) =
-        (missing(&error, created), session.discovery().await?.for_kind(&kind.0, &kind.1))
-    else {
+    let discovery = session.discovery().await?;
+    let Some(missing) = missing(&error, created) else { return Err(error) };
+    let Some(resource) = discovery.for_kind(manifest.api_version(), manifest.kind()) else {
         return Err(error);
     };
     let object = manifest.object(session, &resource)?;

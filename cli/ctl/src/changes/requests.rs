@@ -6,6 +6,7 @@ use std::{collections::HashMap, time::Duration};
 use anyhow::{Context, Result, anyhow};
 use futures::{StreamExt, stream};
 use kontiki_api::{object::meta, selector::LabelSelector};
+use kontiki_backoff::Exponential;
 use kontiki_client::grpc::{self, Change};
 use kontiki_proto::api::{self, apply_many_response, patch_request};
 use serde_json::Value;
@@ -25,6 +26,9 @@ pub const CONCURRENCY: usize = 64;
 /// Minimum number of objects of one resource and namespace for which one List replaces individual
 /// Gets.
 const LIST_FROM: usize = 16;
+/// The delays of [`back_off`], before its jitter of 40 to 80%.
+const RETRY_BACKOFF: Exponential =
+    Exponential::new(Duration::from_millis(10), Duration::from_millis(1280));
 
 fn warned(response: api::WriteResponse) -> api::WriteResponse {
     output::warnings(&response.warnings);
@@ -251,9 +255,9 @@ pub fn timed_out(object: &Object) -> anyhow::Error {
     anyhow!("timed out waiting for the condition on {}/{}", object.resource.resource, object.name())
 }
 
-/// Sleeps before a retry: 10 ms at first and a second at most, with jitter.
+/// Sleeps before a retry, for about a second at most, and increments `attempts`.
 pub async fn back_off(attempts: &mut u32) {
-    let delay = Duration::from_millis(10 << (*attempts).min(7));
+    let delay = RETRY_BACKOFF.delay(*attempts);
     *attempts += 1;
     tokio::time::sleep(delay.mul_f64(rand::random_range(0.4..0.8))).await;
 }

@@ -20,8 +20,13 @@ use crate::object::{items, text};
 pub const CURRENT: &str = "current-context";
 const LISTS: [&str; 3] = ["clusters", "contexts", "users"];
 
-/// At least one file with its content, in order of precedence.
-pub struct Files(Vec<(PathBuf, Value)>);
+struct Kubeconfig {
+    path: PathBuf,
+    content: Value,
+}
+
+/// At least one file, in order of precedence.
+pub struct Files(Vec<Kubeconfig>);
 
 impl Files {
     pub fn read(path: Option<&Path>) -> Result<Self> {
@@ -29,26 +34,26 @@ impl Files {
         ensure!(!paths.is_empty(), "no kubeconfig found: set KUBECONFIG or --kubeconfig");
         paths
             .into_iter()
-            .map(|path| read(&path).map(|content| (path, content)))
+            .map(|path| read(&path).map(|content| Kubeconfig { path, content }))
             .collect::<Result<_>>()
             .map(Self)
     }
 
     /// The file that receives new contexts and the current context.
     pub fn first(&self) -> &Path {
-        &self.0[0].0
+        &self.0[0].path
     }
 
     pub fn current(&self) -> Option<&str> {
-        self.0.iter().map(|(_, content)| text(&content[CURRENT])).find(|name| !name.is_empty())
+        self.0.iter().map(|file| text(&file.content[CURRENT])).find(|name| !name.is_empty())
     }
 
     /// The file whose definition of a context is in effect.
     pub fn defining(&self, context: &str) -> Option<&Path> {
         self.0
             .iter()
-            .find(|(_, content)| find(&content["contexts"], context).is_some())
-            .map(|(path, _)| path.as_path())
+            .find(|file| find(&file.content["contexts"], context).is_some())
+            .map(|file| file.path.as_path())
     }
 
     /// One document, with its entries sorted by name.
@@ -60,7 +65,7 @@ impl Files {
         });
         for list in LISTS {
             let mut entries = BTreeMap::new();
-            for entry in self.0.iter().flat_map(|(_, content)| items(&content[list])) {
+            for entry in self.0.iter().flat_map(|file| items(&file.content[list])) {
                 entries.entry(text(&entry["name"])).or_insert(entry);
             }
             merged[list] = entries.into_values().cloned().collect();

@@ -80,7 +80,7 @@ pub fn selector(selector: &Value) -> String {
         (key, text)
     });
     let mut requirements: Vec<_> = labels.chain(expressions).collect();
-    requirements.sort_by(|one, other| one.0.cmp(&other.0));
+    requirements.sort_by(|(left, _), (right, _)| left.cmp(right));
     or_none(requirements.into_iter().map(|(_, text)| text).collect::<Vec<_>>().join(","))
 }
 

@@ -31,7 +31,7 @@ pub struct Related {
     pub quotas: Option<Vec<Value>>,
     pub limit_ranges: Option<Vec<Value>>,
     /// A node's Lease, or why it cannot be read.
-    pub lease: Option<Result<Value, String>>,
+    pub lease: Option<Result<Value>>,
 }
 
 impl Related {
@@ -71,8 +71,7 @@ impl Related {
                 related.pods = list(session, &PODS, "", "", &fields).await?;
                 let lease =
                     session.get(&ResourceType::builtin(&LEASES), "kube-node-lease", name).await;
-                related.lease =
-                    Some(lease.map(|lease| lease.value).map_err(|error| error.to_string()));
+                related.lease = Some(lease.map(|lease| lease.value));
                 // Some components use a node's name as its UID.
                 involved = format!("involvedObject.kind=Node,involvedObject.name={name}");
             }

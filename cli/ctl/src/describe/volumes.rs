@@ -9,63 +9,108 @@ use super::{
 };
 use crate::object::items;
 
-/// The label of a field, its name in the volume source, and the text for an absent value.
-type Field = (&'static str, &'static str, &'static str);
+/// How one type of volume source is described.
+struct SourceLayout {
+    /// The source's key in a volume.
+    key: &'static str,
+    title: &'static str,
+    fields: &'static [SourceField],
+}
 
-const READ_ONLY: Field = ("ReadOnly", "readOnly", "false");
-const OPTIONAL: Field = ("Optional", "optional", "false");
+/// A scalar field of a volume source.
+struct SourceField {
+    label: &'static str,
+    key: &'static str,
+    /// The text for an absent value.
+    default: &'static str,
+}
+
+impl SourceField {
+    const fn new(label: &'static str, key: &'static str, default: &'static str) -> Self {
+        Self { label, key, default }
+    }
+}
+
+const READ_ONLY: SourceField = SourceField::new("ReadOnly", "readOnly", "false");
+const OPTIONAL: SourceField = SourceField::new("Optional", "optional", "false");
 
 /// The Type line and the scalar fields of each volume source. Other sources are printed in the
 /// generic form.
-const SOURCES: &[(&str, &str, &[Field])] = &[
-    (
-        "configMap",
-        "ConfigMap (a volume populated by a ConfigMap)",
-        &[("Name", "name", ""), OPTIONAL],
-    ),
-    (
-        "csi",
-        "CSI (a Container Storage Interface (CSI) volume source)",
-        &[("Driver", "driver", ""), ("FSType", "fsType", ""), READ_ONLY],
-    ),
-    ("downwardAPI", "DownwardAPI (a volume populated by information about the pod)", &[]),
-    (
-        "emptyDir",
-        "EmptyDir (a temporary directory that shares a pod's lifetime)",
-        &[("Medium", "medium", ""), ("SizeLimit", "sizeLimit", UNSET)],
-    ),
-    (
-        "ephemeral",
-        "EphemeralVolume (an inline specification for a volume that gets created and deleted with \
-         the pod)",
-        &[],
-    ),
-    (
-        "hostPath",
-        "HostPath (bare host directory volume)",
-        &[("Path", "path", ""), ("HostPathType", "type", "")],
-    ),
-    (
-        "image",
-        "Image (a container image or OCI artifact)",
-        &[("Reference", "reference", ""), ("PullPolicy", "pullPolicy", "")],
-    ),
-    (
-        "nfs",
-        "NFS (an NFS mount that lasts the lifetime of a pod)",
-        &[("Server", "server", ""), ("Path", "path", ""), READ_ONLY],
-    ),
-    (
-        "persistentVolumeClaim",
-        "PersistentVolumeClaim (a reference to a PersistentVolumeClaim in the same namespace)",
-        &[("ClaimName", "claimName", ""), READ_ONLY],
-    ),
-    ("projected", "Projected (a volume that contains injected data from multiple sources)", &[]),
-    (
-        "secret",
-        "Secret (a volume populated by a Secret)",
-        &[("SecretName", "secretName", ""), OPTIONAL],
-    ),
+const SOURCES: &[SourceLayout] = &[
+    SourceLayout {
+        key: "configMap",
+        title: "ConfigMap (a volume populated by a ConfigMap)",
+        fields: &[SourceField::new("Name", "name", ""), OPTIONAL],
+    },
+    SourceLayout {
+        key: "csi",
+        title: "CSI (a Container Storage Interface (CSI) volume source)",
+        fields: &[
+            SourceField::new("Driver", "driver", ""),
+            SourceField::new("FSType", "fsType", ""),
+            READ_ONLY,
+        ],
+    },
+    SourceLayout {
+        key: "downwardAPI",
+        title: "DownwardAPI (a volume populated by information about the pod)",
+        fields: &[],
+    },
+    SourceLayout {
+        key: "emptyDir",
+        title: "EmptyDir (a temporary directory that shares a pod's lifetime)",
+        fields: &[
+            SourceField::new("Medium", "medium", ""),
+            SourceField::new("SizeLimit", "sizeLimit", UNSET),
+        ],
+    },
+    SourceLayout {
+        key: "ephemeral",
+        title: "EphemeralVolume (an inline specification for a volume that gets created and \
+                deleted with the pod)",
+        fields: &[],
+    },
+    SourceLayout {
+        key: "hostPath",
+        title: "HostPath (bare host directory volume)",
+        fields: &[
+            SourceField::new("Path", "path", ""),
+            SourceField::new("HostPathType", "type", ""),
+        ],
+    },
+    SourceLayout {
+        key: "image",
+        title: "Image (a container image or OCI artifact)",
+        fields: &[
+            SourceField::new("Reference", "reference", ""),
+            SourceField::new("PullPolicy", "pullPolicy", ""),
+        ],
+    },
+    SourceLayout {
+        key: "nfs",
+        title: "NFS (an NFS mount that lasts the lifetime of a pod)",
+        fields: &[
+            SourceField::new("Server", "server", ""),
+            SourceField::new("Path", "path", ""),
+            READ_ONLY,
+        ],
+    },
+    SourceLayout {
+        key: "persistentVolumeClaim",
+        title: "PersistentVolumeClaim (a reference to a PersistentVolumeClaim in the same \
+                namespace)",
+        fields: &[SourceField::new("ClaimName", "claimName", ""), READ_ONLY],
+    },
+    SourceLayout {
+        key: "projected",
+        title: "Projected (a volume that contains injected data from multiple sources)",
+        fields: &[],
+    },
+    SourceLayout {
+        key: "secret",
+        title: "Secret (a volume populated by a Secret)",
+        fields: &[SourceField::new("SecretName", "secretName", ""), OPTIONAL],
+    },
 ];
 
 /// Adds the `Volumes` section. `level` is 1 in a template.
@@ -78,14 +123,14 @@ pub fn describe(document: &mut Document, level: usize, spec: &Value) {
     for volume in volumes {
         document.line(1, &format!("{}{}:", " ".repeat(level), show(&volume["name"])));
         for (kind, source) in entries(volume).filter(|(key, _)| *key != "name") {
-            let Some((_, title, fields)) = SOURCES.iter().find(|(known, ..)| known == kind) else {
+            let Some(layout) = SOURCES.iter().find(|layout| layout.key == kind) else {
                 document.field(2, "Type", kind);
                 generic::content(document, 2, source);
                 continue;
             };
-            document.field(2, "Type", title);
-            for (label, name, absent) in *fields {
-                document.field(2, label, show_or(&source[name], absent));
+            document.field(2, "Type", layout.title);
+            for field in layout.fields {
+                document.field(2, field.label, show_or(&source[field.key], field.default));
             }
             nested_fields(document, kind, source);
         }

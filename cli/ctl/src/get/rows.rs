@@ -65,7 +65,8 @@ impl<'a> RowPrinter<'a> {
 
     fn add(&mut self, table: api::Table, event: Option<&str>) -> Result<()> {
         if !table.columns.is_empty() && table.columns != self.columns {
-            (self.columns, self.needs_headers) = (table.columns, true);
+            self.columns = table.columns;
+            self.needs_headers = true;
         }
         if !table.rows.is_empty()
             && std::mem::take(&mut self.needs_headers)

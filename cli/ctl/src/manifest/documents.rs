@@ -91,7 +91,8 @@ fn split_json<'a>(text: &'a str, mut line: usize, documents: &mut Vec<Document<'
     let mut rest = text.trim_start_matches('\u{feff}');
     if rest.starts_with('\n') {
         // The second half of a CRLF after a marker, or an empty line.
-        (rest, line) = (&rest[1..], line + 1);
+        rest = &rest[1..];
+        line += 1;
     }
     while rest.trim_start().starts_with('{') {
         let mut values = serde_json::Deserializer::from_str(rest).into_iter::<IgnoredAny>();
@@ -99,7 +100,8 @@ fn split_json<'a>(text: &'a str, mut line: usize, documents: &mut Vec<Document<'
         let (object, after) = rest.split_at(values.byte_offset());
         let skipped = object[..object.len() - object.trim_start().len()].matches('\n').count();
         documents.push(Document { text: object.trim_start(), line: line + skipped });
-        (rest, line) = (after, line + object.matches('\n').count());
+        rest = after;
+        line += object.matches('\n').count();
     }
     if first_content(rest).is_some() {
         documents.push(Document { text: rest, line });

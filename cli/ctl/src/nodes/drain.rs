@@ -17,6 +17,7 @@ use kontiki_api::{
     resources::{DAEMON_SETS, PODS},
     selector::LabelSelector,
 };
+use kontiki_backoff::Exponential;
 use kontiki_proto::api::{CreateRequest, DeleteOptions, DeleteRequest};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -35,10 +36,11 @@ use crate::{
     targets::Target,
 };
 
-/// The pause before a refused eviction is retried; up to a tenth is added as jitter.
+/// The delay before a rejected eviction is retried; up to a tenth is added as jitter.
 const RETRY: Duration = Duration::from_secs(5);
 /// The initial and maximum interval for polling an evicted pod.
-const POLL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
+const POLL_BACKOFF: Exponential =
+    Exponential::new(Duration::from_millis(100), Duration::from_secs(1));
 
 /// The flags of `drain`.
 #[derive(clap::Args)]
@@ -193,10 +195,9 @@ impl Arguments {
             stage = format!(
                 "error when waiting for pod {name:?} in namespace {namespace:?} to terminate"
             );
-            let mut interval = POLL.0;
+            let mut backoff = POLL_BACKOFF.start();
             while !self.is_gone(session, pod).await? {
-                sleep(interval).await;
-                interval = POLL.1.min(interval * 2);
+                sleep(backoff.next_delay()).await;
             }
             self.selection.report(pod, done)
         };

@@ -170,7 +170,8 @@ mod tests {
         done["status"] = json!({ "phase": "Succeeded" });
         mirror["metadata"]["annotations"] = json!({ "kubernetes.io/config.mirror": "x" });
         stuck["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
-        let [web, bare] = [pod("web", Some("ReplicaSet")), pod("bare", None)];
+        let web = pod("web", Some("ReplicaSet"));
+        let bare = pod("bare", None);
         let [daemon, orphan] = ["daemon", "orphan"].map(|name| pod(name, Some("DaemonSet")));
         let pods = [&web, &bare, &scratch, &done, &orphan, &daemon, &mirror, &stuck];
         policy.plan(&pods, &[("n", "orphan")].into(), "2026-01-01T00:01:00Z".parse().unwrap())

@@ -69,10 +69,10 @@ enum Address {
     Ip(IpAddr),
 }
 
-fn parse_address(text: &str) -> Result<Address, &'static str> {
+fn parse_address(text: &str) -> Result<Address> {
     match text {
         "localhost" => Ok(Address::Localhost),
-        _ => text.parse().map(Address::Ip).map_err(|_| "expected an IP address or localhost"),
+        _ => text.parse().map(Address::Ip).ok().context("expected an IP address or localhost"),
     }
 }
 

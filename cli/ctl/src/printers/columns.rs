@@ -34,12 +34,12 @@ impl CustomColumns {
             .next()
             .zip(lines.next())
             .context("expected a line of headers and a line of field specifications")?;
-        let counts = (headers.len(), paths.len());
+
         ensure!(
-            counts.0 == counts.1,
+            headers.len() == paths.len(),
             "number of headers ({}) and field specifications ({}) don't match",
-            counts.0,
-            counts.1
+            headers.len(),
+            paths.len()
         );
         Self::new(&headers.into_iter().zip(paths).collect::<Vec<_>>())
     }

@@ -173,7 +173,7 @@ impl Arguments {
 async fn check_all(session: &Session, manifests: &[Manifest]) -> Result<()> {
     let mut defined = HashSet::new();
     for manifest in manifests {
-        if !defined.contains(&(manifest.api_version().to_owned(), manifest.kind().to_owned())) {
+        if !defined.contains(&kinds::TypeMeta::from(manifest)) {
             manifest.target(session).await?;
         }
         defined.extend(kinds::defined_by(&manifest.value));

@@ -66,10 +66,16 @@ impl Workload {
     }
 }
 
+/// One watch of the workloads of a resource in a namespace.
+struct Watch {
+    target: Target,
+    /// Indexes into [`Progress::workloads`].
+    index_by_name: HashMap<String, usize>,
+}
+
 struct Progress {
     workloads: Vec<Workload>,
-    /// For each watch, the indexes of its workloads by name.
-    watched: Vec<(Target, HashMap<String, usize>)>,
+    watched: Vec<Watch>,
     display: Display,
 }
 
@@ -128,11 +134,12 @@ impl Progress {
         let watch = |indexes: Vec<usize>| {
             let first = &applied[indexes[0]];
             let name = (indexes.len() == 1).then(|| first.name().to_owned());
-            let by_name = indexes
+            let index_by_name = indexes
                 .into_iter()
                 .map(|index| (applied[index].name().to_owned(), index))
                 .collect();
-            (Target { name, ..Target::all(&first.resource, first.namespace()) }, by_name)
+            let target = Target { name, ..Target::all(&first.resource, first.namespace()) };
+            Watch { target, index_by_name }
         };
         let watched = requests::group(&applied).into_iter().map(watch).collect();
         let display = Display::new(
@@ -150,7 +157,7 @@ impl Progress {
 
     /// Returns when a workload has failed, or all have been ready for `settle_time`.
     async fn follow(&mut self, session: &Session, settle_time: Duration) -> Result<()> {
-        let watches = self.watched.iter().enumerate().map(|(index, (target, _))| {
+        let watches = self.watched.iter().enumerate().map(|(index, Watch { target, .. })| {
             session.client.list_and_watch(target.list_request()).map(move |change| (index, change))
         });
         let mut changes = stream::select_all(watches);
@@ -181,7 +188,7 @@ impl Progress {
     }
 
     fn record(&mut self, watch: usize, change: Change) -> Result<()> {
-        let (target, by_name) = &self.watched[watch];
+        let Watch { target, index_by_name } = &self.watched[watch];
         let decode = |item| Object::decode(&target.resource, item);
         let mut observed = Vec::new();
         match &change {
@@ -190,12 +197,14 @@ impl Progress {
                     .iter()
                     .map(|item| decode(item).map(|live| (live.name().to_owned(), live)));
                 let mut listed = listed.collect::<Result<HashMap<_, _>>>()?;
-                observed.extend(by_name.iter().map(|(name, index)| (*index, listed.remove(name))));
+                observed.extend(
+                    index_by_name.iter().map(|(name, index)| (*index, listed.remove(name))),
+                );
                 observed.sort_by_key(|(index, _)| *index);
             }
             Change::Applied(item) | Change::Deleted(item) => {
                 let live = decode(item)?;
-                let index = by_name.get(live.name()).copied();
+                let index = index_by_name.get(live.name()).copied();
                 observed
                     .extend(index.map(|index| {
                         (index, matches!(change, Change::Applied(_)).then_some(live))

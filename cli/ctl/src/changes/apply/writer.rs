@@ -80,9 +80,17 @@ pub enum Entry {
     Failed {
         /// The cause, with the manifest's location.
         error: Error,
-        /// The object and its earlier state, if the write may have taken effect.
-        uncertain: Option<Box<(Object, Option<Object>)>>,
+        /// Set if the write may have taken effect.
+        uncertain: Option<Box<UncertainWrite>>,
     },
+}
+
+/// A write that failed without a definite rejection.
+pub struct UncertainWrite {
+    /// The object that was to be written.
+    pub desired: Object,
+    /// `None` if the object did not exist.
+    pub before: Option<Object>,
 }
 
 /// A successful apply of one object.
@@ -137,7 +145,7 @@ impl<'a> Writer<'a> {
         Ok(Self { session, method, options, kinds: Kinds::default() })
     }
 
-    /// Applies manifests that do not depend on each other, and returns one entry for each, in
+    /// Applies manifests that do not depend on each other, and returns one result for each, in
     /// order.
     pub async fn apply(&mut self, manifests: &[&Manifest]) -> Vec<Entry> {
         let mut entries = self.apply_once(manifests).await;
@@ -282,7 +290,7 @@ impl<'a> Writer<'a> {
             (streamed, None) => ("creating", self.create(&task.object, streamed).await),
         };
         match result {
-            Ok((operation, outcome, after)) => Entry::Done(Done {
+            Ok(Written { operation, outcome, after }) => Entry::Done(Done {
                 operation,
                 outcome,
                 before: task.live,
@@ -290,7 +298,8 @@ impl<'a> Writer<'a> {
             }),
             Err(error) => {
                 let is_uncertain = error::status(&error).is_none_or(|status| status.code >= 500);
-                let uncertain = is_uncertain.then(|| Box::new((task.object, task.live)));
+                let uncertain = is_uncertain
+                    .then(|| Box::new(UncertainWrite { desired: task.object, before: task.live }));
                 Entry::Failed {
                     error: error.context(format!("error when {verb} {}", task.source)),
                     uncertain,
@@ -309,7 +318,7 @@ impl<'a> Writer<'a> {
     ) -> Result<Written> {
         let after =
             self.options.needs_states.then(|| requests::decode(object, response)).transpose()?;
-        Ok((operation, response.outcome(), after))
+        Ok(Written { operation, outcome: response.outcome(), after })
     }
 
     async fn create(
@@ -325,7 +334,11 @@ impl<'a> Writer<'a> {
         };
         let response = match streamed {
             _ if self.options.dry_run == DryRun::Client => {
-                return Ok(("created", Outcome::Created, None));
+                return Ok(Written {
+                    operation: "created",
+                    outcome: Outcome::Created,
+                    after: None,
+                });
             }
             Some(response) if !response.as_ref().is_err_and(may_create) => response?,
             _ => {
@@ -355,14 +368,18 @@ impl<'a> Writer<'a> {
         }
         let mut patch = configuration::patch(&object.value, &live.value)?;
         if patch.is_empty() {
-            return Ok((
-                "unchanged",
-                Outcome::Unchanged,
-                self.options.needs_states.then(|| live.clone()),
-            ));
+            return Ok(Written {
+                operation: "unchanged",
+                outcome: Outcome::Unchanged,
+                after: self.options.needs_states.then(|| live.clone()),
+            });
         }
         if self.options.dry_run == DryRun::Client {
-            return Ok(("configured", Outcome::Updated, Some(patch_locally(live, &patch)?)));
+            return Ok(Written {
+                operation: "configured",
+                outcome: Outcome::Updated,
+                after: Some(patch_locally(live, &patch)?),
+            });
         }
         self.add_precondition(&mut patch.body, Some(live));
         let response = requests::patch(
@@ -389,14 +406,17 @@ impl<'a> Writer<'a> {
         let options = self.write_options(SERVER_SIDE_MANAGER);
         if migration::patch(&after.value, &options.field_manager).is_some() {
             if options.dry_run {
-                return Ok((
-                    "serverside-applied",
-                    Outcome::Updated,
-                    Some(self.preview_migration(&after, options).await?),
-                ));
+                return Ok(Written {
+                    operation: "serverside-applied",
+                    outcome: Outcome::Updated,
+                    after: Some(self.preview_migration(&after, options).await?),
+                });
             }
             match Box::pin(self.migrate(object, &after, &options)).await {
-                Ok(migrated) => (after, outcome) = (migrated, Outcome::Updated),
+                Ok(migrated) => {
+                    after = migrated;
+                    outcome = Outcome::Updated;
+                }
                 Err(error) => output::note(format_args!(
                     "Warning: {} keeps the fields of an earlier client-side apply until the next \
                      apply: {error:#}",
@@ -404,7 +424,7 @@ impl<'a> Writer<'a> {
                 )),
             }
         }
-        Ok(("serverside-applied", outcome, Some(after)))
+        Ok(Written { operation: "serverside-applied", outcome, after: Some(after) })
     }
 
     /// Migrates field ownership from client-side to server-side apply. Retries on conflict, because
@@ -476,8 +496,14 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// The operation, the outcome, and the stored object if it was decoded.
-type Written = (&'static str, Outcome, Option<Object>);
+/// The result of a successful write.
+struct Written {
+    /// As kubectl prints it, such as `configured`.
+    operation: &'static str,
+    outcome: Outcome,
+    /// The stored object, if it was decoded.
+    after: Option<Object>,
+}
 
 /// Whether the error is a resourceVersion conflict. A field manager conflict is also a 409, but has
 /// `details.causes`.
@@ -509,7 +535,7 @@ pub fn patch_locally(live: &Object, patch: &Patch) -> Result<Object> {
             type_,
             FieldValidation::Ignore,
         )
-        .map(|done| done.object),
+        .map(|patched| patched.object),
         None => patches::apply_untyped(patches::PatchType::Merge, &live.value, &body),
     };
     Ok(Object::new(&live.resource, patched.map_err(|status| Error::msg(status.message))?))

@@ -110,7 +110,10 @@ impl Arguments {
             Stack::new(connection, namespace(connection, &name)?, name)
         };
         match self.command {
-            Command::Convert(_) => convert(&plan(&options, connection)?.1)?,
+            Command::Convert(_) => {
+                let (_, plan) = plan(&options, connection)?;
+                convert(&plan)?;
+            }
             Command::Up { remove_orphans, timeout, .. } => {
                 let (name, plan) = plan(&options, connection)?;
                 let stack = Stack::new(connection, namespace(connection, &name)?, name)?;

@@ -132,8 +132,9 @@ impl<'a> Rollout<'a> {
             self.apply(service).await?;
         }
         let goals = plan.services.iter().map(|service| (service.name.as_str(), service.goal));
-        let open: Vec<_> =
-            goals.filter(|goal| !met.contains(goal) && !excused.contains(goal.0)).collect();
+        let open: Vec<_> = goals
+            .filter(|goal @ (name, _)| !met.contains(goal) && !excused.contains(name))
+            .collect();
         Box::pin(self.wait(&open)).await
     }
 

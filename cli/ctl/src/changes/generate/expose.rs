@@ -103,11 +103,9 @@ impl Arguments {
         let protocol = self.protocol.as_deref();
         let mut found = Vec::new();
         for port in containers.iter().chain([spec]).flat_map(|owner| items(&owner["ports"])) {
-            let entry = (
-                port["containerPort"].as_u64().or(port["port"].as_u64()),
-                protocol.or(port["protocol"].as_str()),
-            );
-            if (requested.is_none() || requested == entry.0) && !found.contains(&entry) {
+            let number = port["containerPort"].as_u64().or(port["port"].as_u64());
+            let entry = (number, protocol.or(port["protocol"].as_str()));
+            if (requested.is_none() || requested == number) && !found.contains(&entry) {
                 found.push(entry);
             }
         }

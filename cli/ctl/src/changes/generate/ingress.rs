@@ -1,5 +1,6 @@
 //! `kontiki create ingress`.
 
+use anyhow::{Context, Result};
 use kontiki_api::resources::INGRESSES;
 use serde_json::{Value, json};
 
@@ -38,26 +39,26 @@ struct Rule {
     tls: Option<String>,
 }
 
-fn parse_backend(text: &str) -> Result<Value, &'static str> {
+fn parse_backend(text: &str) -> Result<Value> {
     let (name, port) = text
         .split_once(':')
         .filter(|(name, port)| !name.is_empty() && !port.is_empty())
-        .ok_or("expected SERVICE:PORT")?;
+        .context("expected SERVICE:PORT")?;
     let port = port
         .parse::<u32>()
         .map_or_else(|_| json!({"name": port}), |number| json!({"number": number}));
     Ok(json!({"service": {"name": name, "port": port}}))
 }
 
-fn parse_rule(text: &str) -> Result<Rule, &'static str> {
+fn parse_rule(text: &str) -> Result<Rule> {
     const SYNTAX: &str = "expected HOST/PATH=SERVICE:PORT[,tls[=SECRET]]";
-    let (url, target) = text.split_once('=').ok_or(SYNTAX)?;
-    let (host, path) = url.split_at(url.find('/').ok_or(SYNTAX)?);
+    let (url, target) = text.split_once('=').context(SYNTAX)?;
+    let (host, path) = url.split_at(url.find('/').context(SYNTAX)?);
     let (path, type_) = path.strip_suffix('*').map_or((path, "Exact"), |prefix| (prefix, "Prefix"));
     let (backend, tls) = match target.split_once(',') {
         None => (target, None),
         Some((backend, "tls")) => (backend, Some("")),
-        Some((backend, option)) => (backend, Some(option.strip_prefix("tls=").ok_or(SYNTAX)?)),
+        Some((backend, option)) => (backend, Some(option.strip_prefix("tls=").context(SYNTAX)?)),
     };
     let path = json!({"path": path, "pathType": type_, "backend": parse_backend(backend)?});
     Ok(Rule { host: host.to_owned(), path, tls: tls.map(str::to_owned) })
@@ -70,7 +71,7 @@ fn group<'a, T: PartialEq>(
     let mut groups: Vec<(Option<&str>, Vec<T>)> = Vec::new();
     for (key, value) in pairs {
         let key = (!key.is_empty()).then_some(key);
-        match groups.iter_mut().find(|group| group.0 == key) {
+        match groups.iter_mut().find(|(group_key, _)| *group_key == key) {
             Some((_, values)) if values.contains(&value) => {}
             Some((_, values)) => values.push(value),
             None => groups.push((key, vec![value])),

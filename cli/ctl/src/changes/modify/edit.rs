@@ -109,8 +109,8 @@ impl Arguments {
                 return Err(failure);
             }
             error::report(&failure);
-            (text, has_failed) =
-                (comment(&format!("{HEADER}\n\n{}", error::message(&failure))) + body, true);
+            text = comment(&format!("{HEADER}\n\n{}", error::message(&failure))) + body;
+            has_failed = true;
         }
     }
 

@@ -99,8 +99,9 @@ fn assignments(arguments: &[String]) -> Result<Vec<(&str, Option<&str>)>> {
         let (key, value) =
             argument.split_once('=').map_or(removal, |(key, value)| (key, Some(value)));
         ensure!(!key.is_empty(), "expected KEY=VALUE or KEY-, found {argument:?}");
-        let is_contradicted =
-            parsed.iter().any(|earlier| earlier.0 == key && earlier.1.is_some() != value.is_some());
+        let is_contradicted = parsed.iter().any(|(earlier_key, earlier_value)| {
+            *earlier_key == key && earlier_value.is_some() != value.is_some()
+        });
         ensure!(!is_contradicted, "can not both modify and remove {key:?} in the same command");
         parsed.push((key, value));
     }

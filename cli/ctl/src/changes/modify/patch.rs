@@ -45,6 +45,12 @@ pub struct Arguments {
     flags: WriteFlags,
 }
 
+/// An object after a patch.
+struct Patched {
+    object: Object,
+    has_changed: bool,
+}
+
 impl Arguments {
     /// Patches the objects, continuing past failures.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
@@ -54,8 +60,10 @@ impl Arguments {
         ensure!(!objects.is_empty() || !errors.is_empty(), "no objects passed to patch");
         for object in &objects {
             match self.send(session, object, &patch).await {
-                Ok((patched, true)) => reporter.report(&patched, "patched"),
-                Ok((patched, false)) => reporter.report(&patched, "patched (no change)"),
+                Ok(Patched { object, has_changed }) => {
+                    let operation = if has_changed { "patched" } else { "patched (no change)" };
+                    reporter.report(&object, operation);
+                }
                 Err(error) => errors.push(error),
             }
         }
@@ -79,18 +87,12 @@ impl Arguments {
         Ok(Patch { type_, body })
     }
 
-    /// Returns the patched object, and whether it has changed.
-    async fn send(
-        &self,
-        session: &Session,
-        object: &Object,
-        patch: &Patch,
-    ) -> Result<(Object, bool)> {
+    async fn send(&self, session: &Session, object: &Object, patch: &Patch) -> Result<Patched> {
         if self.flags.dry_run.mode == DryRun::Client {
             ensure!(self.subresource.is_none(), "use --dry-run=server with --subresource");
             let value = apply(&object.value, patch)?;
             let has_changed = value != object.value;
-            return Ok((Object::new(&object.resource, value), has_changed));
+            return Ok(Patched { object: Object::new(&object.resource, value), has_changed });
         }
         let subresource = self.subresource.as_deref().unwrap_or_default();
         let response = requests::patch(
@@ -101,7 +103,10 @@ impl Arguments {
             self.flags.options("kubectl-patch"),
         )
         .await?;
-        Ok((requests::decode(object, &response)?, response.outcome() != Outcome::Unchanged))
+        Ok(Patched {
+            object: requests::decode(object, &response)?,
+            has_changed: response.outcome() != Outcome::Unchanged,
+        })
     }
 }
 

@@ -48,10 +48,10 @@ impl Arguments {
             }
         }
         ensure!(!added.is_empty() || !removed.is_empty(), "at least one taint update is required");
-        let selected =
+        let (objects, errors) =
             self.selection.objects(session, &Scope { all: self.all, ..Scope::default() }).await?;
         ensure!(
-            selected.0.iter().all(|object| object.resource.is("", "Node")),
+            objects.iter().all(|object| object.resource.is("", "Node")),
             "only nodes can be tainted"
         );
         let change = |node: &mut Value| self.change(node, &added, &removed);
@@ -61,7 +61,7 @@ impl Arguments {
             change: &change,
             unchanged: Some("modified"),
         };
-        update.run(session, selected).await
+        update.run(session, (objects, errors)).await
     }
 
     fn change(&self, node: &mut Value, added: &[Taint], removed: &[Taint]) -> Result<&'static str> {

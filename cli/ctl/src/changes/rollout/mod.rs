@@ -169,16 +169,16 @@ impl Command {
 async fn follow(session: &Session, workload: &Object, watch: bool, revision: i64) -> Result<()> {
     let mut last = String::new();
     let check = |live: Option<Value>| {
-        let (line, is_done) =
+        let status::RolloutStatus { message, is_complete } =
             status::describe(&live.context("object has been deleted")?, revision)?;
-        if line != last {
+        if message != last {
             // A closed output pipe must not turn a failed rollout into a success.
-            output::line(&line).or_else(|failure| {
+            output::line(&message).or_else(|failure| {
                 if output::is_closed(&failure) { Ok(()) } else { Err(failure) }
             })?;
-            last = line;
+            last = message;
         }
-        Ok((is_done || !watch).then_some(()))
+        Ok((is_complete || !watch).then_some(()))
     };
     super::delays::reporting(
         session,

@@ -6,9 +6,24 @@ use serde_json::Value;
 
 use crate::changes::readiness::{self, count, is_observed};
 
-/// Returns the status message and whether the rollout is complete. A nonzero `revision` must match
-/// the Deployment's revision.
-pub fn describe(workload: &Value, revision: i64) -> Result<(String, bool)> {
+/// The state of a rollout.
+pub struct RolloutStatus {
+    pub message: String,
+    pub is_complete: bool,
+}
+
+impl RolloutStatus {
+    fn waiting(message: impl Into<String>) -> Self {
+        Self { message: message.into(), is_complete: false }
+    }
+
+    fn complete(message: String) -> Self {
+        Self { message, is_complete: true }
+    }
+}
+
+/// Fails if the rollout has failed. A nonzero `revision` must match the Deployment's revision.
+pub fn describe(workload: &Value, revision: i64) -> Result<RolloutStatus> {
     let kind = text(workload, "/kind");
     if kind == "Deployment" {
         return deployment(workload, revision);
@@ -19,10 +34,10 @@ pub fn describe(workload: &Value, revision: i64) -> Result<(String, bool)> {
     Ok(if kind == "DaemonSet" { daemon_set(workload) } else { stateful_set(workload) })
 }
 
-fn deployment(deployment: &Value, revision: i64) -> Result<(String, bool)> {
+fn deployment(deployment: &Value, revision: i64) -> Result<RolloutStatus> {
     let name = meta::name(deployment);
     if !is_observed(deployment) {
-        return Ok(("Waiting for deployment spec update to be observed...".to_owned(), false));
+        return Ok(RolloutStatus::waiting("Waiting for deployment spec update to be observed..."));
     }
     if let Some(message) = readiness::rollback_message(deployment) {
         bail!("deployment {name:?} failed: {message}");
@@ -46,12 +61,14 @@ fn deployment(deployment: &Value, revision: i64) -> Result<(String, bool)> {
     } else if available < updated {
         format!("{available} of {updated} updated replicas are available")
     } else {
-        return Ok((format!("deployment {name:?} successfully rolled out"), true));
+        return Ok(RolloutStatus::complete(format!("deployment {name:?} successfully rolled out")));
     };
-    Ok((format!("Waiting for deployment {name:?} rollout to finish: {state}..."), false))
+    Ok(RolloutStatus::waiting(format!(
+        "Waiting for deployment {name:?} rollout to finish: {state}..."
+    )))
 }
 
-fn daemon_set(set: &Value) -> (String, bool) {
+fn daemon_set(set: &Value) -> RolloutStatus {
     let name = meta::name(set);
     let [desired, updated, available] = [
         "status.desiredNumberScheduled",
@@ -60,18 +77,18 @@ fn daemon_set(set: &Value) -> (String, bool) {
     ]
     .map(|path| count(set, path));
     let state = if !is_observed(set) {
-        return ("Waiting for daemon set spec update to be observed...".to_owned(), false);
+        return RolloutStatus::waiting("Waiting for daemon set spec update to be observed...");
     } else if updated < desired {
         format!("{updated} out of {desired} new pods have been updated")
     } else if available < desired {
         format!("{available} of {desired} updated pods are available")
     } else {
-        return (format!("daemon set {name:?} successfully rolled out"), true);
+        return RolloutStatus::complete(format!("daemon set {name:?} successfully rolled out"));
     };
-    (format!("Waiting for daemon set {name:?} rollout to finish: {state}..."), false)
+    RolloutStatus::waiting(format!("Waiting for daemon set {name:?} rollout to finish: {state}..."))
 }
 
-fn stateful_set(set: &Value) -> (String, bool) {
+fn stateful_set(set: &Value) -> RolloutStatus {
     let [desired, ready, updated, current] = [
         "spec.replicas",
         "status.readyReplicas",
@@ -83,31 +100,26 @@ fn stateful_set(set: &Value) -> (String, bool) {
     let is_partitioned = field(set, "spec.updateStrategy.rollingUpdate").is_object();
     let revision = text(set, "/status/updateRevision");
     if !is_observed(set) {
-        ("Waiting for statefulset spec update to be observed...".to_owned(), false)
+        RolloutStatus::waiting("Waiting for statefulset spec update to be observed...")
     } else if ready < desired {
-        (format!("Waiting for {} pods to be ready...", desired - ready), false)
+        RolloutStatus::waiting(format!("Waiting for {} pods to be ready...", desired - ready))
     } else if is_partitioned && updated < required {
-        (
-            format!(
-                "Waiting for partitioned roll out to finish: {updated} out of {required} new pods \
+        RolloutStatus::waiting(format!(
+            "Waiting for partitioned roll out to finish: {updated} out of {required} new pods \
                  have been updated..."
-            ),
-            false,
-        )
+        ))
     } else if is_partitioned {
-        (format!("partitioned roll out complete: {updated} new pods have been updated..."), true)
+        RolloutStatus::complete(format!(
+            "partitioned roll out complete: {updated} new pods have been updated..."
+        ))
     } else if revision != text(set, "/status/currentRevision") {
-        (
-            format!(
-                "waiting for statefulset rolling update to complete {updated} pods at revision \
+        RolloutStatus::waiting(format!(
+            "waiting for statefulset rolling update to complete {updated} pods at revision \
                  {revision}..."
-            ),
-            false,
-        )
+        ))
     } else {
-        (
-            format!("statefulset rolling update complete {current} pods at revision {revision}..."),
-            true,
-        )
+        RolloutStatus::complete(format!(
+            "statefulset rolling update complete {current} pods at revision {revision}..."
+        ))
     }
 }

@@ -52,7 +52,7 @@ pub struct Arguments {
     output: OutputFlags,
 }
 
-fn parse_timeout(text: &str) -> Result<Duration, String> {
+fn parse_timeout(text: &str) -> Result<Duration> {
     text.strip_prefix('-')
         .map_or_else(|| duration::parse(text), |positive| duration::parse(positive).map(|_| WEEK))
 }

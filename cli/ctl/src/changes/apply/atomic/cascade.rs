@@ -3,6 +3,7 @@
 
 use std::collections::HashSet;
 
+use anyhow::{Result, anyhow, bail};
 use kontiki_api::{
     object::{field, meta, text},
     selector::LabelSelector,
@@ -137,8 +138,8 @@ pub fn refers_to(value: &Value, object: &Object) -> bool {
 }
 
 impl Cascade<'_> {
-    /// Plans the deletion of `object`, or returns the reason to keep it.
-    pub fn plan(&self, object: &Object) -> Result<Deletion, String> {
+    /// Plans the deletion of `object`, or fails with the reason to keep it.
+    pub fn plan(&self, object: &Object) -> Result<Deletion> {
         let inventory = self.inventory;
         let kind = object.resource.kind.as_str();
         let needs_all =
@@ -149,7 +150,7 @@ impl Cascade<'_> {
                 self.check_empty(object)?;
                 return Ok(Deletion { orphans: true, generated: Vec::new(), foreign: None });
             }
-            "Node" => return Err("a machine may be using it".to_owned()),
+            "Node" => bail!("a machine may be using it"),
             "PersistentVolume" => self.check_volume(&object.value)?,
             CLAIM => self.check_claim(object, object)?,
             _ => {}
@@ -176,7 +177,7 @@ impl Cascade<'_> {
         if let Some(dependent) =
             foreign.as_ref().filter(|_| needs_all || matches!(kind, "Service" | "ServiceAccount"))
         {
-            return Err(format!("deleting it would delete {dependent}"));
+            bail!("deleting it would delete {dependent}");
         }
         // Do not orphan a Service's dependents, because few users have permission to delete the
         // leftover EndpointSlices.
@@ -211,7 +212,7 @@ impl Cascade<'_> {
             && (object.resource.kind != CLAIM || self.check_claim(object, root).is_ok())
     }
 
-    fn check_empty(&self, container: &Object) -> Result<(), String> {
+    fn check_empty(&self, container: &Object) -> Result<()> {
         // Generated objects can be ignored: their owners are in the same namespace and are checked
         // separately.
         let is_incidental = |object: &Object| {
@@ -223,17 +224,17 @@ impl Cascade<'_> {
             self.inventory.objects.iter().filter(|object| !self.undone.contains(object.uid()));
         let content =
             remaining.find(|object| !meta::is_deleting(&object.value) && !is_incidental(object));
-        content.map_or(Ok(()), |object| Err(format!("it holds {}", object.reference())))
+        content.map_or(Ok(()), |object| Err(anyhow!("it holds {}", object.reference())))
     }
 
     /// Checks that a PersistentVolume may be deleted. The backing storage existed before the apply
     /// and must be preserved.
-    fn check_volume(&self, volume: &Value) -> Result<(), String> {
+    fn check_volume(&self, volume: &Value) -> Result<()> {
         let claim = text(volume, "/spec/claimRef/uid");
         if !is_retained(volume) {
-            Err("its reclaim policy would delete the storage behind it".to_owned())
+            Err(anyhow!("its reclaim policy would delete the storage behind it"))
         } else if !claim.is_empty() && !self.undone.contains(claim) {
-            Err(format!("claim {} is bound to it", text(volume, "/spec/claimRef/name")))
+            Err(anyhow!("claim {} is bound to it", text(volume, "/spec/claimRef/name")))
         } else {
             Ok(())
         }
@@ -241,7 +242,7 @@ impl Cascade<'_> {
 
     /// A claim may be deleted if only the apply's own pods have used it, and its volume is new and
     /// is deleted too.
-    fn check_claim(&self, claim: &Object, root: &Object) -> Result<(), String> {
+    fn check_claim(&self, claim: &Object, root: &Object) -> Result<()> {
         self.inventory.require(|kind| kind == "Pod")?;
         let mounts = |pod: &&Object| {
             items(&pod.value["spec"]["volumes"])
@@ -251,7 +252,7 @@ impl Cascade<'_> {
         if let Some(pod) =
             self.inventory.of_kind("Pod").filter(mounts).find(|pod| !self.is_own_pod(pod, root))
         {
-            return Err(format!("{} uses it", pod.reference()));
+            bail!("{} uses it", pod.reference());
         }
         let bound = text(&claim.value, "/spec/volumeName");
         let provisioned = format!("pvc-{}", claim.uid());
@@ -259,7 +260,7 @@ impl Cascade<'_> {
             return if bound == provisioned {
                 Ok(())
             } else {
-                Err("cannot list the volumes that it may be bound to".to_owned())
+                Err(anyhow!("cannot list the volumes that it may be bound to"))
             };
         };
         // Also consider volumes that could still be bound. The binder reserves a volume before it
@@ -283,7 +284,7 @@ impl Cascade<'_> {
         };
         let volume = volumes.iter().filter(is_at_stake).find(|volume| !goes_too(volume));
         volume.map_or(Ok(()), |volume| {
-            Err(format!("deleting it would release {}", volume.reference()))
+            Err(anyhow!("deleting it would release {}", volume.reference()))
         })
     }
 
@@ -302,8 +303,10 @@ impl Cascade<'_> {
 
     /// Fails if reverting a StatefulSet to the spec of `target` would scale it down and delete a
     /// PVC that must be kept.
-    pub fn check_scale(&self, set: &Object, target: &Value) -> Result<(), String> {
-        self.inventory.require(|kind| kind == CLAIM).map_err(|_| "its claims cannot be listed")?;
+    pub fn check_scale(&self, set: &Object, target: &Value) -> Result<()> {
+        self.inventory
+            .require(|kind| kind == CLAIM)
+            .map_err(|_| anyhow!("its claims cannot be listed"))?;
         let start = count(target, "spec.ordinals.start");
         let remaining = start..start + count(target, "spec.replicas");
         let is_removed = |claim: &&Object| {
@@ -315,7 +318,7 @@ impl Cascade<'_> {
             .iter()
             .filter(is_removed)
             .find(|claim| !self.is_disposable(claim, set));
-        claim.map_or(Ok(()), |claim| Err(format!("that would delete {}", claim.reference())))
+        claim.map_or(Ok(()), |claim| Err(anyhow!("that would delete {}", claim.reference())))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use futures::{StreamExt, stream};
 use kontiki_api::{
     object::meta,
@@ -75,7 +75,7 @@ pub enum Scope {
 }
 
 impl Scope {
-    pub fn of(object: &Object) -> Self {
+    pub fn for_object(object: &Object) -> Self {
         match object.resource.kind.as_str() {
             _ if object.resource.namespaced => Self::Namespace(object.namespace().to_owned()),
             "Namespace" => Self::Namespace(object.name().to_owned()),
@@ -148,10 +148,10 @@ impl Inventory {
 
     /// Fails if a kind selected by `is_needed` could not be listed. The error explains why the
     /// object must be kept.
-    pub fn require(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), String> {
+    pub fn require(&self, is_needed: impl Fn(&str) -> bool) -> Result<()> {
         let missing = self.unlisted.iter().find(|kind| is_needed(kind));
         missing.map_or(Ok(()), |kind| {
-            Err(format!("cannot list the {kind} objects that its deletion may affect"))
+            Err(anyhow!("cannot list the {kind} objects that its deletion may affect"))
         })
     }
 }

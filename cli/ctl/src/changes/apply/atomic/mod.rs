@@ -41,6 +41,7 @@ struct Write {
 /// The objects that an apply has or may have changed, in the order of their first write.
 pub struct Journal {
     writes: Vec<Write>,
+    /// The index into `writes`, by namespace and `kind/name`.
     indexes: HashMap<(String, String), usize>,
     baseline: Baseline,
     /// The apply's field manager.
@@ -64,7 +65,9 @@ impl Journal {
             Entry::Done(done) if done.is_changed() => {
                 (&done.before, &done.after, Some(done.outcome))
             }
-            Entry::Failed { uncertain: Some(uncertain), .. } => (&uncertain.1, &uncertain.0, None),
+            Entry::Failed { uncertain: Some(uncertain), .. } => {
+                (&uncertain.before, &uncertain.desired, None)
+            }
             Entry::Done(_) | Entry::Failed { .. } => return,
         };
         let before = match (before, outcome) {
@@ -87,7 +90,8 @@ impl Journal {
         ) {
             first.before = Before::Unknown;
         }
-        (first.after, first.is_certain) = (write.after, write.is_certain);
+        first.after = write.after;
+        first.is_certain = write.is_certain;
     }
 
     /// Undoes the writes and reports each on standard error. A second SIGINT or SIGTERM aborts the

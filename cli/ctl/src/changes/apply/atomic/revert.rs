@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::{Result, bail};
 use kontiki_api::object::{field, meta};
 use serde_json::{Map, Value};
 
@@ -19,16 +20,11 @@ pub struct Reverted {
     pub kept: Vec<String>,
 }
 
-/// Reverts the change from `before` to `after` in `live`, or returns the reason to leave the whole
-/// object unchanged.
-pub fn revert(
-    before: &Value,
-    after: &Value,
-    live: &Value,
-    manager: &str,
-) -> Result<Reverted, &'static str> {
+/// Reverts the change from `before` to `after` in `live`, or fails with the reason to leave the
+/// whole object unchanged.
+pub fn revert(before: &Value, after: &Value, live: &Value, manager: &str) -> Result<Reverted> {
     if meta::uid(live) != meta::uid(before) {
-        return Err("another client has replaced it");
+        bail!("another client has replaced it");
     }
     // Do not revert if another client has applied the object since: that apply also claims the
     // values that it left unchanged.
@@ -36,7 +32,7 @@ pub fn revert(
         .iter()
         .all(|known| meta::annotation(known, LAST_APPLIED) != meta::annotation(live, LAST_APPLIED));
     if is_reapplied || ownership::is_shared_since(after, live, manager) {
-        return Err("another client has applied it since");
+        bail!("another client has applied it since");
     }
     let mut kept = Vec::new();
     let object = merge([before, after, live].map(ownership::content).each_ref(), "", &mut kept);

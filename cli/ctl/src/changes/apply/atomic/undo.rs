@@ -204,7 +204,7 @@ impl<'a> Undo<'a> {
     }
 
     async fn cascade(&mut self, object: &Object) -> Result<Cascade<'_>> {
-        let scope = Scope::of(object);
+        let scope = Scope::for_object(object);
         if !self.inventories.contains_key(&scope) {
             let inventory = Inventory::read(self.session, &scope).await?;
             let is_scheduled = |pod: &&Object| pod.value["spec"]["nodeName"].is_string();
@@ -235,13 +235,13 @@ impl<'a> Undo<'a> {
             )?;
             meta::copy(&mut after.value, &live.value, "managedFields");
         }
-        let mut reverted = revert::revert(before, &after.value, &live.value, &self.journal.manager)
-            .map_err(Error::msg)?;
+        let mut reverted =
+            revert::revert(before, &after.value, &live.value, &self.journal.manager)?;
         if revert::deletes_scaled_claims(&reverted.object)
             && let Err(reason) = self.cascade(live).await?.check_scale(live, &reverted.object)
         {
             for field in ["replicas", "ordinals", "persistentVolumeClaimRetentionPolicy"] {
-                reverted.keep(&live.value, "spec", field, &reason);
+                reverted.keep(&live.value, "spec", field, &format!("{reason:#}"));
             }
         }
         let current = ownership::content(&live.value);
@@ -339,7 +339,7 @@ impl<'a> Undo<'a> {
         if phase(write) == 2 {
             self.check_unused(&live).await?;
         }
-        let deletion = self.cascade(&live).await?.plan(&live).map_err(Error::msg)?;
+        let deletion = self.cascade(&live).await?.plan(&live)?;
         if phase(write) == 2 {
             self.check_no_other_user(&live).await?;
         }
@@ -411,7 +411,7 @@ impl<'a> Undo<'a> {
 
     /// Deletes one object, and returns the orphans that are to be deleted next.
     async fn remove(&mut self, object: &Object, resource_version: &str) -> Result<Vec<Object>> {
-        let deletion = self.cascade(object).await?.plan(object).map_err(Error::msg)?;
+        let deletion = self.cascade(object).await?.plan(object)?;
         let propagation_policy = if deletion.orphans { "Orphan" } else { "Background" }.to_owned();
         let options = api::DeleteOptions {
             resource_version: resource_version.to_owned(),
