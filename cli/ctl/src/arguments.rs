@@ -73,7 +73,7 @@ mod tests {
 
     use super::*;
 
-    fn words(line: &str) -> Vec<OsString> {
+    fn split_arguments(line: &str) -> Vec<OsString> {
         line.split(' ').map(OsString::from).collect()
     }
 
@@ -89,9 +89,9 @@ mod tests {
             ("k -n a --help", "k -n a --help"),
             ("k -n", "k -n"),
         ] {
-            let mut arguments = words(line);
+            let mut arguments = split_arguments(line);
             move_subcommand_first(&mut arguments);
-            assert_eq!(arguments, words(expected));
+            assert_eq!(arguments, split_arguments(expected));
         }
         let flags = crate::Connection::augment_args(Command::new("k"));
         let longs: Vec<_> =
@@ -104,8 +104,8 @@ mod tests {
         let program = crate::add_commands(Command::new("k"));
         let rewritten = rewrite_booleans(
             &program,
-            words("k get --watch --watch=false -A=true --selector=true -- --watch=true"),
+            split_arguments("k get --watch --watch=false -A=true --selector=true -- --watch=true"),
         );
-        assert_eq!(rewritten, words("k get -A --selector=true -- --watch=true"));
+        assert_eq!(rewritten, split_arguments("k get -A --selector=true -- --watch=true"));
     }
 }

@@ -55,7 +55,7 @@ impl CanI {
             return self.print_rules(session).await.map(|()| ExitCode::SUCCESS);
         }
         let spec = self.attributes(session).await?;
-        let status = review(session, "SelfSubjectAccessReview", spec).await?;
+        let status = create_review(session, "SelfSubjectAccessReview", spec).await?;
         let is_allowed = status["allowed"] == true;
         if !self.quiet {
             let mut denial = vec!["no", text(&status["reason"]), text(&status["evaluationError"])];
@@ -76,18 +76,20 @@ impl CanI {
             return Ok(json!({"nonResourceAttributes": {"verb": self.verb, "path": target}}));
         }
         let (kind, name) = target.split_once('/').unwrap_or((target, ""));
-        let found = session.discovery().await?.resolve(kind).ok();
-        let (resource, group) = match &found {
-            Some(found) => (found.resource.as_str(), found.group.as_str()),
+        let resolved = session.discovery().await?.resolve(kind).ok();
+        let (resource, group) = match &resolved {
+            Some(resolved) => (resolved.resource.as_str(), resolved.group.as_str()),
             None => kind.split_once('.').unwrap_or((kind, "")),
         };
-        if found.is_none() && !matches!(resource, "*" | "users" | "groups") {
-            output::note(format_args!("Warning: the server doesn't have a resource type '{kind}'"));
+        if resolved.is_none() && !matches!(resource, "*" | "users" | "groups") {
+            output::stderr_line(format_args!(
+                "Warning: the server doesn't have a resource type '{kind}'"
+            ));
         }
         // A RoleBinding grants nothing on cluster-scoped objects, except on its own Namespace.
-        let namespace = match &found {
-            Some(found) if found.is("", "Namespace") => name,
-            Some(found) if !found.namespaced => "",
+        let namespace = match &resolved {
+            Some(resolved) if resolved.is("", "Namespace") => name,
+            Some(resolved) if !resolved.namespaced => "",
             _ if self.all_namespaces => "",
             _ => session.namespace.as_str(),
         };
@@ -104,11 +106,14 @@ impl CanI {
     }
 
     async fn print_rules(&self, session: &Session) -> Result<()> {
-        let status =
-            review(session, "SelfSubjectRulesReview", json!({"namespace": session.namespace}))
-                .await?;
+        let status = create_review(
+            session,
+            "SelfSubjectRulesReview",
+            json!({"namespace": session.namespace}),
+        )
+        .await?;
         if status["incomplete"] == true {
-            output::note(format_args!(
+            output::stderr_line(format_args!(
                 "Warning: the list may be incomplete: {}",
                 text(&status["evaluationError"])
             ));
@@ -117,7 +122,7 @@ impl CanI {
         if !self.no_headers {
             table.row(["Resources", "Non-Resource URLs", "Resource Names", "Verbs"]);
         }
-        for (verbs, [group, resource, name, url]) in rules(&status) {
+        for (verbs, [group, resource, name, url]) in allowed_rules(&status) {
             let (plural, subresource) =
                 resource.split_at(resource.find('/').unwrap_or(resource.len()));
             let dot = if group.is_empty() { "" } else { "." };
@@ -133,7 +138,7 @@ impl CanI {
 }
 
 /// Creates a review and returns its status.
-async fn review(session: &Session, kind: &str, spec: Value) -> Result<Value> {
+async fn create_review(session: &Session, kind: &str, spec: Value) -> Result<Value> {
     let resource = Some(grpc::resource(API_VERSION, &format!("{}s", kind.to_lowercase()), ""));
     let object = object::encode(&json!({"apiVersion": API_VERSION, "kind": kind, "spec": spec}));
     let response = session
@@ -145,7 +150,7 @@ async fn review(session: &Session, kind: &str, spec: Value) -> Result<Value> {
 
 /// The verbs that are allowed for each combination of group, resource, name and URL, sorted by
 /// verbs.
-fn rules(status: &Value) -> Vec<(String, [&str; 4])> {
+fn allowed_rules(status: &Value) -> Vec<(String, [&str; 4])> {
     let mut allowed = BTreeMap::<[&str; 4], Vec<&str>>::new();
     for rule in items(&status["resourceRules"]).iter().chain(items(&status["nonResourceRules"])) {
         let mut keys = vec![[""; 4]];

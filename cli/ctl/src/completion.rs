@@ -15,9 +15,9 @@ use kontiki_proto::api;
 use crate::{CONNECTION_HEADING, Connection, arguments, object, session::Session, targets::Target};
 
 /// Set by the script to the name of its shell. The words to complete follow `--`.
-const VARIABLE: &str = "KONTIKI_COMPLETE";
+const SHELL_VARIABLE: &str = "KONTIKI_COMPLETE";
 /// Timeout for fetching candidates, during which the shell is blocked.
-const DEADLINE: Duration = Duration::from_secs(2);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of objects to list.
 const NAMES_MAX: i64 = 5000;
 /// clap's script mishandles `--namespace=NAME` and names with colons, which bash splits into
@@ -25,15 +25,15 @@ const NAMES_MAX: i64 = 5000;
 const BASH_SCRIPT: &str = include_str!("completion.bash");
 
 /// The command line that is being completed. clap passes only the current word to a completer.
-static LINE: OnceLock<Line> = OnceLock::new();
+static COMMAND_LINE: OnceLock<CommandLine> = OnceLock::new();
 
-struct Line {
+struct CommandLine {
     connection: Connection,
     /// The positional arguments before the cursor.
     operands: Vec<String>,
 }
 
-impl Line {
+impl CommandLine {
     /// Returns `None` unless the words start a client command.
     fn parse(program: &Command, words: &[OsString]) -> Option<Self> {
         let matches = program.clone().ignore_errors(true).try_get_matches_from(words).ok()?;
@@ -66,15 +66,16 @@ pub fn script(shell: Shell) -> Result<Vec<u8>> {
     let completer = shells
         .completer(&shell.to_string())
         .with_context(|| format!("no completion for {shell}"))?;
-    completer.write_registration(VARIABLE, "kontiki", "kontiki", "kontiki", &mut script)?;
+    completer.write_registration(SHELL_VARIABLE, "kontiki", "kontiki", "kontiki", &mut script)?;
     Ok(script)
 }
 
 /// If a completion script started this process, prints the candidates and returns true. Call it
 /// before starting any thread.
+#[deprecated(note = "respond=>complete_if_requested")]
 pub fn respond(program: impl Fn() -> Command) -> bool {
     let mut arguments: Vec<OsString> = std::env::args_os().collect();
-    if std::env::var_os(VARIABLE).is_none()
+    if std::env::var_os(SHELL_VARIABLE).is_none()
         || arguments.get(1).is_none_or(|argument| argument != "--")
     {
         return false;
@@ -85,16 +86,17 @@ pub fn respond(program: impl Fn() -> Command) -> bool {
     arguments::move_subcommand_first(&mut words[..cursor]);
     let is_flag = words.get(cursor).is_some_and(|word| word.as_encoded_bytes().starts_with(b"-"));
     let program = if is_flag { program() } else { hide_flags(program()) };
-    if let Some(line) =
-        Line::parse(&program, &arguments::rewrite_booleans(&program, words[..cursor].to_vec()))
-    {
-        drop(LINE.set(line));
+    if let Some(line) = CommandLine::parse(
+        &program,
+        &arguments::rewrite_booleans(&program, words[..cursor].to_vec()),
+    ) {
+        drop(COMMAND_LINE.set(line));
     }
     let directory = std::env::current_dir().ok();
     // An error message would garble the user's command line.
     drop(
         CompleteEnv::with_factory(|| program.clone())
-            .var(VARIABLE)
+            .var(SHELL_VARIABLE)
             .try_complete(arguments, directory.as_deref()),
     );
     true
@@ -152,10 +154,12 @@ fn completer(
     list: impl AsyncFn(&Session, &[String], &str) -> Result<Vec<String>> + Send + Sync + 'static,
 ) -> ArgValueCompleter {
     ArgValueCompleter::new(move |current: &OsStr| {
-        let (Some(line), Some(current)) = (LINE.get(), current.to_str()) else { return Vec::new() };
+        let (Some(line), Some(current)) = (COMMAND_LINE.get(), current.to_str()) else {
+            return Vec::new();
+        };
         let names = crate::block_on(async {
             let session = Session::new(&line.connection)?;
-            tokio::time::timeout(DEADLINE, list(&session, &line.operands, current)).await?
+            tokio::time::timeout(FETCH_TIMEOUT, list(&session, &line.operands, current)).await?
         });
         let is_candidate = |name: &String| {
             name.starts_with(current) && is_shell_word(name) && !line.operands.contains(name)

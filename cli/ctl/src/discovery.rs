@@ -67,13 +67,13 @@ impl ResourceType {
 
     /// The `resource` field of a request. A cluster-scoped resource ignores `namespace`.
     #[must_use]
-    pub fn address(&self, namespace: &str) -> Option<api::Resource> {
-        self.subresource(namespace, "")
+    pub fn resource_ref(&self, namespace: &str) -> Option<api::Resource> {
+        self.subresource_ref(namespace, "")
     }
 
     /// The `resource` field of a request for a subresource.
     #[must_use]
-    pub fn subresource(&self, namespace: &str, subresource: &str) -> Option<api::Resource> {
+    pub fn subresource_ref(&self, namespace: &str, subresource: &str) -> Option<api::Resource> {
         Some(api::Resource {
             group: self.group.clone(),
             version: self.version.clone(),
@@ -147,25 +147,25 @@ impl Discovery {
         let lower = text.to_lowercase();
         let (name, qualifier) = lower.split_once('.').unwrap_or((&lower, ""));
         let resources = self.resources.iter();
-        let is_name = |found: &&ResourceType| {
-            found.resource == name
-                || found.singular == name
-                || found.kind.eq_ignore_ascii_case(name)
+        let is_name = |candidate: &&ResourceType| {
+            candidate.resource == name
+                || candidate.singular == name
+                || candidate.kind.eq_ignore_ascii_case(name)
         };
         let is_short_name =
-            |found: &&ResourceType| found.short_names.iter().any(|short| short == name);
+            |candidate: &&ResourceType| candidate.short_names.iter().any(|short| short == name);
         let mut named = resources.clone().filter(is_name).chain(resources.filter(is_short_name));
-        let is_exact = |found: &&ResourceType| {
+        let is_exact = |candidate: &&ResourceType| {
             qualifier.is_empty()
-                || found.group == qualifier
-                || qualifier.split_once('.') == Some((&found.version, &found.group))
+                || candidate.group == qualifier
+                || qualifier.split_once('.') == Some((&candidate.version, &candidate.group))
         };
         // As in kubectl, a prefix of the group is enough: `storageclasses.storage`.
-        let found = named
+        let candidate = named
             .clone()
             .find(is_exact)
-            .or_else(|| named.find(|found| found.group.starts_with(qualifier)));
-        found.cloned().with_context(|| {
+            .or_else(|| named.find(|candidate| candidate.group.starts_with(qualifier)));
+        candidate.cloned().with_context(|| {
             format!(
                 "the server doesn't have a resource type {:?}",
                 text.split('.').next().unwrap_or(text)

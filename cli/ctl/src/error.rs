@@ -28,7 +28,7 @@ pub fn message(error: &anyhow::Error) -> String {
     let has_context = error.chain().nth(1).is_some();
     match (status(error), error.downcast_ref()) {
         (Some(status), _) => match status.reason.as_str() {
-            "Invalid" if !has_context => invalid(status),
+            "Invalid" if !has_context => invalid_message(status),
             "Unauthorized" => {
                 format!("error: You must be logged in to the server ({})", status.message)
             }
@@ -51,7 +51,7 @@ pub fn message(error: &anyhow::Error) -> String {
     }
 }
 
-fn invalid(status: &Status) -> String {
+fn invalid_message(status: &Status) -> String {
     let Some(details) = status.details.as_ref().filter(|details| !details.causes.is_empty()) else {
         return format!("The request is invalid: {}", status.message);
     };
@@ -71,7 +71,7 @@ fn invalid(status: &Status) -> String {
 
 /// Writes [`message`] to standard error.
 pub fn report(error: &anyhow::Error) {
-    output::note(message(error));
+    output::stderr_line(message(error));
 }
 
 /// Reports each error, and returns the command's exit code.

@@ -80,9 +80,9 @@ pub async fn run(arguments: &Arguments, session: &Session) -> Result<ExitCode> {
         };
         session.until_request_timeout(watch).await?;
     } else if events.is_empty() && arguments.all_namespaces {
-        output::note("No events found.");
+        output::stderr_line("No events found.");
     } else if events.is_empty() {
-        output::note(format_args!("No events found in {} namespace.", session.namespace));
+        output::stderr_line(format_args!("No events found in {} namespace.", session.namespace));
     } else if let Some(printer) = printer {
         printer.print_items(
             json!({"apiVersion": "v1", "kind": "EventList", "metadata": {}}),
@@ -116,7 +116,10 @@ impl Arguments {
 
     fn accepts(&self, event: &Value) -> bool {
         self.types.is_empty()
-            || self.types.iter().any(|wanted| wanted.eq_ignore_ascii_case(text(&event["type"])))
+            || self
+                .types
+                .iter()
+                .any(|requested| requested.eq_ignore_ascii_case(text(&event["type"])))
     }
 }
 

@@ -95,7 +95,7 @@ async fn dispatch(command: Command, connection: &Connection) -> Result<ExitCode>
     }
 }
 
-/// Whether `name` is one of this crate's subcommands, or one of kubectl's that it refuses.
+/// Whether `name` is one of this crate's subcommands, or one of kubectl's that it rejects.
 #[must_use]
 pub fn is_command(name: &str) -> bool {
     Command::has_subcommand(name) || unsupported::is_command(name)
@@ -130,8 +130,8 @@ pub fn main(arguments: Vec<OsString>) -> ExitCode {
     let result = match parsed {
         Ok((command, connection)) => block_on(Box::pin(dispatch(command, &connection))),
         Err(usage) => {
-            if let Some(part) = unsupported::missing_part(&name, &usage) {
-                return exit_code(Err(unsupported::refuse(&part)), failure);
+            if let Some(feature) = unsupported::missing_feature(&name, &usage) {
+                return exit_code(Err(unsupported::kubectl_hint_error(&feature)), failure);
             }
             drop(usage.print());
             return if usage.use_stderr() { failure } else { ExitCode::SUCCESS };

@@ -29,7 +29,7 @@ use crate::{
 /// Extensions of the files that are read from a directory.
 const EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
 /// Largest file or standard input, in bytes.
-const INPUT_MAX: u64 = 256 << 20;
+const INPUT_BYTES_MAX: u64 = 256 << 20;
 
 /// The flags that name manifests.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -177,13 +177,13 @@ impl Manifest {
         match meta::namespace(&self.value) {
             _ if !resource.namespaced => Ok(""),
             "" => Ok(&session.namespace),
-            own if session.explicit_namespace && own != session.namespace => bail!(
-                "{}: the namespace from the provided object {own:?} does not match the namespace \
-                 {:?}. You must pass '--namespace={own}' to perform this operation.",
+            declared if session.explicit_namespace && declared != session.namespace => bail!(
+                "{}: the namespace from the provided object {declared:?} does not match the \
+                 namespace {:?}. You must pass '--namespace={declared}' to perform this operation.",
                 self.source,
                 session.namespace
             ),
-            own => Ok(own),
+            declared => Ok(declared),
         }
     }
 }
@@ -213,8 +213,8 @@ pub(crate) fn read_file(path: &Path) -> Result<Vec<u8>> {
 
 fn read_bounded(input: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    if input.take(INPUT_MAX + 1).read_to_end(&mut bytes)? as u64 > INPUT_MAX {
-        return Err(io::Error::other(format!("it is larger than {} MiB", INPUT_MAX >> 20)));
+    if input.take(INPUT_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > INPUT_BYTES_MAX {
+        return Err(io::Error::other(format!("it is larger than {} MiB", INPUT_BYTES_MAX >> 20)));
     }
     Ok(bytes)
 }
@@ -255,7 +255,7 @@ fn walk(directory: &Path, recursive: bool, files: &mut Vec<PathBuf>) -> Result<(
             }
         } else if path
             .extension()
-            .is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known))
+            .is_some_and(|extension| EXTENSIONS.iter().any(|accepted| extension == *accepted))
         {
             files.push(path);
         }

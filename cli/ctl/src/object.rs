@@ -57,8 +57,8 @@ impl Object {
 
     /// The `resource` field of a request for this object.
     #[must_use]
-    pub fn address(&self) -> Option<api::Resource> {
-        self.resource.address(self.namespace())
+    pub fn resource_ref(&self) -> Option<api::Resource> {
+        self.resource.resource_ref(self.namespace())
     }
 
     /// The `TYPE/NAME` reference used in messages, such as `deployment.apps/nginx`.

@@ -16,6 +16,7 @@ use anyhow::Result;
 struct StdoutError(#[source] io::Error);
 
 /// Writes and flushes `bytes` without escaping them.
+#[deprecated(note = "raw=>write_raw")]
 pub fn raw(bytes: &[u8]) -> Result<()> {
     let mut stdout = io::stdout().lock();
     Ok(stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(StdoutError)?)
@@ -32,6 +33,7 @@ pub fn line(text: impl Display) -> Result<()> {
 }
 
 /// Writes a chunk of a stream: unchanged to a pipe or a file, and escaped to a terminal.
+#[deprecated(note = "data=>write_chunk")]
 pub fn data(bytes: &[u8]) -> Result<()> {
     static INCOMPLETE: Mutex<Vec<u8>> = Mutex::new(Vec::new());
     if !io::stdout().is_terminal() {
@@ -54,24 +56,26 @@ fn decode_chunk(incomplete: &mut Vec<u8>, chunk: &[u8]) -> String {
 }
 
 /// Writes an escaped line to standard error.
-pub fn note(text: impl Display) {
+pub fn stderr_line(text: impl Display) {
     // There is nowhere to report a failure of standard error.
     drop(io::stderr().write_all(escape(&format!("{text}\n")).as_bytes()));
 }
 
 /// Reports on standard error that a list is empty. `namespace` is empty for all namespaces and for
 /// a cluster-scoped resource.
+#[deprecated(note = "no_resources=>print_no_resources")]
 pub fn no_resources(namespace: &str) {
     match namespace {
-        "" => note("No resources found"),
-        _ => note(format_args!("No resources found in {namespace} namespace.")),
+        "" => stderr_line("No resources found"),
+        _ => stderr_line(format_args!("No resources found in {namespace} namespace.")),
     }
 }
 
 /// Writes the server's warnings to standard error.
+#[deprecated(note = "warnings=>print_warnings")]
 pub fn warnings(warnings: &[String]) {
     for warning in warnings {
-        note(format_args!("Warning: {warning}"));
+        stderr_line(format_args!("Warning: {warning}"));
     }
 }
 

@@ -118,7 +118,7 @@ impl Session {
         name: &str,
     ) -> Result<Object> {
         let request = api::GetRequest {
-            resource: resource.address(namespace),
+            resource: resource.resource_ref(namespace),
             name: name.to_owned(),
             ..Default::default()
         };
@@ -153,7 +153,7 @@ impl Session {
             stream::iter(targets).map(|target| self.fetch(target)).buffered(CONCURRENT_READS);
         while let Some(result) = results.next().await {
             match result {
-                Ok(found) => objects.extend(found),
+                Ok(fetched) => objects.extend(fetched),
                 Err(error) => errors.push(error),
             }
         }

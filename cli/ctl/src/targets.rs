@@ -91,7 +91,7 @@ impl Query {
 
 /// Rejects a blank selector, such as the result of an unset shell variable, because it would select
 /// every object.
-pub fn refuse_blank(flag: &str, selector: Option<&str>) -> Result<()> {
+pub fn reject_blank(flag: &str, selector: Option<&str>) -> Result<()> {
     let is_blank =
         selector.is_some_and(|selector| selector.split(',').all(|term| term.trim().is_empty()));
     ensure!(!is_blank, "{flag} is blank, which would select everything");
@@ -152,7 +152,7 @@ impl Target {
     #[must_use]
     pub fn list_request(&self) -> api::ListRequest {
         api::ListRequest {
-            resource: self.resource.address(&self.namespace),
+            resource: self.resource.resource_ref(&self.namespace),
             label_selector: self.label_selector.clone(),
             field_selector: self.fields(),
             limit: PAGE_SIZE,
@@ -164,7 +164,7 @@ impl Target {
     #[must_use]
     pub fn watch_request(&self, resource_version: &str) -> api::WatchRequest {
         api::WatchRequest {
-            resource: self.resource.address(&self.namespace),
+            resource: self.resource.resource_ref(&self.namespace),
             label_selector: self.label_selector.clone(),
             field_selector: self.fields(),
             resource_version: resource_version.to_owned(),

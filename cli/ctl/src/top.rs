@@ -25,20 +25,20 @@ use crate::{
 pub enum Command {
     /// Show the CPU and memory usage of nodes
     #[command(aliases = ["nodes", "no"])]
-    Node(Nodes),
+    Node(NodeFlags),
     /// Show the CPU and memory usage of pods
     #[command(aliases = ["pods", "po"])]
-    Pod(Pods),
+    Pod(PodFlags),
 }
 
 /// The flags of `top node`.
 #[derive(clap::Args)]
-pub struct Nodes {
+pub struct NodeFlags {
     /// Show only this node
     #[arg(conflicts_with = "selector", add = completion::names("nodes"))]
     name: Option<String>,
     #[command(flatten)]
-    common: Common,
+    common: CommonFlags,
     /// Compute the percentages from the nodes' capacity instead of their allocatable resources
     #[arg(long)]
     show_capacity: bool,
@@ -46,7 +46,7 @@ pub struct Nodes {
 
 /// The flags of `top pod`.
 #[derive(clap::Args, Default)]
-pub struct Pods {
+pub struct PodFlags {
     /// Show only this pod
     #[arg(
         conflicts_with_all = ["selector", "field_selector", "all_namespaces"],
@@ -54,7 +54,7 @@ pub struct Pods {
     )]
     name: Option<String>,
     #[command(flatten)]
-    common: Common,
+    common: CommonFlags,
     /// Field selector, such as metadata.name!=web
     #[arg(long)]
     field_selector: Option<String>,
@@ -70,7 +70,7 @@ pub struct Pods {
 }
 
 #[derive(clap::Args, Default)]
-struct Common {
+struct CommonFlags {
     /// Label selector, such as app=web,tier!=cache
     #[arg(short = 'l', long)]
     selector: Option<String>,
@@ -95,27 +95,31 @@ struct Usage {
 }
 
 impl Usage {
-    fn of(amounts: &Value) -> Self {
+    fn from_resources(amounts: &Value) -> Self {
         let [cpu, memory] =
             ["cpu", "memory"].map(|name| text(&amounts[name]).parse().unwrap_or_default());
         Self { cpu, memory }
     }
 
-    fn total(all: impl Iterator<Item = Self>) -> Self {
-        all.fold(Self::default(), |sum, one| Self {
-            cpu: sum.cpu + one.cpu,
-            memory: sum.memory + one.memory,
+    fn total(usages: impl Iterator<Item = Self>) -> Self {
+        usages.fold(Self::default(), |sum, usage| Self {
+            cpu: sum.cpu + usage.cpu,
+            memory: sum.memory + usage.memory,
         })
     }
 
-    fn of_pod(metrics: &Value) -> Self {
+    fn from_pod_metrics(metrics: &Value) -> Self {
         Self::total(
-            items(&metrics["containers"]).iter().map(|container| Self::of(&container["usage"])),
+            items(&metrics["containers"])
+                .iter()
+                .map(|container| Self::from_resources(&container["usage"])),
         )
     }
 
-    fn rank(self, by: Option<SortBy>) -> Option<Reverse<Quantity>> {
-        by.map(|by| Reverse(if matches!(by, SortBy::Cpu) { self.cpu } else { self.memory }))
+    fn sort_key(self, sort_by: Option<SortBy>) -> Option<Reverse<Quantity>> {
+        sort_by.map(|sort_by| {
+            Reverse(if matches!(sort_by, SortBy::Cpu) { self.cpu } else { self.memory })
+        })
     }
 
     fn cells(self) -> [String; 2] {
@@ -138,7 +142,7 @@ impl Command {
                     output::no_resources("");
                     return Ok(());
                 }
-                let metrics = values(session.fetch(&metrics_of(&target)).await?);
+                let metrics = values(session.fetch(&metrics_target(&target)).await?);
                 ensure!(!metrics.is_empty(), "metrics not available yet");
                 flags.table(&nodes, &metrics).print()
             }
@@ -150,7 +154,7 @@ impl Command {
                     flags.name.clone(),
                 );
                 target.field_selector = flags.field_selector.clone().unwrap_or_default();
-                let metrics = values(session.fetch(&metrics_of(&target)).await?);
+                let metrics = values(session.fetch(&metrics_target(&target)).await?);
                 if metrics.is_empty() {
                     ensure!(session.fetch(&target).await?.is_empty(), "metrics not available yet");
                     output::no_resources(namespace);
@@ -162,7 +166,7 @@ impl Command {
     }
 }
 
-impl Common {
+impl CommonFlags {
     fn target(&self, resource: &ResourceType, namespace: &str, name: Option<String>) -> Target {
         Target {
             name,
@@ -173,7 +177,7 @@ impl Common {
 }
 
 /// The metrics of the same nodes or pods.
-fn metrics_of(target: &Target) -> Target {
+fn metrics_target(target: &Target) -> Target {
     let resource = ResourceInfo {
         group: "metrics.k8s.io".into(),
         version: "v1beta1".into(),
@@ -189,14 +193,16 @@ fn name(object: &Value) -> &str {
     text(&object["metadata"]["name"])
 }
 
-impl Nodes {
+impl NodeFlags {
     /// Nodes without metrics come last. As in kubectl, the last column is padded too.
     fn table(&self, nodes: &[Value], metrics: &[Value]) -> Table {
-        let usages: HashMap<_, _> =
-            metrics.iter().map(|one| (name(one), Usage::of(&one["usage"]))).collect();
+        let usages: HashMap<_, _> = metrics
+            .iter()
+            .map(|node| (name(node), Usage::from_resources(&node["usage"])))
+            .collect();
         let mut rows: Vec<_> = nodes.iter().map(|node| (node, usages.get(name(node)))).collect();
         rows.sort_by_key(|(node, usage)| {
-            (usage.is_none(), usage.map(|usage| usage.rank(self.common.sort_by)), name(node))
+            (usage.is_none(), usage.map(|usage| usage.sort_key(self.common.sort_by)), name(node))
         });
         let mut table = Table::default();
         if !self.common.no_headers {
@@ -207,20 +213,20 @@ impl Nodes {
                 table.row([name(node), "<unknown>", "<unknown>", "<unknown>", "<unknown>", ""]);
                 continue;
             };
-            let whole = Usage::of(
+            let total = Usage::from_resources(
                 &node["status"][if self.show_capacity { "capacity" } else { "allocatable" }],
             );
-            let percent = |part: Quantity, whole: Quantity| {
-                let percent = (i128::from(part.milli()) * 100).checked_div(whole.milli().into());
+            let percent = |used: Quantity, total: Quantity| {
+                let percent = (i128::from(used.milli()) * 100).checked_div(total.milli().into());
                 percent.map_or_else(|| "<unknown>".into(), |percent| format!("{percent}%"))
             };
             let [cpu, memory] = usage.cells();
             table.row([
                 name(node),
                 &cpu,
-                &percent(usage.cpu, whole.cpu),
+                &percent(usage.cpu, total.cpu),
                 &memory,
-                &percent(usage.memory, whole.memory),
+                &percent(usage.memory, total.memory),
                 "",
             ]);
         }
@@ -228,14 +234,16 @@ impl Nodes {
     }
 }
 
-impl Pods {
+impl PodFlags {
     fn table(&self, metrics: &[Value]) -> Table {
-        let by = self.common.sort_by;
+        let sort_by = self.common.sort_by;
         let mut pods: Vec<_> = metrics
             .iter()
-            .map(|pod| (Usage::of_pod(pod), text(&pod["metadata"]["namespace"]), pod))
+            .map(|pod| (Usage::from_pod_metrics(pod), text(&pod["metadata"]["namespace"]), pod))
             .collect();
-        pods.sort_by_key(|&(usage, namespace, pod)| (usage.rank(by), namespace, name(pod)));
+        pods.sort_by_key(|&(usage, namespace, pod)| {
+            (usage.sort_key(sort_by), namespace, name(pod))
+        });
         let mut table = Table::default();
         let mut row = |namespace: &str, pod: &str, name: &str, [cpu, memory]: [String; 2]| {
             let optional =
@@ -252,9 +260,11 @@ impl Pods {
             }
             let mut containers: Vec<_> = items(&pod["containers"])
                 .iter()
-                .map(|one| (Usage::of(&one["usage"]), text(&one["name"])))
+                .map(|container| {
+                    (Usage::from_resources(&container["usage"]), text(&container["name"]))
+                })
                 .collect();
-            containers.sort_by_key(|&(usage, container)| (usage.rank(by), container));
+            containers.sort_by_key(|&(usage, container)| (usage.sort_key(sort_by), container));
             for (usage, container) in containers {
                 row(namespace, name(pod), container, usage.cells());
             }
@@ -273,7 +283,7 @@ mod tests {
 
     use super::*;
 
-    fn words(mut table: Table) -> Vec<String> {
+    fn normalized_rows(mut table: Table) -> Vec<String> {
         table
             .render()
             .lines()
@@ -293,8 +303,8 @@ mod tests {
             "metadata": { "name": "b" },
             "usage": { "cpu": "499000001n", "memory": "262200Ki" },
         });
-        let flags = Nodes { name: None, common: Common::default(), show_capacity: false };
-        let rows = words(flags.table(&[node("a"), node("b")], &[metrics]));
+        let flags = NodeFlags { name: None, common: CommonFlags::default(), show_capacity: false };
+        let rows = normalized_rows(flags.table(&[node("a"), node("b")], &[metrics]));
         assert_eq!(
             rows[1..],
             ["b 500m 25% 256Mi 25%", "a <unknown> <unknown> <unknown> <unknown>"]
@@ -315,13 +325,13 @@ mod tests {
             pod("a", json!([container("3m")])),
             pod("b", json!([container("2m"), container("2m")])),
         ];
-        let flags = Pods {
+        let flags = PodFlags {
             sum: true,
-            common: Common { sort_by: Some(SortBy::Cpu), ..Common::default() },
-            ..Pods::default()
+            common: CommonFlags { sort_by: Some(SortBy::Cpu), ..CommonFlags::default() },
+            ..PodFlags::default()
         };
         assert_eq!(
-            words(flags.table(&pods))[1..],
+            normalized_rows(flags.table(&pods))[1..],
             ["b 4m 2Mi", "a 3m 1Mi", "________ ________", "7m 3Mi"]
         );
     }

@@ -1,4 +1,5 @@
-//! Refuses the parts of kubectl that Kontiki lacks, with the kubectl command line to run instead.
+//! Rejects the features of kubectl that Kontiki lacks, with the kubectl command line to run
+//! instead.
 
 use anyhow::anyhow;
 use clap::error::{ContextKind, ErrorKind};
@@ -6,7 +7,7 @@ use clap::error::{ContextKind, ErrorKind};
 const COMMANDS: &str = "alpha api-versions attach certificate debug explain kuberc kustomize \
                         options plugin proxy replace";
 /// The missing subcommands and flags of each command.
-const PARTS: &[(&str, &str)] = &[
+const SUBCOMMANDS_AND_FLAGS: &[(&str, &str)] = &[
     (
         "apply",
         "edit-last-applied set-last-applied view-last-applied --all --force --overwrite --prune \
@@ -37,8 +38,8 @@ const FLAGS: &str = "-k --kustomize --chunk-size --local --raw --record --subres
                      -s --server --cluster --user --token --certificate-authority \
                      --client-certificate --client-key --insecure-skip-tls-verify -v --v";
 
-fn contains(list: &str, word: &str) -> bool {
-    list.split(' ').any(|known| known == word)
+fn contains(list: &str, argument: &str) -> bool {
+    list.split(' ').any(|item| item == argument)
 }
 
 /// Whether only kubectl has the command `name`.
@@ -46,10 +47,10 @@ pub fn is_command(name: &str) -> bool {
     contains(COMMANDS, name)
 }
 
-/// The part of kubectl that caused a usage error of `command`; `None` for any other error, such as
-/// a typo.
-pub fn missing_part(command: &str, usage: &clap::Error) -> Option<String> {
-    let word = match usage.kind() {
+/// The feature of kubectl that caused a usage error of `command`; `None` for any other error, such
+/// as a typo.
+pub fn missing_feature(command: &str, usage: &clap::Error) -> Option<String> {
+    let argument = match usage.kind() {
         _ if is_command(command) => return Some(command.to_owned()),
         ErrorKind::InvalidSubcommand => usage.get(ContextKind::InvalidSubcommand)?.to_string(),
         ErrorKind::UnknownArgument if command != "compose" => {
@@ -57,22 +58,26 @@ pub fn missing_part(command: &str, usage: &clap::Error) -> Option<String> {
         }
         _ => return None,
     };
-    let is_known = contains(FLAGS, &word)
-        || PARTS.iter().any(|(name, parts)| *name == command && contains(parts, &word));
-    is_known.then(|| format!("{command} {word}"))
+    let is_kubectl_feature = contains(FLAGS, &argument)
+        || SUBCOMMANDS_AND_FLAGS
+            .iter()
+            .any(|(name, features)| *name == command && contains(features, &argument));
+    is_kubectl_feature.then(|| format!("{command} {argument}"))
 }
 
-/// The error for `part`, with this process's arguments as a kubectl command line.
-pub fn refuse(part: &str) -> anyhow::Error {
-    let words: Vec<_> =
-        std::env::args_os().skip(1).map(|word| quote(&word.to_string_lossy())).collect();
-    anyhow!("kontiki has no `{part}`. Use kubectl:\n  kubectl {}", words.join(" "))
+/// The error for `feature`, with this process's arguments as a kubectl command line.
+pub fn kubectl_hint_error(feature: &str) -> anyhow::Error {
+    let arguments: Vec<_> =
+        std::env::args_os().skip(1).map(|argument| quote(&argument.to_string_lossy())).collect();
+    anyhow!("kontiki has no `{feature}`. Use kubectl:\n  kubectl {}", arguments.join(" "))
 }
 
-fn quote(word: &str) -> String {
-    let is_plain = !word.is_empty()
-        && word.chars().all(|one| one.is_ascii_alphanumeric() || "-_=.,:/@%+".contains(one));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+fn quote(argument: &str) -> String {
+    let is_plain = !argument.is_empty()
+        && argument
+            .chars()
+            .all(|character| character.is_ascii_alphanumeric() || "-_=.,:/@%+".contains(character));
+    if is_plain { argument.to_owned() } else { format!("'{}'", argument.replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]
@@ -82,15 +87,15 @@ mod tests {
     #[test]
     fn parts_of_kubectl_are_distinguished_from_typos() {
         let program = crate::add_commands(clap::Command::new("k"));
-        let missing = |command: &str, word: &str| {
-            missing_part(
+        let missing = |command: &str, argument: &str| {
+            missing_feature(
                 command,
-                &program.clone().try_get_matches_from(["k", command, word]).unwrap_err(),
+                &program.clone().try_get_matches_from(["k", command, argument]).unwrap_err(),
             )
         };
-        for (command, parts) in PARTS {
-            for word in parts.split(' ') {
-                assert_eq!(missing(command, word), Some(format!("{command} {word}")));
+        for (command, features) in SUBCOMMANDS_AND_FLAGS {
+            for argument in features.split(' ') {
+                assert_eq!(missing(command, argument), Some(format!("{command} {argument}")));
             }
         }
         assert_eq!(missing("explain", "pods").unwrap(), "explain");

@@ -12,7 +12,7 @@ use crate::{
     service::{digest, object_name, push},
 };
 
-/// The pod annotation with a [`Request`] as JSON, which the kubelet reads.
+/// The pod annotation with a [`AnnotationValue`] as JSON, which the kubelet reads.
 const ANNOTATION: &str = "compose.kontiki.io/anonymous-volumes";
 /// Name of the pod volume that holds all anonymous volumes. The kubelet replaces its mount with
 /// theirs.
@@ -54,7 +54,7 @@ pub struct Handover {
 }
 
 #[derive(Serialize)]
-struct Request<'a> {
+struct AnnotationValue<'a> {
     paths: &'a [Volume],
     #[serde(flatten)]
     handover: &'a Handover,
@@ -66,7 +66,7 @@ pub enum Storage {
     /// The service is not known to have any.
     None,
     /// In an `emptyDir`, which outlasts containers but not the pod.
-    Pod,
+    EmptyDir,
     /// In the claim of this name.
     Claim(String),
 }
@@ -74,7 +74,7 @@ pub enum Storage {
 impl Handover {
     /// Reads a workload's annotation. `None` for a workload of 0.3.0, which has none.
     #[must_use]
-    pub fn of(workload: &Value) -> Option<Self> {
+    pub fn from_workload(workload: &Value) -> Option<Self> {
         let text = workload["spec"]["template"]["metadata"]["annotations"][ANNOTATION].as_str()?;
         Some(serde_json::from_str(text).unwrap_or_default())
     }
@@ -93,9 +93,9 @@ impl Service {
     #[must_use]
     pub fn workload_with(&self, storage: &Storage, handover: &Handover) -> Value {
         let mut workload = self.workload.clone();
-        let request = json!(Request { paths: &self.anonymous_volumes, handover });
+        let annotation = json!(AnnotationValue { paths: &self.anonymous_volumes, handover });
         workload["spec"]["template"]["metadata"]["annotations"][ANNOTATION] =
-            request.to_string().into();
+            annotation.to_string().into();
         // The digest covers only what the file says, so that `convert` agrees with it. `up`
         // recreates a Job when it adds storage.
         if workload["kind"] == "Job" && !self.anonymous_volumes.is_empty() {
@@ -105,7 +105,7 @@ impl Service {
         let template = &mut workload["spec"]["template"];
         let volume = match storage {
             Storage::None => None,
-            Storage::Pod => Some(json!({"name": VOLUME, "emptyDir": {}})),
+            Storage::EmptyDir => Some(json!({"name": VOLUME, "emptyDir": {}})),
             Storage::Claim(name) => {
                 Some(json!({"name": VOLUME, "persistentVolumeClaim": {"claimName": name}}))
             }
@@ -118,23 +118,24 @@ impl Service {
         workload
     }
 
-    /// The name of the service's claim with this number. It has a dot, which the claim of no named
+    /// The name of the service's claim with this ordinal. It has a dot, which the claim of no named
     /// volume has.
     #[must_use]
-    pub fn claim_name(&self, number: u32) -> String {
-        format!("{}.anonymous-{number}", object_name(&self.name))
+    pub fn claim_name(&self, ordinal: u32) -> String {
+        format!("{}.anonymous-{ordinal}", object_name(&self.name))
     }
 
     /// The claim for the service's anonymous volumes.
     #[must_use]
     pub fn claim(&self, name: &str, handover: &Handover) -> Value {
-        let own = &self.workload["metadata"];
+        let workload_metadata = &self.workload["metadata"];
         let labels = json!({
-            PROJECT_LABEL: own["labels"][PROJECT_LABEL],
+            PROJECT_LABEL: workload_metadata["labels"][PROJECT_LABEL],
             SERVICE_LABEL: object_name(&self.name),
             CLAIM_LABEL: ATTACHED,
         });
-        let mut metadata = json!({"name": name, "namespace": own["namespace"], "labels": labels});
+        let mut metadata =
+            json!({"name": name, "namespace": workload_metadata["namespace"], "labels": labels});
         if let Some(node) = &handover.node {
             metadata["annotations"][SELECTED_NODE] = node.as_str().into();
         }

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Docker's default for a health check's interval and timeout.
-const HEALTH_SECONDS: i32 = 30;
+const DEFAULT_HEALTH_SECONDS: i32 = 30;
 /// The sysctls below `net.ipv4.` that every kubelet allows.
 const SAFE_SYSCTLS: &str = "ip_local_port_range ip_local_reserved_ports \
                             ip_unprivileged_port_start ping_group_range tcp_fin_timeout \
@@ -21,21 +21,21 @@ const SAFE_SYSCTLS: &str = "ip_local_port_range ip_local_reserved_ports \
 impl Builder<'_> {
     pub fn add_container(&mut self) {
         let service = self.service;
-        let mut command = words(&service.get("entrypoint"));
-        let mut arguments = words(&service.get("command"));
+        let mut command = parse_command(&service.get("entrypoint"));
+        let mut arguments = parse_command(&service.get("command"));
         // An empty list clears the image's value in Compose, but keeps it in Kubernetes.
-        if command.as_ref().is_some_and(|words| words.iter().all(String::is_empty)) {
-            command = arguments.take().filter(|words| !words.is_empty());
+        if command.as_ref().is_some_and(|argv| argv.iter().all(String::is_empty)) {
+            command = arguments.take().filter(|argv| !argv.is_empty());
             if command.is_none() {
-                service.get("entrypoint").refuse("an empty entrypoint needs a command");
+                service.get("entrypoint").reject("an empty entrypoint needs a command");
             }
         } else if command.is_none() && arguments.as_ref().is_some_and(Vec::is_empty) {
-            service.ignore("command", "set `entrypoint` to drop the image's command");
+            service.warn_ignored("command", "set `entrypoint` to drop the image's command");
         }
         let variables: Value = self
             .environment()
             .iter()
-            .map(|(name, value)| json!({"name": name, "value": literal(value)}))
+            .map(|(name, value)| json!({"name": name, "value": escape_expansion(value)}))
             .collect();
         self.container = json!({
             "name": object_name(self.name),
@@ -46,21 +46,23 @@ impl Builder<'_> {
             "stdin": service.get("stdin_open").flag(),
             "tty": service.get("tty").flag(),
             "resources": resources(service),
-            "securityContext": security(service),
+            "securityContext": security_context(service),
         });
         self.pod["metadata"] = json!({
             "labels": self.labels(),
             "annotations": annotations(service, "labels annotations"),
         });
+        let grace_seconds = service.get("stop_grace_period").seconds().unwrap_or(10);
+        let ipc = service.get("ipc").one_of(&["host", "private", "shareable"]);
         self.pod["spec"] = json!({
             "automountServiceAccountToken": false,
             // Variables such as DB_PORT=tcp://... would collide with the application's own.
             "enableServiceLinks": false,
-            "terminationGracePeriodSeconds": service.get("stop_grace_period").seconds().unwrap_or(10),
+            "terminationGracePeriodSeconds": grace_seconds,
             "runtimeClassName": service.get("runtime").text().filter(|name| *name != "runc"),
             "hostPID": service.get("pid").one_of(&["host"]).map(|_| true),
-            "hostIPC": service.get("ipc").one_of(&["host", "private", "shareable"]).map(|mode| mode == "host"),
-            "securityContext": pod_security(service),
+            "hostIPC": ipc.map(|mode| mode == "host"),
+            "securityContext": pod_security_context(service),
         });
         self.add_health_check();
     }
@@ -89,7 +91,7 @@ impl Builder<'_> {
         let name = image.parse("an image name", |name| is_valid(name).then(|| name.to_owned()));
         let name = name
             .unwrap_or_else(|| format!("{}-{}", self.project.name, self.name.to_ascii_lowercase()));
-        self.service.ignore("build", &format!("Kontiki builds no images, and runs {name}"));
+        self.service.warn_ignored("build", &format!("Kontiki builds no images, and runs {name}"));
         self.container["image"] = name.as_str().into();
         self.container["imagePullPolicy"] = policy.into();
         (build.is_set() && policy == "Never").then_some(name)
@@ -97,15 +99,16 @@ impl Builder<'_> {
 
     fn environment(&self) -> Variables {
         let files = self.project.files;
-        let outer = &self.project.variables;
-        let mut found = Variables::new();
-        let mut own = Variables::new();
+        let project_variables = &self.project.variables;
+        let mut variables = Variables::new();
+        let mut inline = Variables::new();
         let declared = self.service.get("environment").entries();
         for (name, value) in &declared {
-            let value = value.text().or(outer.get(*name).map(String::as_str));
-            own.extend(value.map(|value| ((*name).to_owned(), value.to_owned())));
+            let value = value.text().or(project_variables.get(*name).map(String::as_str));
+            inline.extend(value.map(|value| ((*name).to_owned(), value.to_owned())));
         }
-        let visible: Variables = own.clone().into_iter().chain(outer.clone()).collect();
+        let visible: Variables =
+            inline.clone().into_iter().chain(project_variables.clone()).collect();
         for file in self.service.get("env_file").items() {
             let is_required = file.get("required").flag().unwrap_or(true);
             let is_raw = file.get("format").one_of(&["raw"]).is_some();
@@ -114,23 +117,23 @@ impl Builder<'_> {
                 && let Some(bytes) = file.check(project::read(files, &path))
             {
                 file.check(
-                    dotenv::parse(&bytes, is_raw, &visible, &mut found, file.report)
+                    dotenv::parse(&bytes, is_raw, &visible, &mut variables, file.diagnostics)
                         .with_context(|| path.display().to_string()),
                 );
             }
         }
-        found.retain(|name, _| declared.iter().all(|(declared, _)| *declared != name.as_str()));
-        found.extend(own);
-        found
+        variables.retain(|name, _| declared.iter().all(|(declared, _)| *declared != name.as_str()));
+        variables.extend(inline);
+        variables
     }
 
     fn add_health_check(&mut self) {
         let check = self.service.get("healthcheck");
         let test = check.get("test");
-        let words =
+        let argv =
             test.value.as_str().map_or_else(|| test.texts(), |script| vec!["CMD-SHELL", script]);
-        let is_disabled = check.get("disable").is_true() || words.first() == Some(&"NONE");
-        if is_disabled || words.is_empty() {
+        let is_disabled = check.get("disable").is_true() || argv.first() == Some(&"NONE");
+        if is_disabled || argv.is_empty() {
             check.skip();
             if self.is_awaited(Condition::Healthy) || (check.is_set() && !is_disabled) {
                 check.warn(
@@ -140,19 +143,20 @@ impl Builder<'_> {
             }
             return;
         }
-        let shell: &[&str] = match words[..] {
+        let shell: &[&str] = match argv[..] {
             ["CMD", _, ..] => &[],
             ["CMD-SHELL", _, ..] => &["/bin/sh", "-c"],
             _ => {
                 check
-                    .refuse("`test` must be a string, or a list of CMD or CMD-SHELL and a command");
+                    .reject("`test` must be a string, or a list of CMD or CMD-SHELL and a command");
                 return;
             }
         };
-        let command: Vec<String> = shell.iter().chain(&words[1..]).copied().map(literal).collect();
+        let command: Vec<String> =
+            shell.iter().chain(&argv[1..]).copied().map(escape_expansion).collect();
         let seconds = |key: &str| check.get(key).seconds().filter(|seconds| *seconds > 0);
-        let interval = seconds("interval").unwrap_or(HEALTH_SECONDS);
-        let timeout = seconds("timeout").unwrap_or(HEALTH_SECONDS);
+        let interval = seconds("interval").unwrap_or(DEFAULT_HEALTH_SECONDS);
+        let timeout = seconds("timeout").unwrap_or(DEFAULT_HEALTH_SECONDS);
         let probe = |period: i32, failures: i32| {
             json!({
                 "exec": {"command": command},
@@ -172,7 +176,7 @@ impl Builder<'_> {
 }
 
 /// Protects text from the kubelet's expansion of `$(NAME)` and `$$`.
-fn literal(text: &str) -> String {
+fn escape_expansion(text: &str) -> String {
     if text.contains("$(") || text.contains("$$") {
         text.replace('$', "$$")
     } else {
@@ -180,20 +184,25 @@ fn literal(text: &str) -> String {
     }
 }
 
-fn words(field: &Field<'_>) -> Option<Vec<String>> {
+fn parse_command(field: &Field<'_>) -> Option<Vec<String>> {
     match field.value {
         Value::Null => None,
-        Value::String(line) => {
-            Some(field.check(split(line))?.iter().map(String::as_str).map(literal).collect())
-        }
-        _ => Some(field.texts().into_iter().map(literal).collect()),
+        Value::String(line) => Some(
+            field
+                .check(split_command(line))?
+                .iter()
+                .map(String::as_str)
+                .map(escape_expansion)
+                .collect(),
+        ),
+        _ => Some(field.texts().into_iter().map(escape_expansion).collect()),
     }
 }
 
 /// Splits a command line as Compose does. Unlike in a shell, `#` starts no comment, and `\n` and
 /// `\t` are control characters.
-fn split(line: &str) -> Result<Vec<String>> {
-    let mut words = Vec::new();
+fn split_command(line: &str) -> Result<Vec<String>> {
+    let mut argv = Vec::new();
     let mut word = None::<String>;
     let mut quote = None::<char>;
     let mut characters = line.chars();
@@ -208,7 +217,7 @@ fn split(line: &str) -> Result<Vec<String>> {
                     },
                 );
             }
-            (None, ' ' | '\t' | '\r' | '\n') => words.extend(word.take()),
+            (None, ' ' | '\t' | '\r' | '\n') => argv.extend(word.take()),
             (None, '"' | '\'') => quote = Some(character),
             // Compose silently drops the rest of the line.
             (None, ';' | '&' | '|' | '<' | '>') => {
@@ -222,8 +231,8 @@ fn split(line: &str) -> Result<Vec<String>> {
         }
     }
     ensure!(quote.is_none(), "the closing quote is missing");
-    words.extend(word);
-    Ok(words)
+    argv.extend(word);
+    Ok(argv)
 }
 
 fn resources(service: &Field<'_>) -> Value {
@@ -235,7 +244,7 @@ fn resources(service: &Field<'_>) -> Value {
             .filter(|count| *count > 0.0)
             .map(|count| format!("{}m", (count * 1000.0).round().max(1.0)))
     };
-    let size = |path: &str| service.get(path).size();
+    let size = |path: &str| service.get(path).size_quantity();
     let mut resources = json!({});
     for (name, limit, request) in [
         (
@@ -256,15 +265,15 @@ fn resources(service: &Field<'_>) -> Value {
     resources
 }
 
-fn id(text: &str) -> Option<u32> {
+fn parse_id(text: &str) -> Option<u32> {
     if text == "root" { Some(0) } else { text.parse().ok() }
 }
 
-fn security(service: &Field<'_>) -> Value {
+fn security_context(service: &Field<'_>) -> Value {
     let user = service
         .get("user")
         .parse("a numeric UID or UID:GID, as in the image's /etc/passwd", |text| {
-            text.splitn(2, ':').map(id).collect::<Option<Vec<u32>>>()
+            text.splitn(2, ':').map(parse_id).collect::<Option<Vec<u32>>>()
         });
     let user = user.unwrap_or_default();
     let capabilities = |key: &str| -> Vec<String> {
@@ -297,24 +306,24 @@ fn security(service: &Field<'_>) -> Value {
             }
             ("label", _) => option.warn("has no effect: SELinux is not supported"),
             _ => {
-                option.refuse("expected no-new-privileges, seccomp=unconfined or apparmor=PROFILE")
+                option.reject("expected no-new-privileges, seccomp=unconfined or apparmor=PROFILE")
             }
         }
     }
     context
 }
 
-fn pod_security(service: &Field<'_>) -> Value {
+fn pod_security_context(service: &Field<'_>) -> Value {
     let groups: Vec<u32> = service
         .get("group_add")
         .items()
         .iter()
-        .filter_map(|group| group.parse("a numeric GID", id))
+        .filter_map(|group| group.parse("a numeric GID", parse_id))
         .collect();
     let mut context = json!({"supplementalGroups": groups});
     for (name, value) in service.get("sysctls").entries() {
         if !SAFE_SYSCTLS.split(' ').any(|safe| name.strip_prefix("net.ipv4.") == Some(safe)) {
-            value.refuse(
+            value.reject(
                 "needs allowedUnsafeSysctls on the nodes; remove it, and add it to the output of \
                  `kontiki compose convert`",
             );

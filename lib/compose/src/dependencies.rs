@@ -21,33 +21,39 @@ pub struct Dependency {
     /// If not, a failure is only a warning.
     pub is_required: bool,
     /// Whether an update of the dependency restarts the dependent service.
-    pub(crate) restarts: bool,
+    pub(crate) restarts_dependent: bool,
 }
 
 /// A service that is to run.
-pub struct Enabled<'a> {
+pub struct EnabledService<'a> {
     pub name: &'a str,
     pub field: Field<'a>,
     pub dependencies: Vec<Dependency>,
 }
 
 /// Returns each enabled service after its dependencies.
-pub fn order<'a>(services: &Field<'a>, profiles: &[String]) -> Vec<Enabled<'a>> {
+pub fn order<'a>(services: &Field<'a>, profiles: &[String]) -> Vec<EnabledService<'a>> {
     let mut enabled = services.entries();
     enabled.retain(|(_, service)| {
-        let own = service.get("profiles").texts();
-        own.is_empty()
-            || profiles.iter().any(|profile| profile == "*" || own.contains(&profile.as_str()))
+        let service_profiles = service.get("profiles").texts();
+        service_profiles.is_empty()
+            || profiles
+                .iter()
+                .any(|profile| profile == "*" || service_profiles.contains(&profile.as_str()))
     });
     if enabled.is_empty() {
-        services.refuse("no service is defined, or enabled by --profile");
+        services.reject("no service is defined, or enabled by --profile");
     }
     let names: Vec<&str> = enabled.iter().map(|(name, _)| *name).collect();
-    let mut waiting: Vec<Enabled<'a>> = enabled
+    let mut waiting: Vec<EnabledService<'a>> = enabled
         .into_iter()
-        .map(|(name, field)| Enabled { name, dependencies: dependencies(&field, &names), field })
+        .map(|(name, field)| EnabledService {
+            name,
+            dependencies: dependencies(&field, &names),
+            field,
+        })
         .collect();
-    let mut ordered: Vec<Enabled<'a>> = Vec::new();
+    let mut ordered: Vec<EnabledService<'a>> = Vec::new();
     while !waiting.is_empty() {
         let is_met = |dependency: &Dependency| {
             ordered.iter().any(|earlier| earlier.name == dependency.service)
@@ -56,7 +62,7 @@ pub fn order<'a>(services: &Field<'a>, profiles: &[String]) -> Vec<Enabled<'a>> 
             waiting.extract_if(.., |service| service.dependencies.iter().all(is_met)).collect();
         if next.is_empty() {
             let names: Vec<&str> = waiting.iter().map(|service| service.name).collect();
-            services.refuse(format!("depends_on has a cycle among {}", names.join(", ")));
+            services.reject(format!("depends_on has a cycle among {}", names.join(", ")));
             break;
         }
         ordered.extend(next);
@@ -77,7 +83,7 @@ pub fn links<'a>(service: &Field<'a>) -> Vec<(&'a str, &'a str)> {
 fn dependencies(service: &Field<'_>, enabled: &[&str]) -> Vec<Dependency> {
     let declared = service.get("depends_on");
     let linked = links(service).into_iter().map(|(name, _)| (name, declared.entry(name)));
-    let mut found = Vec::new();
+    let mut resolved = Vec::new();
     for (name, entry) in linked.chain(declared.entries()).collect::<BTreeMap<_, _>>() {
         let condition = match entry.get("condition").one_of(&[
             "service_started",
@@ -89,12 +95,17 @@ fn dependencies(service: &Field<'_>, enabled: &[&str]) -> Vec<Dependency> {
             _ => Condition::Started,
         };
         let is_required = entry.get("required").flag().unwrap_or(true);
-        let restarts = entry.get("restart").is_true();
+        let restarts_dependent = entry.get("restart").is_true();
         if enabled.contains(&name) {
-            found.push(Dependency { service: name.to_owned(), condition, is_required, restarts });
+            resolved.push(Dependency {
+                service: name.to_owned(),
+                condition,
+                is_required,
+                restarts_dependent,
+            });
         } else if is_required {
-            entry.refuse("no such service is defined, or enabled by --profile");
+            entry.reject("no such service is defined, or enabled by --profile");
         }
     }
-    found
+    resolved
 }

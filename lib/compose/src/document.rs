@@ -37,11 +37,11 @@ pub fn resolve(
     scope: Scope<'_>,
     replaced: &mut Vec<Vec<String>>,
 ) -> Result<Value> {
-    let below = |key: &str| [path, &[key.to_owned()]].concat();
+    let child_path = |key: &str| [path, &[key.to_owned()]].concat();
     Ok(match node {
         Yaml::Sequence(items) => {
             let item = |(index, item): (usize, &Yaml)| {
-                resolve(item, &below(&index.to_string()), scope, replaced)
+                resolve(item, &child_path(&index.to_string()), scope, replaced)
             };
             Value::Array(items.iter().enumerate().map(item).collect::<Result<_>>()?)
         }
@@ -59,7 +59,7 @@ pub fn resolve(
             for (key, value) in entries.iter().filter(|(key, _)| key.as_str() != Some("<<")) {
                 let key = scalar(key)
                     .with_context(|| format!("{}: a key must be a string", path.join(".")))?;
-                let path = below(&key);
+                let path = child_path(&key);
                 if matches!(value, Yaml::Tagged(tagged) if tagged.tag == "reset") {
                     map.remove(&key);
                     replaced.push(path);

@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Error, Result, bail, ensure};
 
-use crate::{Variables, field::Report, interpolation::Scope};
+use crate::{Variables, field::Diagnostics, interpolation::Scope};
 
 /// Decodes UTF-8 or UTF-16, without a byte order mark and with line feeds only.
 pub fn decode(bytes: &[u8]) -> Result<String> {
@@ -14,29 +14,37 @@ pub fn decode(bytes: &[u8]) -> Result<String> {
         .replace('\r', "\n"))
 }
 
-/// Adds a file's variables to `found`. Values can refer to `outer` and to `found`. A raw file has
-/// no quoting or interpolation.
+/// Adds a file's variables to `variables`. Values can refer to `inherited` and to `variables`. A
+/// raw file has no quoting or interpolation.
 pub fn parse(
     bytes: &[u8],
     is_raw: bool,
-    outer: &Variables,
-    found: &mut Variables,
-    report: &Report,
+    inherited: &Variables,
+    variables: &mut Variables,
+    diagnostics: &Diagnostics,
 ) -> Result<()> {
     let text = decode(bytes)?;
     let mut rest = text.trim_start();
     while !rest.is_empty() {
         let start = text.len() - rest.len();
-        let variable = statement(&mut rest, is_raw, Scope { sets: &[outer, &*found], report })
-            .with_context(|| format!("line {}", text[..start].matches('\n').count() + 1))?;
-        found.extend(variable);
+        let variable = parse_statement(
+            &mut rest,
+            is_raw,
+            Scope { sets: &[inherited, &*variables], diagnostics },
+        )
+        .with_context(|| format!("line {}", text[..start].matches('\n').count() + 1))?;
+        variables.extend(variable);
         rest = rest.trim_start();
     }
     Ok(())
 }
 
 /// Consumes a comment or an assignment.
-fn statement(rest: &mut &str, is_raw: bool, scope: Scope<'_>) -> Result<Option<(String, String)>> {
+fn parse_statement(
+    rest: &mut &str,
+    is_raw: bool,
+    scope: Scope<'_>,
+) -> Result<Option<(String, String)>> {
     let text = *rest;
     let line = text.lines().next().unwrap_or_default();
     *rest = &text[line.len()..];

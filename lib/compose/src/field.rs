@@ -12,14 +12,14 @@ use serde_json::Value;
 
 /// The findings of a conversion. Values are identified by their address.
 #[derive(Default)]
-pub struct Report {
+pub struct Diagnostics {
     pub warnings: RefCell<BTreeSet<String>>,
     pub errors: RefCell<BTreeSet<String>>,
     read: RefCell<HashSet<*const Value>>,
     skipped: RefCell<HashSet<*const Value>>,
 }
 
-impl Report {
+impl Diagnostics {
     pub fn warn(&self, message: String) {
         self.warnings.borrow_mut().insert(message);
     }
@@ -29,23 +29,23 @@ impl Report {
 #[derive(Clone)]
 pub struct Field<'a> {
     pub value: &'a Value,
-    pub report: &'a Report,
+    pub diagnostics: &'a Diagnostics,
     path: String,
 }
 
 impl<'a> Field<'a> {
-    pub fn root(value: &'a Value, report: &'a Report) -> Self {
-        Self { value, report, path: String::new() }
+    pub fn root(value: &'a Value, diagnostics: &'a Diagnostics) -> Self {
+        Self { value, diagnostics, path: String::new() }
     }
 
     fn child(&self, value: &'a Value, suffix: &str) -> Self {
-        self.report.read.borrow_mut().insert(ptr::from_ref(value));
-        Self { value, report: self.report, path: format!("{}{suffix}", self.path) }
+        self.diagnostics.read.borrow_mut().insert(ptr::from_ref(value));
+        Self { value, diagnostics: self.diagnostics, path: format!("{}{suffix}", self.path) }
     }
 
     /// The value of a key that may contain dots.
     pub fn entry(&self, key: &str) -> Self {
-        self.typed("a mapping", Value::as_object);
+        self.convert_or_reject("a mapping", Value::as_object);
         self.child(&self.value[key], &format!(".{key}"))
     }
 
@@ -60,14 +60,14 @@ impl<'a> Field<'a> {
 
     pub fn required(self) -> Self {
         if !self.is_set() {
-            self.refuse("is required");
+            self.reject("is required");
         }
         self
     }
 
-    /// Exempts the keys below this value from [`Self::refuse_unread`].
+    /// Exempts the keys below this value from [`Self::reject_unknown_keys`].
     pub fn skip(&self) {
-        self.report.skipped.borrow_mut().insert(ptr::from_ref(self.value));
+        self.diagnostics.skipped.borrow_mut().insert(ptr::from_ref(self.value));
     }
 
     fn describe(&self, message: impl Display) -> String {
@@ -75,71 +75,75 @@ impl<'a> Field<'a> {
     }
 
     pub fn warn(&self, message: impl Display) {
-        self.report.warn(self.describe(message));
+        self.diagnostics.warn(self.describe(message));
     }
 
-    pub fn refuse(&self, message: impl Display) {
+    pub fn reject(&self, message: impl Display) {
         self.skip();
-        self.report.errors.borrow_mut().insert(self.describe(message));
+        self.diagnostics.errors.borrow_mut().insert(self.describe(message));
     }
 
     /// The space-separated `paths` that have a value.
-    pub fn present(&self, paths: &str) -> Vec<Self> {
+    pub fn get_present(&self, paths: &str) -> Vec<Self> {
         paths.split(' ').map(|path| self.get(path)).filter(Self::is_set).collect()
     }
 
     /// Reports that the space-separated `paths` have no effect.
-    pub fn ignore(&self, paths: &str, reason: &str) {
-        for field in self.present(paths) {
+    pub fn warn_ignored(&self, paths: &str, reason: &str) {
+        for field in self.get_present(paths) {
             field.skip();
             field.warn(format!("has no effect: {reason}"));
         }
     }
 
-    /// Refuses the space-separated `paths`.
-    pub fn forbid(&self, paths: &str, remedy: &str) {
-        self.present(paths)
+    /// Rejects the space-separated `paths`.
+    pub fn reject_unsupported(&self, paths: &str, hint: &str) {
+        self.get_present(paths)
             .iter()
-            .for_each(|field| field.refuse(format!("is not supported: {remedy}")));
+            .for_each(|field| field.reject(format!("is not supported: {hint}")));
     }
 
-    /// Refuses every key below this value that was not read, except extensions.
-    pub fn refuse_unread(&self) {
-        if self.report.skipped.borrow().contains(&ptr::from_ref(self.value)) {
+    /// Rejects every key below this value that was not read, except extensions.
+    pub fn reject_unknown_keys(&self) {
+        if self.diagnostics.skipped.borrow().contains(&ptr::from_ref(self.value)) {
             return;
         }
         if self.value.is_array() {
-            self.items().iter().for_each(Self::refuse_unread);
+            self.items().iter().for_each(Self::reject_unknown_keys);
         }
         for (key, value) in
             self.value.as_object().into_iter().flatten().filter(|(key, _)| !key.starts_with("x-"))
         {
-            let is_read = self.report.read.borrow().contains(&ptr::from_ref(value));
+            let is_read = self.diagnostics.read.borrow().contains(&ptr::from_ref(value));
             if is_read {
-                self.entry(key).refuse_unread();
+                self.entry(key).reject_unknown_keys();
             } else {
-                self.entry(key).refuse("unknown key; check its spelling and indentation");
+                self.entry(key).reject("unknown key; check its spelling and indentation");
             }
         }
     }
 
-    /// Refuses the value if `result` is an error.
+    /// Rejects the value if `result` is an error.
     pub fn check<T>(&self, result: anyhow::Result<T>) -> Option<T> {
-        result.inspect_err(|error| self.refuse(format!("{error:#}"))).ok()
+        result.inspect_err(|error| self.reject(format!("{error:#}"))).ok()
     }
 
-    fn typed<T>(&self, expected: &str, convert: impl FnOnce(&'a Value) -> Option<T>) -> Option<T> {
+    fn convert_or_reject<T>(
+        &self,
+        expected: &str,
+        convert: impl FnOnce(&'a Value) -> Option<T>,
+    ) -> Option<T> {
         let converted = convert(self.value);
         if converted.is_none() && self.is_set() {
-            let found =
+            let actual =
                 self.value.as_str().map(|text| format!(", found {text:?}")).unwrap_or_default();
-            self.refuse(format!("expected {expected}{found}"));
+            self.reject(format!("expected {expected}{actual}"));
         }
         converted
     }
 
     pub fn entries(&self) -> Vec<(&'a str, Self)> {
-        self.typed("a mapping", Value::as_object)
+        self.convert_or_reject("a mapping", Value::as_object)
             .into_iter()
             .flatten()
             .map(|(key, _)| (key.as_str(), self.entry(key)))
@@ -147,12 +151,13 @@ impl<'a> Field<'a> {
     }
 
     pub fn items(&self) -> Vec<Self> {
-        let items = self.typed("a list", Value::as_array).into_iter().flatten().enumerate();
+        let items =
+            self.convert_or_reject("a list", Value::as_array).into_iter().flatten().enumerate();
         items.map(|(index, item)| self.child(item, &format!("[{index}]")).required()).collect()
     }
 
     pub fn parse<T>(&self, expected: &str, parse: impl FnOnce(&'a str) -> Option<T>) -> Option<T> {
-        self.typed(expected, |value| value.as_str().and_then(parse))
+        self.convert_or_reject(expected, |value| value.as_str().and_then(parse))
     }
 
     pub fn text(&self) -> Option<&'a str> {
@@ -191,17 +196,17 @@ impl<'a> Field<'a> {
     }
 
     /// A size as a Kubernetes quantity. Zero means no limit.
-    pub fn size(&self) -> Option<String> {
-        self.parse("a size such as 512m", quantity).filter(|size| size != "0")
+    pub fn size_quantity(&self) -> Option<String> {
+        self.parse("a size such as 512m", parse_size).filter(|size| size != "0")
     }
 }
 
 /// Converts a size with Docker's binary units.
-pub fn quantity(text: &str) -> Option<String> {
+pub fn parse_size(text: &str) -> Option<String> {
     let text = text.to_ascii_lowercase();
     let number = text.trim_end_matches(char::is_alphabetic);
     let unit = text[number.len()..].trim_end_matches(['i', 'b']);
-    let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == unit)?;
+    let power = ["", "k", "m", "g", "t"].iter().position(|suffix| *suffix == unit)?;
     let number = number.trim().parse::<f64>().ok().filter(|number| *number >= 0.0)?;
     let bytes = (number * (1_u64 << (10 * power)) as f64) as u64;
     Some(if bytes > 0 && bytes.is_multiple_of(1 << 20) {

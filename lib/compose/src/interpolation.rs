@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::{BYTES_MAX, Variables, field::Report};
+use crate::{BYTES_MAX, Variables, field::Diagnostics};
 
 const NESTING_MAX: usize = 32;
 
@@ -11,7 +11,7 @@ const NESTING_MAX: usize = 32;
 #[derive(Clone, Copy)]
 pub struct Scope<'a> {
     pub sets: &'a [&'a Variables],
-    pub report: &'a Report,
+    pub diagnostics: &'a Diagnostics,
 }
 
 impl<'a> Scope<'a> {
@@ -48,7 +48,7 @@ impl<'a> Scope<'a> {
         ensure!(!name.is_empty(), invalid());
         if operation.is_empty() {
             if value.is_none() {
-                self.report.warn(format!(
+                self.diagnostics.warn(format!(
                     "the variable {name} is not set, and is replaced with an empty string"
                 ));
             }

@@ -1,5 +1,5 @@
 //! Reads Compose files as `docker compose config` does, and converts them to Kubernetes objects.
-//! All IO goes through [`Files`].
+//! All IO goes through [`FileSystem`].
 //!
 //! Invariant: every key of an enabled service is converted, or causes a warning or an error.
 //! `field` records which keys were read.
@@ -56,9 +56,9 @@ pub struct File {
 }
 
 /// The user's file system. Both methods fail beyond [`BYTES_MAX`].
-pub trait Files {
+pub trait FileSystem {
     /// Reads a file, or standard input if the path is `-`.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
     /// Reads a regular file, or all files below a directory in a stable order.
-    fn tree(&self, path: &Path) -> io::Result<Vec<File>>;
+    fn read_tree(&self, path: &Path) -> io::Result<Vec<File>>;
 }

@@ -63,9 +63,9 @@ fn expand(service: &mut Value) {
             }
             "deploy" => expand(value),
             "env_file" => to_long_form(value, |path| json!({"path": path})),
-            "volumes" => to_long_form(value, volume),
-            "configs" => grants(value, ""),
-            "secrets" => grants(value, "/run/secrets"),
+            "volumes" => to_long_form(value, expand_volume),
+            "configs" => expand_file_references(value, ""),
+            "secrets" => expand_file_references(value, "/run/secrets"),
             "extra_hosts" => {
                 let entry = |(name, address): (&String, &Value)| {
                     Some(format!("{name}={}", address.as_str()?))
@@ -106,7 +106,7 @@ fn to_long_form(list: &mut Value, convert: fn(&str) -> Value) {
 }
 
 /// Gives each config or secret an absolute target.
-fn grants(list: &mut Value, directory: &str) {
+fn expand_file_references(list: &mut Value, directory: &str) {
     to_long_form(list, |source| json!({"source": source}));
     for item in list.as_array_mut().into_iter().flatten() {
         if let Some(target) = item["target"]
@@ -120,7 +120,7 @@ fn grants(list: &mut Value, directory: &str) {
 }
 
 /// Expands `[SOURCE:]TARGET[:OPTIONS]`.
-fn volume(short: &str) -> Value {
+fn expand_volume(short: &str) -> Value {
     let Some((source, rest)) = short.split_once(':') else {
         return json!({"type": "volume", "target": short});
     };

@@ -9,34 +9,34 @@ use serde_json::{Value, json};
 
 use crate::{
     SERVICE_LABEL, anonymous,
-    field::{Field, quantity},
+    field::{Field, parse_size},
     project,
     service::{Builder, digest, is_dns_label, object_name, push},
 };
 
 /// The key of a config or secret in its object.
-const KEY: &str = "content";
+const CONTENT_KEY: &str = "content";
 const SHARING_LABEL: &str = "compose.kontiki.io/shares-volumes";
 /// Directories whose copy would be useless.
-const LIVE_DIRECTORIES: [&str; 5] = ["/proc", "/sys", "/dev", "/var/log", "/var/lib/docker"];
-const HOST_PATH: &str =
+const HOST_STATE_DIRECTORIES: [&str; 5] = ["/proc", "/sys", "/dev", "/var/log", "/var/lib/docker"];
+const HOST_PATH_HINT: &str =
     "remove it, and add a hostPath volume to the output of `kontiki compose convert`";
 
 impl<'a> Builder<'a> {
     pub fn add_mounts(&mut self) {
         let service = self.service;
         for entry in service.get("volumes").items() {
-            entry.ignore("bind consistency", "files are copied into the cluster");
+            entry.warn_ignored("bind consistency", "files are copied into the cluster");
             let mut mount = json!({
-                "mountPath": target(&entry),
+                "mountPath": parse_target(&entry),
                 "readOnly": entry.get("read_only").is_true().then_some(true),
             });
             let source = match entry.get("type").required().one_of(&["volume", "bind", "tmpfs"]) {
-                Some("volume") => self.volume(&entry, &mut mount),
-                Some("bind") => self.bind(&entry, &mut mount),
+                Some("volume") => self.volume_source(&entry, &mut mount),
+                Some("bind") => self.bind_source(&entry, &mut mount),
                 Some(_) => {
-                    entry.ignore("tmpfs.mode", "every user can write");
-                    Some(memory(entry.get("tmpfs.size").size()))
+                    entry.warn_ignored("tmpfs.mode", "every user can write");
+                    Some(memory_volume(entry.get("tmpfs.size").size_quantity()))
                 }
                 None => {
                     entry.skip();
@@ -44,7 +44,7 @@ impl<'a> Builder<'a> {
                 }
             };
             if let Some(source) = source {
-                self.mount(source, mount);
+                self.add_mount(source, mount);
             }
         }
         for entry in service.get("tmpfs").items() {
@@ -52,27 +52,31 @@ impl<'a> Builder<'a> {
             let path = parts.next();
             let mut size = None;
             for option in parts {
-                match option.strip_prefix("size=").and_then(quantity) {
+                match option.strip_prefix("size=").and_then(parse_size) {
                     None => entry.warn(format!("the option {option} has no effect")),
                     limit => size = limit,
                 }
             }
-            self.mount(memory(size), json!({"mountPath": path}));
+            self.add_mount(memory_volume(size), json!({"mountPath": path}));
         }
-        if let Some(size) = service.get("shm_size").size() {
-            self.mount(memory(Some(size)), json!({"mountPath": "/dev/shm"}));
+        if let Some(size) = service.get("shm_size").size_quantity() {
+            self.add_mount(memory_volume(Some(size)), json!({"mountPath": "/dev/shm"}));
         }
         for (section, kind) in [("configs", "ConfigMap"), ("secrets", "Secret")] {
             for entry in service.get(section).items() {
-                let mount = json!({"mountPath": target(&entry), "subPath": KEY, "readOnly": true});
-                if let Some(source) = self.grant(&entry, section, kind) {
-                    self.mount(source, mount);
+                let mount = json!({
+                    "mountPath": parse_target(&entry),
+                    "subPath": CONTENT_KEY,
+                    "readOnly": true,
+                });
+                if let Some(source) = self.file_source(&entry, section, kind) {
+                    self.add_mount(source, mount);
                 }
             }
         }
     }
 
-    fn mount(&mut self, mut source: Value, mut mount: Value) {
+    fn add_mount(&mut self, mut source: Value, mut mount: Value) {
         // A pod lists a claim once, however often it is mounted. Each temporary directory is a
         // volume of its own.
         let identity = if source["emptyDir"].is_null() { &source } else { &mount };
@@ -90,18 +94,18 @@ impl<'a> Builder<'a> {
         let key = entry.get("source").required().text()?;
         let definitions = self.root.get(section);
         if definitions.value.get(key).is_none() {
-            entry.refuse(format!("{key:?} is not defined in the top-level `{section}`"));
+            entry.reject(format!("{key:?} is not defined in the top-level `{section}`"));
             return None;
         }
         Some((key, definitions.entry(key)))
     }
 
-    fn volume(&mut self, entry: &Field<'a>, mount: &mut Value) -> Option<Value> {
+    fn volume_source(&mut self, entry: &Field<'a>, mount: &mut Value) -> Option<Value> {
         mount["subPath"] = entry.get("volume.subpath").text().into();
-        entry.ignore("volume.labels", "Docker's volume labels are not stored");
+        entry.warn_ignored("volume.labels", "Docker's volume labels are not stored");
         let no_copy = entry.get("volume.nocopy").flag();
         if !entry.get("source").is_set() {
-            entry.forbid("volume.subpath", "name the volume");
+            entry.reject_unsupported("volume.subpath", "name the volume");
             let path = mount["mountPath"].as_str().unwrap_or_default().to_owned();
             let read_only = mount["readOnly"] == true;
             self.anonymous_volumes.push(anonymous::Volume {
@@ -114,28 +118,28 @@ impl<'a> Builder<'a> {
             return self.service.get("read_only").is_true().then(|| json!({"emptyDir": {}}));
         }
         if no_copy == Some(false) {
-            entry.ignore("volume.nocopy", "a new volume is empty");
+            entry.warn_ignored("volume.nocopy", "a new volume is empty");
         }
         let (key, definition) = self.definition(entry, "volumes")?;
-        let Identity { name: given, is_external } = identify(key, &definition);
-        let name = object_name(given);
+        let Identity { name: declared_name, is_external } = identify(key, &definition);
+        let name = object_name(declared_name);
         let others = self.root.get("volumes").entries();
         let collides = others
             .iter()
             .map(|(key, other)| identify(key, other).name)
-            .any(|other| other != given && object_name(other) == name);
+            .any(|other| other != declared_name && object_name(other) == name);
         if collides || !is_dns_label(&name) {
-            definition.refuse(format!(
+            definition.reject(format!(
                 "its claim's name {name:?} is invalid, or also that of another volume; rename it"
             ));
         }
-        let remedy = "create a PersistentVolumeClaim for that storage, and set `external: true`";
-        definition.forbid("driver_opts", remedy);
+        let hint = "create a PersistentVolumeClaim for that storage, and set `external: true`";
+        definition.reject_unsupported("driver_opts", hint);
         if definition.get("driver").text() != Some("local") {
-            definition.forbid("driver", remedy);
+            definition.reject_unsupported("driver", hint);
         }
-        definition.ignore("labels", "Docker's volume labels are not stored");
-        definition.refuse_unread();
+        definition.warn_ignored("labels", "Docker's volume labels are not stored");
+        definition.reject_unknown_keys();
         let mut claim = self.object("v1", "PersistentVolumeClaim", &name);
         claim["metadata"]["labels"][SERVICE_LABEL] = Value::Null;
         claim["spec"] = claim_spec();
@@ -148,7 +152,7 @@ impl<'a> Builder<'a> {
     /// Keeps the services that share volumes on one node. A pod cannot mount the local volumes of
     /// two nodes.
     fn colocate(&mut self, volume: &str) {
-        let others = self.all.iter().filter(|other| other.name != self.name);
+        let others = self.enabled_services.iter().filter(|other| other.name != self.name);
         if others
             .flat_map(|other| other.field.get("volumes").items())
             .any(|entry| entry.value["source"] == volume)
@@ -164,16 +168,16 @@ impl<'a> Builder<'a> {
     }
 
     /// Copies the files into a Secret, because they may be keys.
-    fn bind(&mut self, entry: &Field<'a>, mount: &mut Value) -> Option<Value> {
+    fn bind_source(&mut self, entry: &Field<'a>, mount: &mut Value) -> Option<Value> {
         let source = entry.get("source").required().text()?;
         let path = self.project.path(source);
-        let refusal = if path.ends_with("docker.sock") {
+        let problem = if path.ends_with("docker.sock") {
             Some("a cluster has no Docker engine; remove the mount or the service".to_owned())
         } else if source.is_empty()
             || path.parent().is_none()
-            || LIVE_DIRECTORIES.iter().any(|live| path.starts_with(live))
+            || HOST_STATE_DIRECTORIES.iter().any(|directory| path.starts_with(directory))
         {
-            Some(format!("{source:?} cannot be copied into the cluster; {HOST_PATH}"))
+            Some(format!("{source:?} cannot be copied into the cluster; {HOST_PATH_HINT}"))
         } else if mount["readOnly"].is_null() {
             Some(format!(
                 "the bind mount of {source} is writable; add :ro to copy it into the cluster, or \
@@ -182,8 +186,8 @@ impl<'a> Builder<'a> {
         } else {
             None
         };
-        if let Some(refusal) = refusal {
-            entry.refuse(refusal);
+        if let Some(problem) = problem {
+            entry.reject(problem);
             return None;
         }
         let context = || {
@@ -191,24 +195,31 @@ impl<'a> Builder<'a> {
         };
         let mut data = json!({});
         let mut items = Vec::new();
-        for (index, file) in
-            entry.check(self.project.files.tree(&path).with_context(context))?.iter().enumerate()
+        for (index, file) in entry
+            .check(self.project.files.read_tree(&path).with_context(context))?
+            .iter()
+            .enumerate()
         {
             let key = format!("file-{index}");
             let mode = if file.is_executable { 0o555 } else { 0o444 };
             data[&key] = STANDARD.encode(&file.contents).into();
-            mount["subPath"] = file.path.is_empty().then_some(KEY).into();
+            mount["subPath"] = file.path.is_empty().then_some(CONTENT_KEY).into();
             items.push(json!({
                 "key": key,
                 "path": mount["subPath"].as_str().unwrap_or(&file.path),
                 "mode": mode,
             }));
         }
-        Some(json!({"secret": {"secretName": self.store("Secret", "data", data), "items": items}}))
+        Some(json!({
+            "secret": {
+                "secretName": self.add_data_object("Secret", "data", data),
+                "items": items,
+            },
+        }))
     }
 
     /// Adds an object with `data` in `field`, and returns its name.
-    fn store(&mut self, kind: &str, field: &str, data: Value) -> String {
+    fn add_data_object(&mut self, kind: &str, field: &str, data: Value) -> String {
         let name = format!("{}-{}", object_name(self.name), digest(&data));
         let mut object = self.object("v1", kind, &name);
         object[field] = data;
@@ -217,52 +228,64 @@ impl<'a> Builder<'a> {
     }
 
     /// The volume of a config or a secret.
-    fn grant(&mut self, entry: &Field<'a>, section: &str, kind: &str) -> Option<Value> {
+    fn file_source(&mut self, entry: &Field<'a>, section: &str, kind: &str) -> Option<Value> {
         let mut mode =
             entry.get("mode").parse("an octal mode such as 0440", file_mode).unwrap_or(0o444);
-        if entry.present("uid gid").iter().any(|id| id.text() != Some("0")) {
-            entry.ignore(
+        if entry.get_present("uid gid").iter().any(|id| id.text() != Some("0")) {
+            entry.warn_ignored(
                 "uid gid",
                 "the file belongs to root, and every user in the container can read it",
             );
             mode |= 0o444;
         }
         let (key, definition) = self.definition(entry, section)?;
-        definition.forbid("driver driver_opts template_driver", "use `file` or `environment`");
-        definition.ignore("labels", "they are not stored");
+        definition.reject_unsupported(
+            "driver driver_opts template_driver",
+            "use `file` or `environment`",
+        );
+        definition.warn_ignored("labels", "they are not stored");
         let Identity { name, is_external } = identify(key, &definition);
-        let sources = definition.present("file environment content");
-        definition.refuse_unread();
+        let sources = definition.get_present("file environment content");
+        definition.reject_unknown_keys();
         let name = match (&sources[..], is_external) {
             ([], true) => {
                 let mut object = self.object("v1", kind, &object_name(name));
-                object["data"][KEY] = "".into();
+                object["data"][CONTENT_KEY] = "".into();
                 self.external.push(object);
                 object_name(name)
             }
             ([_], false) => {
-                let bytes = self.contents(&definition)?;
+                let bytes = self.read_contents(&definition)?;
                 match (kind, str::from_utf8(&bytes)) {
-                    ("Secret", _) => {
-                        self.store(kind, "data", json!({KEY: STANDARD.encode(&bytes)}))
-                    }
-                    (_, Ok(text)) => self.store(kind, "data", json!({KEY: text})),
-                    (_, Err(_)) => {
-                        self.store(kind, "binaryData", json!({KEY: STANDARD.encode(&bytes)}))
-                    }
+                    ("Secret", _) => self.add_data_object(
+                        kind,
+                        "data",
+                        json!({CONTENT_KEY: STANDARD.encode(&bytes)}),
+                    ),
+                    (_, Ok(text)) => self.add_data_object(kind, "data", json!({CONTENT_KEY: text})),
+                    (_, Err(_)) => self.add_data_object(
+                        kind,
+                        "binaryData",
+                        json!({CONTENT_KEY: STANDARD.encode(&bytes)}),
+                    ),
                 }
             }
             _ => {
-                definition.refuse("needs exactly one of file, environment, content and external");
+                definition.reject("needs exactly one of file, environment, content and external");
                 return None;
             }
         };
         let (source, field) =
             if kind == "Secret" { ("secret", "secretName") } else { ("configMap", "name") };
-        Some(json!({source: {field: name, "items": [{"key": KEY, "path": KEY, "mode": mode}]}}))
+        Some(json!({
+            source: {
+                field: name,
+                "items": [{"key": CONTENT_KEY, "path": CONTENT_KEY, "mode": mode}],
+            },
+        }))
     }
 
-    fn contents(&self, definition: &Field<'a>) -> Option<Vec<u8>> {
+    fn read_contents(&self, definition: &Field<'a>) -> Option<Vec<u8>> {
         if let Some(path) = definition.get("file").text() {
             return definition.check(project::read(self.project.files, &self.project.path(path)));
         }
@@ -293,14 +316,14 @@ fn identify<'a>(key: &'a str, definition: &Field<'a>) -> Identity<'a> {
     }
 }
 
-fn target<'a>(entry: &Field<'a>) -> Option<&'a str> {
+fn parse_target<'a>(entry: &Field<'a>) -> Option<&'a str> {
     entry
         .get("target")
         .required()
         .parse("an absolute path", |path| path.starts_with('/').then_some(path))
 }
 
-fn memory(size: Option<String>) -> Value {
+fn memory_volume(size: Option<String>) -> Value {
     json!({"emptyDir": {"medium": "Memory", "sizeLimit": size}})
 }
 

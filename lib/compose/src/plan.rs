@@ -8,14 +8,14 @@ use serde_json::{Value, json};
 use crate::{
     Condition, Dependency, Project, anonymous, dependencies,
     field::Field,
-    network::Claimed,
+    network::Reservations,
     service::{Builder, digest, is_dns_label, object_name, prune},
     unsupported,
-    workload::claim_obstacle,
+    workload::claim_conflict,
 };
 
 /// Leaves room for the suffixes of a service's objects and pods.
-const NAME_MAX: usize = 52;
+const NAME_LENGTH_MAX: usize = 52;
 
 /// The objects of a project.
 #[derive(Debug, Default)]
@@ -43,10 +43,10 @@ pub struct Service {
     pub anonymous_volumes: Vec<anonymous::Volume>,
     /// The setting, if any, that rules out one claim for the anonymous volumes of all the service's
     /// pods.
-    pub claim_obstacle: Option<&'static str>,
+    pub claim_conflict: Option<&'static str>,
     pub dependencies: Vec<Dependency>,
     /// The state in which the service is up.
-    pub goal: Condition,
+    pub ready_condition: Condition,
     /// The image of `build`, which the user has to import.
     pub built_image: Option<String>,
     /// Whether a port is published on loopback only, which holds only in a local cluster.
@@ -54,10 +54,10 @@ pub struct Service {
 }
 
 impl Project<'_> {
-    /// The error lists every refused key.
+    /// The error lists every rejected key.
     pub fn plan(self, namespace: &str) -> Result<Plan> {
         let model = self.model()?;
-        let root = Field::root(&model, &self.report);
+        let root = Field::root(&model, &self.diagnostics);
         unsupported::check_top_level(&root);
         let mut plan = Plan {
             namespace: json!({
@@ -68,15 +68,15 @@ impl Project<'_> {
             defined: object_names(&root.get("services")),
             ..Plan::default()
         };
-        let mut claimed =
-            Claimed { names: plan.defined.iter().cloned().collect(), ports: BTreeSet::new() };
-        let all = dependencies::order(&root.get("services"), &self.profiles);
-        for enabled in &all {
+        let mut reserved =
+            Reservations { names: plan.defined.iter().cloned().collect(), ports: BTreeSet::new() };
+        let enabled_services = dependencies::order(&root.get("services"), &self.profiles);
+        for enabled in &enabled_services {
             let mut builder = Builder {
                 project: &self,
                 namespace,
                 root: &root,
-                all: &all,
+                enabled_services: &enabled_services,
                 service: &enabled.field,
                 name: enabled.name,
                 container: Value::Null,
@@ -86,7 +86,7 @@ impl Project<'_> {
                 anonymous_volumes: Vec::new(),
             };
             let service =
-                convert(&mut builder, &enabled.dependencies, &plan.services, &mut claimed);
+                convert(&mut builder, &enabled.dependencies, &plan.services, &mut reserved);
             plan.services.push(service);
             plan.external.extend(builder.external);
             for mut object in builder.objects {
@@ -96,14 +96,14 @@ impl Project<'_> {
                 }
             }
         }
-        let errors = Vec::from_iter(self.report.errors.take());
+        let errors = Vec::from_iter(self.diagnostics.errors.take());
         ensure!(
             errors.is_empty(),
             "the project {} cannot be converted:\n  {}",
             self.name,
             errors.join("\n  ")
         );
-        plan.warnings = self.report.warnings.take();
+        plan.warnings = self.diagnostics.warnings.take();
         Ok(plan)
     }
 }
@@ -112,31 +112,33 @@ fn convert(
     builder: &mut Builder<'_>,
     dependencies: &[Dependency],
     earlier: &[Service],
-    claimed: &mut Claimed,
+    reserved: &mut Reservations,
 ) -> Service {
     builder.add_container();
     let built_image = builder.add_image();
     builder.add_mounts();
-    builder.add_resolver();
-    let followed = earlier
-        .iter()
-        .filter(|other| dependencies.iter().any(|on| on.restarts && on.service == other.name));
+    builder.add_dns_config();
+    let restart_triggers = earlier.iter().filter(|other| {
+        dependencies
+            .iter()
+            .any(|dependency| dependency.restarts_dependent && dependency.service == other.name)
+    });
     let templates: Vec<&Value> =
-        followed.map(|other| &other.workload["spec"]["template"]).collect();
+        restart_triggers.map(|other| &other.workload["spec"]["template"]).collect();
     if !templates.is_empty() {
         builder.pod["metadata"]["annotations"]["compose.kontiki.io/dependencies"] =
             digest(&json!(templates)).into();
     }
-    let (workload, goal) = builder.workload();
-    let needs_loopback = builder.add_services(&workload, claimed);
+    let (workload, ready_condition) = builder.build_workload();
+    let needs_loopback = builder.add_services(&workload, reserved);
     unsupported::check_service(builder.service);
     Service {
         name: builder.name.to_owned(),
         anonymous_volumes: std::mem::take(&mut builder.anonymous_volumes),
-        claim_obstacle: claim_obstacle(&workload),
+        claim_conflict: claim_conflict(&workload),
         workload,
         dependencies: dependencies.to_vec(),
-        goal,
+        ready_condition,
         built_image,
         needs_loopback,
     }
@@ -146,12 +148,12 @@ fn object_names(services: &Field<'_>) -> Vec<String> {
     let mut names = Vec::new();
     for (key, service) in services.entries() {
         let name = object_name(key);
-        if !is_dns_label(&name) || name.len() > NAME_MAX {
-            service.refuse(format!(
-                "a name has up to {NAME_MAX} letters and digits, with - or _ between them"
+        if !is_dns_label(&name) || name.len() > NAME_LENGTH_MAX {
+            service.reject(format!(
+                "a name has up to {NAME_LENGTH_MAX} letters and digits, with - or _ between them"
             ));
         } else if names.contains(&name) {
-            service.refuse(format!("another service also becomes {name}; rename one"));
+            service.reject(format!("another service also becomes {name}; rename one"));
         } else if key.contains('.') {
             service.warn(format!("other services must call it {name}"));
         }

@@ -8,7 +8,9 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::{Files, Variables, document, dotenv, field::Report, interpolation::Scope, merge};
+use crate::{
+    FileSystem, Variables, document, dotenv, field::Diagnostics, interpolation::Scope, merge,
+};
 
 /// In order of preference.
 const FILES: [&str; 4] =
@@ -36,21 +38,21 @@ pub struct Options {
 /// taken down.
 pub struct Project<'a> {
     pub name: String,
-    pub(crate) files: &'a dyn Files,
+    pub(crate) files: &'a dyn FileSystem,
     pub(crate) variables: Variables,
     pub(crate) profiles: Vec<String>,
-    pub(crate) report: Report,
+    pub(crate) diagnostics: Diagnostics,
     directory: PathBuf,
     documents: Vec<(PathBuf, serde_norway::Value)>,
 }
 
 impl<'a> Project<'a> {
-    pub fn load(options: &Options, files: &'a dyn Files) -> Result<Self> {
-        let report = Report::default();
+    pub fn load(options: &Options, files: &'a dyn FileSystem) -> Result<Self> {
+        let diagnostics = Diagnostics::default();
         let mut variables = options.environment.clone();
         let mut paths = options.files.clone();
         if paths.is_empty() {
-            read_variables(options, &options.directory, files, &mut variables, &report)?;
+            read_variables(options, &options.directory, files, &mut variables, &diagnostics)?;
             paths = match variables.get("COMPOSE_FILE").filter(|list| !list.is_empty()) {
                 Some(list) => list.split(':').map(PathBuf::from).collect(),
                 None => discover(&options.directory, files)
@@ -59,7 +61,7 @@ impl<'a> Project<'a> {
         }
         let directory = normalize(&options.directory.join(&paths[0]).join(".."));
         if !options.files.is_empty() || directory != options.directory {
-            read_variables(options, &directory, files, &mut variables, &report)?;
+            read_variables(options, &directory, files, &mut variables, &diagnostics)?;
         }
         let mut documents = Vec::new();
         for path in paths {
@@ -81,7 +83,7 @@ impl<'a> Project<'a> {
                     .rev()
                     .find_map(|(_, root)| document::scalar(root.get("name")?))
                 {
-                    Some(name) => Scope { sets: &[&variables], report: &report }
+                    Some(name) => Scope { sets: &[&variables], diagnostics: &diagnostics }
                         .expand(&name)
                         .context("name")?,
                     None => {
@@ -101,7 +103,7 @@ impl<'a> Project<'a> {
                 Some(list) => list.split(',').map(|profile| profile.trim().to_owned()).collect(),
                 None => options.profiles.clone(),
             };
-        Ok(Self { name, files, variables, profiles, report, directory, documents })
+        Ok(Self { name, files, variables, profiles, diagnostics, directory, documents })
     }
 
     /// Fails unless `name` is valid for both a Compose project and a label.
@@ -119,7 +121,7 @@ impl<'a> Project<'a> {
     /// Interpolates and merges the files.
     pub(crate) fn model(&self) -> Result<Value> {
         let mut model = json!({});
-        let scope = Scope { sets: &[&self.variables], report: &self.report };
+        let scope = Scope { sets: &[&self.variables], diagnostics: &self.diagnostics };
         for (path, root) in &self.documents {
             let mut replaced = Vec::new();
             let resolved = document::resolve(root, &[], scope, &mut replaced)
@@ -154,18 +156,18 @@ fn normalize(path: &Path) -> PathBuf {
     normal
 }
 
-pub fn read(files: &dyn Files, path: &Path) -> Result<Vec<u8>> {
+pub fn read(files: &dyn FileSystem, path: &Path) -> Result<Vec<u8>> {
     files.read(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
 /// A directory does not count: `.env` is also a common name for Python's virtual environments.
-pub fn exists(files: &dyn Files, path: &Path) -> bool {
+pub fn exists(files: &dyn FileSystem, path: &Path) -> bool {
     !files
         .read(path)
         .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory))
 }
 
-fn discover(start: &Path, files: &dyn Files) -> Option<Vec<PathBuf>> {
+fn discover(start: &Path, files: &dyn FileSystem) -> Option<Vec<PathBuf>> {
     start.ancestors().find_map(|directory| {
         let first = |names: [&str; 4]| {
             names.into_iter().map(|name| directory.join(name)).find(|path| exists(files, path))
@@ -178,18 +180,18 @@ fn discover(start: &Path, files: &dyn Files) -> Option<Vec<PathBuf>> {
 fn read_variables(
     options: &Options,
     directory: &Path,
-    files: &dyn Files,
+    files: &dyn FileSystem,
     variables: &mut Variables,
-    report: &Report,
+    diagnostics: &Diagnostics,
 ) -> Result<()> {
     let default = Some(directory.join(".env"))
         .filter(|path| options.env_files.is_empty() && exists(files, path));
-    let mut found = Variables::new();
+    let mut from_files = Variables::new();
     for path in options.env_files.iter().map(|path| options.directory.join(path)).chain(default) {
-        dotenv::parse(&read(files, &path)?, false, variables, &mut found, report)
+        dotenv::parse(&read(files, &path)?, false, variables, &mut from_files, diagnostics)
             .with_context(|| path.display().to_string())?;
     }
-    found.append(variables);
-    *variables = found;
+    from_files.append(variables);
+    *variables = from_files;
     Ok(())
 }

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::{
-    Condition, PROJECT_LABEL, Project, SERVICE_LABEL, anonymous, dependencies::Enabled,
+    Condition, PROJECT_LABEL, Project, SERVICE_LABEL, anonymous, dependencies::EnabledService,
     field::Field,
 };
 
@@ -47,7 +47,7 @@ pub fn prune(value: &mut Value) {
 /// Converts Docker labels, whose values do not fit Kubernetes labels.
 pub fn annotations(parent: &Field<'_>, paths: &str) -> Value {
     let mut annotations = json!({});
-    for (key, value) in parent.present(paths).iter().flat_map(Field::entries) {
+    for (key, value) in parent.get_present(paths).iter().flat_map(Field::entries) {
         if key.splitn(2, '/').all(|part| is_dns_label(&object_name(part))) {
             annotations[key] = value.text().unwrap_or_default().into();
         } else {
@@ -62,7 +62,7 @@ pub struct Builder<'a> {
     pub project: &'a Project<'a>,
     pub namespace: &'a str,
     pub root: &'a Field<'a>,
-    pub all: &'a [Enabled<'a>],
+    pub enabled_services: &'a [EnabledService<'a>],
     pub service: &'a Field<'a>,
     /// As written in the file.
     pub name: &'a str,
@@ -88,9 +88,9 @@ impl Builder<'_> {
 
     /// Whether another service waits for this one to meet `condition`.
     pub fn is_awaited(&self, condition: Condition) -> bool {
-        self.all
+        self.enabled_services
             .iter()
             .flat_map(|other| &other.dependencies)
-            .any(|on| on.service == self.name && on.condition == condition)
+            .any(|dependency| dependency.service == self.name && dependency.condition == condition)
     }
 }

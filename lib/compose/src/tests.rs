@@ -5,19 +5,19 @@ use std::{io, path::Path};
 
 use serde_json::{Value, json};
 
-use crate::{Condition, File, Files, Options, Plan, Project};
+use crate::{Condition, File, FileSystem, Options, Plan, Project};
 
 const DIRECTORY: &str = "/home/My Shop";
 
-struct Memory<'a>(&'a [(&'a str, &'a str)]);
+struct MemoryFiles<'a>(&'a [(&'a str, &'a str)]);
 
-impl Files for Memory<'_> {
+impl FileSystem for MemoryFiles<'_> {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = self.0.iter().find(|(name, _)| Path::new(DIRECTORY).join(name) == path);
         file.map(|(_, text)| Vec::from(*text)).ok_or(io::ErrorKind::NotFound.into())
     }
 
-    fn tree(&self, path: &Path) -> io::Result<Vec<File>> {
+    fn read_tree(&self, path: &Path) -> io::Result<Vec<File>> {
         Ok(vec![File { path: String::new(), is_executable: false, contents: self.read(path)? }])
     }
 }
@@ -27,7 +27,7 @@ fn convert(files: &[(&str, &str)]) -> Result<Plan, String> {
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
         .into();
     let options = Options { directory: DIRECTORY.into(), environment, ..Options::default() };
-    Project::load(&options, &Memory(files))
+    Project::load(&options, &MemoryFiles(files))
         .and_then(|project| project.plan("n"))
         .map_err(|error| format!("{error:#}"))
 }
@@ -51,7 +51,7 @@ fn environment(plan: &Plan) -> Value {
         .as_array()
         .unwrap()
         .iter()
-        .map(|one| (one["name"].as_str().unwrap(), one["value"].clone()))
+        .map(|variable| (variable["name"].as_str().unwrap(), variable["value"].clone()))
         .collect()
 }
 
@@ -89,9 +89,9 @@ fn env_files_have_composes_syntax_and_precedence_with_any_line_ending() {
                 DOT\n\
                 OWN=file\n\
                 GONE=file\n";
-    for (mark, ending) in [("", "\n"), ("\u{feff}", "\r\n")] {
+    for (byte_order_mark, ending) in [("", "\n"), ("\u{feff}", "\r\n")] {
         let [compose, file, dot] = [compose, file, "SET=dot\nDOT=$SET\n"]
-            .map(|text| format!("{mark}{}", text.replace('\n', ending)));
+            .map(|text| format!("{byte_order_mark}{}", text.replace('\n', ending)));
         let plan =
             convert(&[("compose.yaml", &compose), ("a.env", &file), (".env", &dot)]).unwrap();
         let expected = json!({
@@ -118,11 +118,17 @@ fn override_file_merges_by_key_and_by_mount_target() {
     let other = "services: {a: {command: [b], environment: {B: 2}, volumes: ['data:/x'], tty: \
                  !reset null, cap_add: [B], cap_drop: !override [B]}}";
     let plan = convert(&[("compose.yaml", base), ("compose.override.yaml", other)]).unwrap();
-    let found = container(&plan);
-    assert_eq!(json!([found["image"], found["args"], found["tty"]]), json!(["new", ["b"], null]));
+    let merged = container(&plan);
+    assert_eq!(
+        json!([merged["image"], merged["args"], merged["tty"]]),
+        json!(["new", ["b"], null])
+    );
     assert_eq!(environment(&plan), json!({"A": "1", "B": "2"}));
-    assert_eq!(column(&found["volumeMounts"], "mountPath"), json!(["/x"]));
-    assert_eq!(found["securityContext"]["capabilities"], json!({"add": ["A", "B"], "drop": ["B"]}));
+    assert_eq!(column(&merged["volumeMounts"], "mountPath"), json!(["/x"]));
+    assert_eq!(
+        merged["securityContext"]["capabilities"],
+        json!({"add": ["A", "B"], "drop": ["B"]})
+    );
 }
 
 #[test]
@@ -132,8 +138,11 @@ fn enabled_services_follow_their_dependencies() {
                 {image: a, profiles: [db]}\n  off: {profiles: [off], gpus: all}";
     assert!(convert(&[("compose.yaml", file)]).unwrap_err().contains("my_db: no such service"));
     let plan = convert(&[("compose.yaml", file), (".env", "COMPOSE_PROFILES=db")]).unwrap();
-    let order: Vec<_> =
-        plan.services.iter().map(|service| (service.name.as_str(), service.goal)).collect();
+    let order: Vec<_> = plan
+        .services
+        .iter()
+        .map(|service| (service.name.as_str(), service.ready_condition))
+        .collect();
     assert_eq!(
         order,
         [("my_db", Condition::Healthy), ("b", Condition::Completed), ("a", Condition::Healthy)]
@@ -204,7 +213,7 @@ fn keys_become_fields_of_the_workload() {
 
 #[test]
 fn anonymous_volumes_get_a_claim_unless_the_pods_cannot_share_one() {
-    for (keys, obstacle) in [
+    for (keys, conflict) in [
         ("scale: 2", None),
         ("restart: 'no'", None),
         ("deploy: {mode: global}", Some("`mode: global`")),
@@ -214,8 +223,8 @@ fn anonymous_volumes_get_a_claim_unless_the_pods_cannot_share_one() {
         let plan = service(&format!("volumes: [/cache], {keys}")).unwrap();
         let web = &plan.services[0];
         assert_eq!(
-            (web.claim_obstacle, web.anonymous_volumes[0].path.as_str()),
-            (obstacle, "/cache"),
+            (web.claim_conflict, web.anonymous_volumes[0].path.as_str()),
+            (conflict, "/cache"),
             "{keys}"
         );
         assert!(plan.warnings.is_empty());
@@ -226,11 +235,11 @@ fn anonymous_volumes_get_a_claim_unless_the_pods_cannot_share_one() {
 fn ports_are_published_in_every_syntax() {
     let plan =
         service("ports: ['81-82:91-92', '[::1]:53:54/udp', 7, {target: 5, published: 6}]").unwrap();
-    let [fixed, chosen, name] = [0, 1, 2].map(|index| &plan.objects[index]["spec"]);
+    let [fixed, ephemeral, name] = [0, 1, 2].map(|index| &plan.objects[index]["spec"]);
     assert_eq!(column(&fixed["ports"], "name"), json!(["tcp-6", "udp-53", "tcp-81", "tcp-82"]));
     assert_eq!(column(&fixed["ports"], "targetPort"), json!([5, 54, 91, 92]));
     assert_eq!(
-        json!([chosen["type"], name["clusterIP"], plan.services[0].needs_loopback]),
+        json!([ephemeral["type"], name["clusterIP"], plan.services[0].needs_loopback]),
         json!(["NodePort", "None", true])
     );
 }
@@ -248,7 +257,7 @@ fn changed_file_updates_its_service_and_those_that_restart_with_it() {
 }
 
 #[test]
-fn every_other_key_is_reported_or_refused() {
+fn every_other_key_is_reported_or_rejected() {
     let warnings = service("ulimits: {nofile: 1}, x-note: {a: b}").unwrap().warnings;
     assert_eq!(
         Vec::from_iter(warnings),

@@ -1,4 +1,4 @@
-//! The keys that have no effect or are refused, whatever their value.
+//! The keys that have no effect or are rejected, whatever their value.
 
 use crate::field::Field;
 
@@ -33,7 +33,7 @@ const IGNORED: &[(&str, &str)] = &[
 ];
 
 /// Keys of a service, and what to do instead.
-const REFUSED: &[(&str, &str)] = &[
+const REJECTED: &[(&str, &str)] = &[
     ("extends", "use a YAML anchor or an override file"),
     ("volumes_from", "mount the same named volumes in both services"),
     ("external_links", "connect to SERVICE.NAMESPACE"),
@@ -53,21 +53,21 @@ const REFUSED: &[(&str, &str)] = &[
 
 /// Must follow the service's conversion.
 pub fn check_service(service: &Field<'_>) {
-    IGNORED.iter().for_each(|(paths, reason)| service.ignore(paths, reason));
-    REFUSED.iter().for_each(|(paths, remedy)| service.forbid(paths, remedy));
-    service.refuse_unread();
+    IGNORED.iter().for_each(|(paths, reason)| service.warn_ignored(paths, reason));
+    REJECTED.iter().for_each(|(paths, hint)| service.reject_unsupported(paths, hint));
+    service.reject_unknown_keys();
 }
 
 /// Services, volumes, configs and secrets are checked where they are used.
 pub fn check_top_level(root: &Field<'_>) {
-    root.present("name services volumes configs secrets").iter().for_each(Field::skip);
-    root.ignore("version", "it is obsolete");
-    root.ignore(
+    root.get_present("name services volumes configs secrets").iter().for_each(Field::skip);
+    root.warn_ignored("version", "it is obsolete");
+    root.warn_ignored(
         "networks",
         "all services share the pod network and can reach the outside; isolate them with \
          NetworkPolicies",
     );
-    root.forbid("include", "pass each file with -f");
-    root.forbid("models", "run the model as a service");
-    root.refuse_unread();
+    root.reject_unsupported("include", "pass each file with -f");
+    root.reject_unsupported("models", "run the model as a service");
+    root.reject_unknown_keys();
 }

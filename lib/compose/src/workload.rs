@@ -11,10 +11,10 @@ use crate::{
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
-const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+const REQUIRED_DURING_SCHEDULING: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 
 #[derive(Clone, Copy, PartialEq)]
-enum Restart {
+enum RestartPolicy {
     Never,
     /// With the maximum number of attempts.
     OnFailure(Option<i32>),
@@ -23,18 +23,19 @@ enum Restart {
 
 impl Builder<'_> {
     /// Consumes the pod and the container. Also returns the state in which the service is up.
-    pub fn workload(&mut self) -> (Value, Condition) {
+    pub fn build_workload(&mut self) -> (Value, Condition) {
         let deploy = self.service.get("deploy");
         let name = object_name(self.name);
-        let restart = restart(self.service);
+        let restart = restart_policy(self.service);
         let mode = deploy.get("mode").one_of(&["replicated", "global", "replicated-job"]);
         let replicas =
             deploy.get("replicas").count().or(self.service.get("scale").count()).unwrap_or(1);
         let is_global = mode == Some("global");
-        let completes = mode == Some("replicated-job") || self.is_awaited(Condition::Completed);
-        let is_job = completes || restart == Some(Restart::Never);
+        let runs_to_completion =
+            mode == Some("replicated-job") || self.is_awaited(Condition::Completed);
+        let is_job = runs_to_completion || restart == Some(RestartPolicy::Never);
         if is_global && (is_job || self.has_claims()) {
-            deploy.get("mode").refuse(
+            deploy.get("mode").reject(
                 "a global service must keep running, and cannot have named volumes; use `replicas`",
             );
         }
@@ -46,17 +47,17 @@ impl Builder<'_> {
         };
         workload["metadata"]["annotations"] = annotations(&deploy, "labels");
         if is_job {
-            deploy.ignore("update_config", "a Job is replaced as a whole");
+            deploy.warn_ignored("update_config", "a Job is replaced as a whole");
             let (policy, retries) = match restart {
-                None | Some(Restart::Never) => ("Never", 0),
-                Some(Restart::OnFailure(Some(attempts))) => ("OnFailure", attempts),
+                None | Some(RestartPolicy::Never) => ("Never", 0),
+                Some(RestartPolicy::OnFailure(Some(attempts))) => ("OnFailure", attempts),
                 Some(_) => ("OnFailure", i32::MAX),
             };
             self.pod["spec"]["restartPolicy"] = policy.into();
             workload["spec"] =
                 json!({"completions": replicas, "parallelism": replicas, "backoffLimit": retries});
         } else {
-            if matches!(restart, Some(Restart::OnFailure(_))) {
+            if matches!(restart, Some(RestartPolicy::OnFailure(_))) {
                 self.service.warn(
                     "is restarted after every exit; for a task that ends, set `deploy.mode: \
                      replicated-job`",
@@ -72,7 +73,7 @@ impl Builder<'_> {
             workload["metadata"]["annotations"][IMMUTABLE_ANNOTATION] =
                 digest(&workload["spec"]).into();
         }
-        (workload, if completes { Condition::Completed } else { Condition::Healthy })
+        (workload, if runs_to_completion { Condition::Completed } else { Condition::Healthy })
     }
 
     fn has_claims(&self) -> bool {
@@ -98,8 +99,12 @@ impl Builder<'_> {
         });
         workload["spec"]["minReadySeconds"] = update.get("delay").seconds().into();
         let Some(replicas) = replicas else {
-            self.service.ignore("scale deploy.replicas", "a global service runs once on each node");
-            update.ignore("failure_action monitor", "a failed update of a global service pauses");
+            self.service
+                .warn_ignored("scale deploy.replicas", "a global service runs once on each node");
+            update.warn_ignored(
+                "failure_action monitor",
+                "a failed update of a global service pauses",
+            );
             workload["spec"]["updateStrategy"] = rolling;
             return;
         };
@@ -115,8 +120,10 @@ impl Builder<'_> {
                 annotations["kontiki.io/rollback-stabilization-seconds"] =
                     update.get("monitor").seconds().map(|n| n.to_string()).into();
             }
-            Some("continue") => update.ignore("failure_action monitor", "a failed update pauses"),
-            _ => update.ignore("monitor", "it needs `failure_action: rollback`"),
+            Some("continue") => {
+                update.warn_ignored("failure_action monitor", "a failed update pauses")
+            }
+            _ => update.warn_ignored("monitor", "it needs `failure_action: rollback`"),
         }
     }
 
@@ -129,7 +136,7 @@ impl Builder<'_> {
             .get("constraints")
             .items()
             .iter()
-            .filter_map(|rule| rule.parse(expected, constraint))
+            .filter_map(|rule| rule.parse(expected, parse_constraint))
             .collect();
         // Swarm runs services on managers too.
         if is_global
@@ -142,7 +149,7 @@ impl Builder<'_> {
                 json!([{"key": CONTROL_PLANE, "operator": "Exists", "effect": "NoSchedule"}]);
         }
         if !rules.is_empty() {
-            pod["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"] =
+            pod["affinity"]["nodeAffinity"][REQUIRED_DURING_SCHEDULING]["nodeSelectorTerms"] =
                 json!([{"matchExpressions": rules}]);
         }
         for preference in placement.get("preferences").items() {
@@ -157,10 +164,10 @@ impl Builder<'_> {
         }
         match placement.get("max_replicas_per_node").count() {
             Some(1) => {
-                pod["affinity"]["podAntiAffinity"][REQUIRED] =
+                pod["affinity"]["podAntiAffinity"][REQUIRED_DURING_SCHEDULING] =
                     json!([{"labelSelector": selector, "topologyKey": HOSTNAME}]);
             }
-            _ => placement.ignore(
+            _ => placement.warn_ignored(
                 "max_replicas_per_node",
                 "only 1 is enforced; the scheduler spreads replicas over the nodes",
             ),
@@ -170,7 +177,7 @@ impl Builder<'_> {
 
 /// The setting that makes a workload's pods run on several nodes, or beside the pods that they
 /// replace.
-pub fn claim_obstacle(workload: &Value) -> Option<&'static str> {
+pub fn claim_conflict(workload: &Value) -> Option<&'static str> {
     let spec = &workload["spec"];
     if workload["kind"] == "DaemonSet" {
         Some("`mode: global`")
@@ -184,24 +191,24 @@ pub fn claim_obstacle(workload: &Value) -> Option<&'static str> {
 }
 
 /// `deploy.restart_policy` takes precedence over `restart`.
-fn restart(service: &Field<'_>) -> Option<Restart> {
+fn restart_policy(service: &Field<'_>) -> Option<RestartPolicy> {
     let short =
         service.get("restart").parse("no, always, unless-stopped or on-failure[:N]", |text| {
             match text {
-                "no" => Some(Restart::Never),
-                "always" | "unless-stopped" => Some(Restart::Always),
-                "on-failure" => Some(Restart::OnFailure(None)),
-                _ => {
-                    Some(Restart::OnFailure(Some(text.strip_prefix("on-failure:")?.parse().ok()?)))
-                }
+                "no" => Some(RestartPolicy::Never),
+                "always" | "unless-stopped" => Some(RestartPolicy::Always),
+                "on-failure" => Some(RestartPolicy::OnFailure(None)),
+                _ => Some(RestartPolicy::OnFailure(Some(
+                    text.strip_prefix("on-failure:")?.parse().ok()?,
+                ))),
             }
         });
     let policy = service.get("deploy.restart_policy");
     let attempts = policy.get("max_attempts").count().filter(|attempts| *attempts > 0);
     match (policy.get("condition").one_of(&["none", "on-failure", "any"]), attempts) {
-        (Some("none"), _) => Some(Restart::Never),
-        (Some("on-failure"), _) | (_, Some(_)) => Some(Restart::OnFailure(attempts)),
-        (Some(_), None) => Some(Restart::Always),
+        (Some("none"), _) => Some(RestartPolicy::Never),
+        (Some("on-failure"), _) | (_, Some(_)) => Some(RestartPolicy::OnFailure(attempts)),
+        (Some(_), None) => Some(RestartPolicy::Always),
         (None, None) => short,
     }
 }
@@ -215,7 +222,7 @@ fn node_label(attribute: &str) -> Option<&str> {
     }
 }
 
-fn constraint(text: &str) -> Option<Value> {
+fn parse_constraint(text: &str) -> Option<Value> {
     let is_equal = text.contains("==");
     let (attribute, value) = text.split_once(if is_equal { "==" } else { "!=" })?;
     let value = match (attribute.trim(), value.trim()) {

@@ -10,10 +10,10 @@ use super::{
     apply::configuration,
     flags::Input,
     generate::{CreateFlags, Generator},
-    kinds::Kinds,
+    kinds::KindResolver,
     report::Reporter,
     requests::{self, CONCURRENCY},
-    stages::{self, InOrder},
+    stages::{self, ReorderBuffer},
 };
 use crate::{dry_run::DryRun, manifest::Manifest, object::Object, session::Session};
 
@@ -42,8 +42,8 @@ impl Arguments {
         let manifests = self.input.read()?;
         ensure!(!manifests.is_empty(), "no objects passed to create");
         session.discovery().await?;
-        let mut kinds = Kinds::default();
-        let mut results = InOrder::default();
+        let mut kinds = KindResolver::default();
+        let mut results = ReorderBuffer::default();
         let mut errors = Vec::new();
         for stage in stages::plan(&manifests, &session.namespace) {
             let mut creations = Vec::new();
@@ -51,12 +51,12 @@ impl Arguments {
                 creations.push(self.create(
                     session,
                     &manifests[index],
-                    kinds.object(session, &manifests[index]).await,
+                    kinds.resolve(session, &manifests[index]).await,
                 ));
             }
             let created: Vec<_> = stream::iter(creations).buffered(CONCURRENCY).collect().await;
             if self.flags.write.dry_run.mode == DryRun::None {
-                created.iter().flatten().for_each(|object| kinds.stored(&object.value));
+                created.iter().flatten().for_each(|object| kinds.record_stored(&object.value));
             }
             for result in results.push(stage.into_iter().zip(created)) {
                 match result {

@@ -32,9 +32,9 @@ pub const EXAMPLES: &str = "Examples:
   kontiki delete deployments,services -l app=web
   kontiki delete -f app.yaml --ignore-not-found";
 /// kubectl's limit for a wait without `--timeout`.
-const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
+const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Delay before a notice about a still-terminating object is printed to the terminal.
-const NOTICE_AFTER: Duration = Duration::from_secs(5);
+const NOTICE_DELAY: Duration = Duration::from_secs(5);
 
 /// What happens to the dependents of a deleted object.
 #[derive(clap::ValueEnum, Clone, Copy, Debug)]
@@ -112,7 +112,7 @@ impl Arguments {
         ensure!(!has_names || !self.scope.all, "name cannot be provided when --all is specified");
         ensure!(has_names || !session.blank_namespace, "--namespace is blank");
         if options.grace_period_seconds == Some(0) {
-            output::note(
+            output::stderr_line(
                 "Warning: Immediate deletion does not wait for confirmation that the running \
                  resource has been terminated. The resource may continue to run on the cluster \
                  indefinitely.",
@@ -121,14 +121,14 @@ impl Arguments {
         // A named object is not read first: the user may only be allowed to delete it.
         let mut objects = Vec::new();
         for target in &targets {
-            let named = |name| {
+            let object_with_name = |name| {
                 Object::new(
                     &target.resource,
                     json!({"metadata": {"name": name, "namespace": target.namespace}}),
                 )
             };
             match &target.name {
-                Some(name) => objects.push(named(name)),
+                Some(name) => objects.push(object_with_name(name)),
                 None => match session.list(target).await {
                     Ok(list) => objects.extend(list.items),
                     Err(error) => errors.push(error),
@@ -142,12 +142,12 @@ impl Arguments {
             && !self.scope.all_namespaces
             && objects.iter().any(|object| !object.resource.namespaced)
         {
-            output::note(
+            output::stderr_line(
                 "Warning: deleting cluster-scoped resources, not scoped to the provided namespace",
             );
         }
 
-        warn_of_volumes(session, &objects).await;
+        warn_about_volumes(session, &objects).await;
         let mut terminating = Vec::new();
         let this = &self;
         let options = &options;
@@ -157,9 +157,9 @@ impl Arguments {
         let mut deletions = stream::iter(deletions).buffered(CONCURRENCY);
         while let Some((object, result)) = deletions.next().await {
             match result {
-                Ok(left) => {
-                    reporter.report_line(object, &line(object, options));
-                    terminating.extend(left);
+                Ok(remaining) => {
+                    reporter.report_line(object, &deletion_message(object, options));
+                    terminating.extend(remaining);
                 }
                 Err(error)
                     if error::is_not_found(&error)
@@ -173,8 +173,8 @@ impl Arguments {
             }
         }
         if self.wait && errors.is_empty() {
-            let deadline =
-                Instant::now() + if self.timeout.is_zero() { WEEK } else { self.timeout };
+            let deadline = Instant::now()
+                + if self.timeout.is_zero() { DEFAULT_WAIT_TIMEOUT } else { self.timeout };
             errors = wait(session, &terminating, deadline).await;
         }
         Ok(reporter.finish(errors))
@@ -213,13 +213,15 @@ impl Arguments {
         // The UID precondition of a listed object protects a recreated object of the same name,
         // which the selector may not match.
         let request = api::DeleteOptions { uid: object.uid().to_owned(), ..options.clone() };
-        let left = requests::decode(object, &requests::delete(session, object, request).await?)?;
-        Ok(Some(left).filter(|left| meta::is_deleting(&left.value) && !options.dry_run))
+        let remaining =
+            requests::decode(object, &requests::delete(session, object, request).await?)?;
+        Ok(Some(remaining)
+            .filter(|remaining| meta::is_deleting(&remaining.value) && !options.dry_run))
     }
 }
 
 /// Warns about PersistentVolumes stored on the nodes that are being deleted.
-async fn warn_of_volumes(session: &Session, objects: &[Object]) {
+async fn warn_about_volumes(session: &Session, objects: &[Object]) {
     let nodes: Vec<&Object> =
         objects.iter().filter(|object| object.resource.is("", "Node")).collect();
     if nodes.is_empty() {
@@ -229,7 +231,7 @@ async fn warn_of_volumes(session: &Session, objects: &[Object]) {
         match session.list(&Target::all(&ResourceType::builtin(&PERSISTENT_VOLUMES), "")).await {
             Ok(list) => list.items,
             Err(error) => {
-                return output::note(format_args!(
+                return output::stderr_line(format_args!(
                     "Warning: cannot check whether the nodes hold volumes: {error:#}"
                 ));
             }
@@ -241,7 +243,7 @@ async fn warn_of_volumes(session: &Session, objects: &[Object]) {
             node.name(),
             live.as_ref(),
         ) {
-            output::note(format_args!(
+            output::stderr_line(format_args!(
                 "Warning: node {} holds {volume}; its files stay on that machine's disk",
                 node.name()
             ));
@@ -249,7 +251,7 @@ async fn warn_of_volumes(session: &Session, objects: &[Object]) {
     }
 }
 
-fn line(object: &Object, options: &api::DeleteOptions) -> String {
+fn deletion_message(object: &Object, options: &api::DeleteOptions) -> String {
     let force = if options.grace_period_seconds == Some(0) { "force " } else { "" };
     let namespace = if object.resource.namespaced {
         format!(" from {} namespace", object.namespace())
@@ -260,23 +262,24 @@ fn line(object: &Object, options: &api::DeleteOptions) -> String {
 }
 
 async fn wait(session: &Session, objects: &[Object], deadline: Instant) -> Vec<Error> {
-    let notice_at = Instant::now() + NOTICE_AFTER;
+    let notice_at = Instant::now() + NOTICE_DELAY;
     let wait = async |object: &Object| {
-        let mut gone = Box::pin(timeout_at(deadline, requests::wait_until_gone(session, object)));
+        let mut deletion =
+            Box::pin(timeout_at(deadline, requests::wait_until_deleted(session, object)));
         let result =
-            match timeout_at(notice_at.max(Instant::now() + Duration::from_secs(1)), &mut gone)
+            match timeout_at(notice_at.max(Instant::now() + Duration::from_secs(1)), &mut deletion)
                 .await
             {
                 Ok(result) => result,
                 Err(_) => {
                     if std::io::stderr().is_terminal() {
-                        output::note(notice(object));
+                        output::stderr_line(terminating_notice(object));
                     }
-                    gone.await
+                    deletion.await
                 }
             };
         match result {
-            Err(_) => Some(requests::timed_out(object)),
+            Err(_) => Some(requests::timeout_error(object)),
             // Ignore a forbidden or unsupported watch: the deletion itself has succeeded.
             Ok(result) => result.err().filter(|error| {
                 error::status(error).is_none_or(|status| !matches!(status.code, 403 | 405))
@@ -291,7 +294,7 @@ async fn wait(session: &Session, objects: &[Object], deadline: Instant) -> Vec<E
         .await
 }
 
-fn notice(object: &Object) -> String {
+fn terminating_notice(object: &Object) -> String {
     let finalizers = meta::finalizers(&object.value).collect::<Vec<_>>().join(", ");
     let cause =
         if finalizers.is_empty() { String::new() } else { format!(" (finalizers: {finalizers})") };

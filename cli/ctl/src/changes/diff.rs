@@ -10,7 +10,7 @@ use similar::TextDiff;
 use super::{
     apply::{
         configuration::LAST_APPLIED,
-        writer::{Entry, Method, Options, Writer},
+        writer::{ApplyResult, MergeFlags, Options, Writer},
     },
     flags::Input,
     preview,
@@ -18,9 +18,9 @@ use super::{
 use crate::{dry_run::DryRun, object::text, output, printers::yaml, session::Session};
 
 /// The end of the help text.
-pub const EXIT_CODES: &str = "Exits with 0 if nothing would change, 1 if something would, and 2 after an error.
+pub const EXIT_CODES_HELP: &str = "Exits with 0 if nothing would change, 1 if something would, and 2 after an error.
 KUBECTL_EXTERNAL_DIFF names a program that compares two directories, instead of the built-in unified diff.";
-const DIFFERENT: u8 = 1;
+const EXIT_DIFFERENT: u8 = 1;
 
 /// The flags of `diff`.
 #[derive(clap::Args, Debug)]
@@ -28,7 +28,7 @@ pub struct Arguments {
     #[command(flatten)]
     input: Input,
     #[command(flatten)]
-    method: Method,
+    merge_flags: MergeFlags,
     /// Compare metadata.managedFields too
     #[arg(long)]
     show_managed_fields: bool,
@@ -38,7 +38,7 @@ pub struct Arguments {
 }
 
 /// One object as YAML, before and after.
-struct Pair {
+struct ObjectDiff {
     file_name: String,
     live: String,
     merged: String,
@@ -50,42 +50,48 @@ impl Arguments {
         let options = Options {
             dry_run: DryRun::Server,
             validation: self.input.validate,
-            annotates: false,
-            needs_states: true,
+            writes_last_applied: false,
+            needs_objects: true,
             is_conditional: false,
         };
-        let mut writer = Writer::new(session, &self.method, options)?;
+        let mut writer = Writer::new(session, &self.merge_flags, options)?;
         let manifests = self.input.read()?;
         session.discovery().await?;
-        let mut pairs = Vec::new();
+        let mut diffs = Vec::new();
         let mut created = Vec::new();
-        for (manifest, entry) in
+        for (manifest, result) in
             manifests.iter().zip(writer.apply(&manifests.iter().collect::<Vec<_>>()).await)
         {
-            let (live, merged) = match entry {
-                Entry::Done(done) => {
-                    (done.before.map(|live| live.value).unwrap_or_default(), done.after.value)
+            let (live, merged) = match result {
+                ApplyResult::Applied(applied) => {
+                    (applied.before.map(|live| live.value).unwrap_or_default(), applied.after.value)
                 }
-                Entry::Failed { error, .. } => (
+                ApplyResult::Failed { error, .. } => (
                     Value::Null,
-                    preview::dependent(session, manifest, &created, error, self.input.validate)
-                        .await?,
+                    preview::preview_dependent(
+                        session,
+                        manifest,
+                        &created,
+                        error,
+                        self.input.validate,
+                    )
+                    .await?,
                 ),
             };
             created.extend(live.is_null().then(|| merged.clone()));
-            pairs.push(self.pair(live, merged));
+            diffs.push(self.render_versions(live, merged));
         }
         // If several manifests define the same object, the last one wins.
-        pairs.reverse();
-        pairs.sort_by(|left, right| left.file_name.cmp(&right.file_name));
-        pairs.dedup_by(|earlier, last| earlier.file_name == last.file_name);
+        diffs.reverse();
+        diffs.sort_by(|left, right| left.file_name.cmp(&right.file_name));
+        diffs.dedup_by(|earlier, last| earlier.file_name == last.file_name);
         if let Some(program) =
             std::env::var("KUBECTL_EXTERNAL_DIFF").ok().filter(|program| !program.trim().is_empty())
         {
-            return run_external(&program, &pairs);
+            return run_external(&program, &diffs);
         }
-        pairs.retain(|pair| pair.live != pair.merged);
-        for Pair { file_name, live, merged } in &pairs {
+        diffs.retain(|diff| diff.live != diff.merged);
+        for ObjectDiff { file_name, live, merged } in &diffs {
             let from = format!("LIVE/{file_name}");
             let to = format!("MERGED/{file_name}");
             let lines = TextDiff::from_lines(live.as_str(), merged.as_str());
@@ -97,10 +103,10 @@ impl Arguments {
                 written => written?,
             }
         }
-        Ok(if pairs.is_empty() { ExitCode::SUCCESS } else { DIFFERENT.into() })
+        Ok(if diffs.is_empty() { ExitCode::SUCCESS } else { EXIT_DIFFERENT.into() })
     }
 
-    fn pair(&self, mut live: Value, mut merged: Value) -> Pair {
+    fn render_versions(&self, mut live: Value, mut merged: Value) -> ObjectDiff {
         let api_version = text(&merged["apiVersion"]);
         let kind = text(&merged["kind"]);
         let parts =
@@ -116,7 +122,7 @@ impl Arguments {
             }
             if object.is_null() { String::new() } else { yaml::to_string(&object) }
         });
-        Pair { file_name, live, merged }
+        ObjectDiff { file_name, live, merged }
     }
 }
 
@@ -142,8 +148,9 @@ fn mask(live: &mut Value, merged: &mut Value) {
         {
             *value = "***".into();
         }
-        if let Some(recorded) =
-            secret.pointer_mut("/metadata/annotations").and_then(|all| all.get_mut(LAST_APPLIED))
+        if let Some(recorded) = secret
+            .pointer_mut("/metadata/annotations")
+            .and_then(|annotations| annotations.get_mut(LAST_APPLIED))
         {
             *recorded = "***".into();
         }
@@ -151,7 +158,7 @@ fn mask(live: &mut Value, merged: &mut Value) {
 }
 
 /// Writes both states into private directories and runs the user's program on them.
-fn run_external(command: &str, pairs: &[Pair]) -> Result<ExitCode> {
+fn run_external(command: &str, diffs: &[ObjectDiff]) -> Result<ExitCode> {
     let directory = |prefix: &str| {
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
         tempfile::Builder::new()
@@ -162,16 +169,18 @@ fn run_external(command: &str, pairs: &[Pair]) -> Result<ExitCode> {
     };
     let live = directory("LIVE-")?;
     let merged = directory("MERGED-")?;
-    for pair in pairs {
-        for (directory, text) in [(&live, &pair.live), (&merged, &pair.merged)] {
-            fs::write(directory.path().join(pair.file_name.replace('/', "_")), text)
+    for diff in diffs {
+        for (directory, text) in [(&live, &diff.live), (&merged, &diff.merged)] {
+            fs::write(directory.path().join(diff.file_name.replace('/', "_")), text)
                 .context("write a temporary file")?;
         }
     }
-    let mut words = command.split_whitespace();
-    let program = words.next().unwrap_or_default();
-    let status =
-        std::process::Command::new(program).args(words).args([live.path(), merged.path()]).status();
+    let mut arguments = command.split_whitespace();
+    let program = arguments.next().unwrap_or_default();
+    let status = std::process::Command::new(program)
+        .args(arguments)
+        .args([live.path(), merged.path()])
+        .status();
     match status
         .with_context(|| format!("run {program:?} from KUBECTL_EXTERNAL_DIFF"))?
         .code()

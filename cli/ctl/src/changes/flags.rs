@@ -12,14 +12,14 @@ use crate::{
     object::Object,
     printers::OutputFlags,
     session::Session,
-    targets::{Query, Target, refuse_blank},
+    targets::{Query, Target, reject_blank},
 };
 
 /// A key and its value.
-pub type Pair = (String, String);
+pub type KeyValue = (String, String);
 
 /// Parses `KEY=VALUE`.
-pub fn pair(text: &str) -> Result<Pair> {
+pub fn parse_key_value(text: &str) -> Result<KeyValue> {
     let (key, value) =
         text.split_once('=').filter(|(key, _)| !key.is_empty()).context("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
@@ -102,7 +102,7 @@ impl Input {
             !self.files.is_empty(),
             "must specify -f with a file, a directory, or - for standard input"
         );
-        refuse_blank("--selector", self.selector.as_deref())?;
+        reject_blank("--selector", self.selector.as_deref())?;
         read_matching(&self.files, self.selector.as_deref())
     }
 }
@@ -170,8 +170,8 @@ impl Selection {
     ) -> Result<(Vec<Target>, Vec<Error>)> {
         if self.arguments.len() < 2 && !self.arguments.iter().any(|argument| argument.contains('/'))
         {
-            refuse_blank("--selector", self.selector.as_deref())?;
-            refuse_blank("--field-selector", scope.field_selector.as_deref())?;
+            reject_blank("--selector", self.selector.as_deref())?;
+            reject_blank("--field-selector", scope.field_selector.as_deref())?;
         }
         if self.files.is_empty() {
             let query = Query {

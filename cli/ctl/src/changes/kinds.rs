@@ -46,19 +46,19 @@ pub fn defined_by(object: &Value) -> impl Iterator<Item = TypeMeta> {
 
 /// The session's discovery, refreshed when a kind is expected to appear.
 #[derive(Default)]
-pub struct Kinds {
+pub struct KindResolver {
     refreshed: Option<Discovery>,
     expected: HashSet<TypeMeta>,
 }
 
-impl Kinds {
+impl KindResolver {
     /// If the stored object is a CRD, records that its kinds are expected to appear in discovery.
-    pub fn stored(&mut self, object: &Value) {
+    pub fn record_stored(&mut self, object: &Value) {
         self.expected.extend(defined_by(object));
     }
 
     /// The object to send for a manifest.
-    pub async fn object(&mut self, session: &Session, manifest: &Manifest) -> Result<Object> {
+    pub async fn resolve(&mut self, session: &Session, manifest: &Manifest) -> Result<Object> {
         let api_version = manifest.api_version();
         let kind = manifest.kind();
         let discovery = self.refreshed.as_ref().unwrap_or(session.discovery().await?);

@@ -3,7 +3,6 @@
 mod apply;
 pub mod compose;
 mod create;
-mod delays;
 mod delete;
 mod diff;
 mod flags;
@@ -19,6 +18,7 @@ mod scale;
 mod stages;
 mod three_way;
 mod wait;
+mod wait_progress;
 
 use std::process::ExitCode;
 
@@ -58,7 +58,7 @@ pub enum Command {
     /// Change objects in $KUBE_EDITOR or $EDITOR
     Edit(modify::edit::Arguments),
     /// Show what apply would change
-    #[command(after_help = diff::EXIT_CODES)]
+    #[command(after_help = diff::EXIT_CODES_HELP)]
     Diff(diff::Arguments),
     /// Delete objects by name, by selector or by manifest
     #[command(after_help = delete::EXAMPLES)]

@@ -15,15 +15,15 @@ const EMPTY_NAMESPACE: &str = "kube-node-lease";
 
 /// Returns the object as `apply` would create it once the `created` objects exist. Returns the dry
 /// run's `error` if it has another cause.
-pub async fn dependent(
+pub async fn preview_dependent(
     session: &Session,
     manifest: &Manifest,
     created: &[Value],
     error: Error,
     validation: Validation,
 ) -> Result<Value> {
-    let as_written = |value: Value| {
-        output::note(format_args!(
+    let without_dry_run = |value: Value| {
+        output::stderr_line(format_args!(
             "Warning: {} needs an object that does not exist yet, so it is shown without defaults \
              or validation",
             manifest.source
@@ -38,10 +38,10 @@ pub async fn dependent(
         if crd["spec"]["scope"] == "Namespaced" && meta::namespace(&value).is_empty() {
             meta::set(&mut value, "namespace", session.namespace.clone());
         }
-        return as_written(value);
+        return without_dry_run(value);
     }
     let discovery = session.discovery().await?;
-    let Some(missing) = missing(&error, created) else { return Err(error) };
+    let Some(missing) = find_missing_dependency(&error, created) else { return Err(error) };
     let Some(resource) = discovery.for_kind(manifest.api_version(), manifest.kind()) else {
         return Err(error);
     };
@@ -50,16 +50,16 @@ pub async fn dependent(
         return if requests::read(session, &object).await?.is_some() {
             Err(error)
         } else {
-            as_written(object.value)
+            without_dry_run(object.value)
         };
     }
-    let mut moved = object.clone();
-    meta::set(&mut moved.value, "namespace", EMPTY_NAMESPACE);
+    let mut substitute = object.clone();
+    meta::set(&mut substitute.value, "namespace", EMPTY_NAMESPACE);
     let options = api::WriteOptions {
         field_validation: validation.directive().to_owned(),
         ..DryRun::Server.options("kubectl")
     };
-    match requests::create(session, &moved, options).await {
+    match requests::create(session, &substitute, options).await {
         Ok(response) => {
             let mut value = requests::decode(&object, &response)?.value;
             meta::copy(&mut value, &object.value, "namespace");
@@ -69,7 +69,7 @@ pub async fn dependent(
             if error::status(&error)
                 .is_some_and(|status| matches!(status.code, 403 | 404 | 409)) =>
         {
-            as_written(object.value)
+            without_dry_run(object.value)
         }
         Err(error) => Err(error.context(format!("error when creating {}", manifest.source))),
     }
@@ -77,14 +77,14 @@ pub async fn dependent(
 
 /// Finds the object in `created` that `error` reports as not found. Searches the message, because
 /// admission plugins name the object nowhere else.
-fn missing<'a>(error: &Error, created: &'a [Value]) -> Option<&'a Value> {
+fn find_missing_dependency<'a>(error: &Error, created: &'a [Value]) -> Option<&'a Value> {
     let message = error::status(error)
         .filter(|status| matches!(status.code, 403 | 404))?
         .message
         .to_lowercase();
-    let words: Vec<&str> = message.split([' ', '"']).collect();
+    let tokens: Vec<&str> = message.split([' ', '"']).collect();
     created.iter().find(|object| {
         let kind = crate::object::text(&object["kind"]).to_lowercase();
-        words.contains(&"found") && words.contains(&meta::name(object)) && message.contains(&kind)
+        tokens.contains(&"found") && tokens.contains(&meta::name(object)) && message.contains(&kind)
     })
 }

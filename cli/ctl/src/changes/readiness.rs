@@ -106,25 +106,33 @@ pub fn state(applied: &Value, live: Option<&Value>) -> State {
         _ if meta::generation(live) < meta::generation(applied) => {
             State::Pending("waiting for the controller".to_owned())
         }
-        "Job" => job(live),
+        "Job" => job_state(live),
         _ if meta::is_deleting(live) => State::Failed("being deleted".to_owned()),
         "Pod" if runs_replaced_container(applied, live) => {
             State::Pending("waiting for the new image".to_owned())
         }
-        "Pod" => pod(live),
+        "Pod" => pod_state(live),
         _ if !is_observed(live) => State::Pending("waiting for the controller".to_owned()),
-        "Deployment" => deployment(applied, live),
-        "StatefulSet" => stateful_set(live),
-        "DaemonSet" => daemon_set(live),
-        _ => {
-            replicas(count(live, "spec.replicas"), None, count(live, "status.availableReplicas"), 0)
-        }
+        "Deployment" => deployment_state(applied, live),
+        "StatefulSet" => stateful_set_state(live),
+        "DaemonSet" => daemon_set_state(live),
+        _ => state_from_replicas(
+            count(live, "spec.replicas"),
+            None,
+            count(live, "status.availableReplicas"),
+            0,
+        ),
     }
 }
 
 /// Derives the state from replica counts. `updated` is the (actual, required) number of pods with
 /// the current template.
-fn replicas(desired: i64, updated: Option<(i64, i64)>, available: i64, old: i64) -> State {
+fn state_from_replicas(
+    desired: i64,
+    updated: Option<(i64, i64)>,
+    available: i64,
+    old: i64,
+) -> State {
     let summary = format!("{available}/{desired} available");
     match updated {
         Some((updated, required)) if updated < required => {
@@ -136,7 +144,7 @@ fn replicas(desired: i64, updated: Option<(i64, i64)>, available: i64, old: i64)
     }
 }
 
-fn deployment(applied: &Value, live: &Value) -> State {
+fn deployment_state(applied: &Value, live: &Value) -> State {
     let is_replaced = field(applied, "spec.template") != field(live, "spec.template");
     if is_replaced && meta::annotation(live, ROLLBACK_ON_FAILURE) == Some("true") {
         return State::Failed(
@@ -156,7 +164,7 @@ fn deployment(applied: &Value, live: &Value) -> State {
     }
     let desired = count(live, "spec.replicas");
     let updated = count(live, "status.updatedReplicas");
-    replicas(
+    state_from_replicas(
         desired,
         Some((updated, desired)),
         count(live, "status.availableReplicas"),
@@ -168,12 +176,12 @@ fn updates_on_delete(workload: &Value) -> bool {
     field(workload, "spec.updateStrategy.type") == "OnDelete"
 }
 
-fn stateful_set(set: &Value) -> State {
+fn stateful_set_state(set: &Value) -> State {
     let desired = count(set, "spec.replicas");
     let required = desired - count(set, "spec.updateStrategy.rollingUpdate.partition");
     let updated =
         (!updates_on_delete(set)).then(|| (count(set, "status.updatedReplicas"), required));
-    replicas(
+    state_from_replicas(
         desired,
         updated,
         count(set, "status.availableReplicas"),
@@ -181,14 +189,14 @@ fn stateful_set(set: &Value) -> State {
     )
 }
 
-fn daemon_set(set: &Value) -> State {
+fn daemon_set_state(set: &Value) -> State {
     let desired = count(set, "status.desiredNumberScheduled");
     let updated =
         (!updates_on_delete(set)).then(|| (count(set, "status.updatedNumberScheduled"), desired));
-    replicas(desired, updated, count(set, "status.numberAvailable"), 0)
+    state_from_replicas(desired, updated, count(set, "status.numberAvailable"), 0)
 }
 
-fn job(job: &Value) -> State {
+fn job_state(job: &Value) -> State {
     if let Some(failed) = true_condition(job, "Failed") {
         return State::Failed(format!("{}: {}", text(failed, "/reason"), text(failed, "/message")));
     }
@@ -202,7 +210,7 @@ fn job(job: &Value) -> State {
     }
 }
 
-fn pod(pod: &Value) -> State {
+fn pod_state(pod: &Value) -> State {
     match text(pod, "/status/phase") {
         "Succeeded" => State::Ready("completed".to_owned()),
         "Failed" => State::Failed("phase Failed".to_owned()),
@@ -233,9 +241,9 @@ mod tests {
         let pending = |text: &str| State::Pending(text.to_owned());
         let ready = |text: &str| State::Ready(text.to_owned());
         let two = || json!({"replicas": 2});
-        let counts = |all, updated, available| {
+        let counts = |total, updated, available| {
             json!({
-                "replicas": all,
+                "replicas": total,
                 "updatedReplicas": updated,
                 "availableReplicas": available,
             })

@@ -22,13 +22,13 @@ pub struct Reporter {
     dry_run: DryRun,
     /// Objects buffered for printing as one List at the end; `None` if each is printed immediately.
     list: Option<Vec<Value>>,
-    failure: Option<Error>,
+    output_error: Option<Error>,
 }
 
 impl Reporter {
     /// Validates `--output`.
     pub fn new(flags: &OutputFlags, dry_run: DryRun) -> Result<Self> {
-        Ok(Self { printer: flags.printer()?, dry_run, list: None, failure: None })
+        Ok(Self { printer: flags.printer()?, dry_run, list: None, output_error: None })
     }
 
     /// Prints multiple objects as a single List in formats such as YAML and JSON.
@@ -53,7 +53,7 @@ impl Reporter {
             (Some(printer), None) => printer.print(&object.value),
             (None, None) => output::line(format_args!("{line}{}", self.dry_run.suffix())),
         };
-        self.failure = self.failure.take().or(printed.err());
+        self.output_error = self.output_error.take().or(printed.err());
     }
 
     /// Prints the List and the errors, and returns the exit code.
@@ -61,7 +61,9 @@ impl Reporter {
         let list = self.list.filter(|list| !list.is_empty());
         let printed =
             self.printer.zip(list).and_then(|(printer, list)| printer.print_all(list).err());
-        errors.extend(self.failure.or(printed).filter(|failure| !output::is_closed(failure)));
+        errors.extend(
+            self.output_error.or(printed).filter(|output_error| !output::is_closed(output_error)),
+        );
         error::report_all(&errors)
     }
 }

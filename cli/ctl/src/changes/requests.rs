@@ -25,12 +25,12 @@ use crate::{
 pub const CONCURRENCY: usize = 64;
 /// Minimum number of objects of one resource and namespace for which one List replaces individual
 /// Gets.
-const LIST_FROM: usize = 16;
+const LIST_THRESHOLD: usize = 16;
 /// The delays of [`back_off`], before its jitter of 40 to 80%.
 const RETRY_BACKOFF: Exponential =
     Exponential::new(Duration::from_millis(10), Duration::from_millis(1280));
 
-fn warned(response: api::WriteResponse) -> api::WriteResponse {
+fn print_warnings(response: api::WriteResponse) -> api::WriteResponse {
     output::warnings(&response.warnings);
     response
 }
@@ -49,12 +49,12 @@ pub async fn create(
     let mut value = object.value.clone();
     meta::remove(&mut value, "resourceVersion");
     let request = api::CreateRequest {
-        resource: object.address(),
+        resource: object.resource_ref(),
         object: object::encode(&value),
         options: Some(options),
         ..Default::default()
     };
-    Ok(warned(session.client.create(request).await?))
+    Ok(print_warnings(session.client.create(request).await?))
 }
 
 /// Patches an object, or a subresource of it if `subresource` is not empty.
@@ -66,14 +66,14 @@ pub async fn patch(
     options: api::WriteOptions,
 ) -> Result<api::WriteResponse> {
     let request = api::PatchRequest {
-        resource: object.resource.subresource(object.namespace(), subresource),
+        resource: object.resource.subresource_ref(object.namespace(), subresource),
         name: object.name().to_owned(),
         r#type: patch.type_.into(),
         patch: Some(patch_request::Patch::Json(patch.body.to_string().into())),
         options: Some(options),
         ..Default::default()
     };
-    Ok(warned(session.client.patch(request).await?))
+    Ok(print_warnings(session.client.patch(request).await?))
 }
 
 pub async fn delete(
@@ -83,12 +83,12 @@ pub async fn delete(
 ) -> Result<api::WriteResponse> {
     let name = object.name().to_owned();
     let request = api::DeleteRequest {
-        resource: object.address(),
+        resource: object.resource_ref(),
         name,
         options: Some(options),
         ..Default::default()
     };
-    Ok(warned(session.client.delete(request).await?))
+    Ok(print_warnings(session.client.delete(request).await?))
 }
 
 /// Applies objects on the server over one stream, and returns one result for each, in order.
@@ -102,7 +102,7 @@ pub async fn apply_many(
         return Vec::new();
     }
     let request = |object: &&Object| api::ApplyRequest {
-        resource: object.address(),
+        resource: object.resource_ref(),
         object: object::encode(&object.value),
         options: Some(options.clone()),
         force,
@@ -117,7 +117,9 @@ pub async fn apply_many(
         while results.len() < objects.len() {
             let Some(response) = responses.next().await.transpose()? else { break };
             results.push(match response.result {
-                Some(apply_many_response::Result::Applied(response)) => Ok(warned(response)),
+                Some(apply_many_response::Result::Applied(response)) => {
+                    Ok(print_warnings(response))
+                }
                 Some(apply_many_response::Result::Error(details)) => {
                     Err(grpc::Error::from(details).into())
                 }
@@ -142,7 +144,7 @@ pub async fn read(session: &Session, object: &Object) -> Result<Option<Object>> 
 }
 
 /// The indexes of the objects, by resource and namespace.
-pub fn group<'a>(objects: impl IntoIterator<Item = &'a Object>) -> Vec<Vec<usize>> {
+pub fn group_by_resource<'a>(objects: impl IntoIterator<Item = &'a Object>) -> Vec<Vec<usize>> {
     let mut groups = HashMap::<_, Vec<usize>>::new();
     for (index, object) in objects.into_iter().enumerate() {
         let resource = &object.resource;
@@ -156,15 +158,17 @@ pub fn group<'a>(objects: impl IntoIterator<Item = &'a Object>) -> Vec<Vec<usize
 
 /// Like [`read`] for each of the objects, with fewer requests.
 pub async fn read_many(session: &Session, objects: &[&Object]) -> Vec<Result<Option<Object>>> {
-    let mut known = HashMap::new();
-    for indexes in
-        group(objects.iter().copied()).into_iter().filter(|indexes| indexes.len() >= LIST_FROM)
+    let mut listed_by_index = HashMap::new();
+    for indexes in group_by_resource(objects.iter().copied())
+        .into_iter()
+        .filter(|indexes| indexes.len() >= LIST_THRESHOLD)
     {
         let first = objects[indexes[0]];
         // The limit keeps the cost proportional to the manifests in a namespace that has many other
         // objects.
         let limit = i64::try_from(indexes.len() * 4).unwrap_or(i64::MAX);
-        let request = api::ListRequest { resource: first.address(), limit, ..Default::default() };
+        let request =
+            api::ListRequest { resource: first.resource_ref(), limit, ..Default::default() };
         // Fall back to Gets: the user may have `get` permission but not `list`.
         let Ok(page) = session.client.list(request).await else { continue };
         let decoded = page.items.iter().map(|item| {
@@ -174,12 +178,12 @@ pub async fn read_many(session: &Session, objects: &[&Object]) -> Vec<Result<Opt
         for index in indexes {
             let live = listed.remove(objects[index].name());
             if live.is_some() || page.r#continue.is_empty() {
-                known.insert(index, live);
+                listed_by_index.insert(index, live);
             }
         }
     }
     let reads = objects.iter().enumerate().map(|(index, object)| {
-        let listed = known.remove(&index);
+        let listed = listed_by_index.remove(&index);
         async move {
             match listed {
                 Some(live) => Ok(live),
@@ -191,7 +195,7 @@ pub async fn read_many(session: &Session, objects: &[&Object]) -> Vec<Result<Opt
 }
 
 /// Lists the objects of a resource that the selector of a workload matches.
-pub async fn selected(
+pub async fn list_selected(
     session: &Session,
     workload: &Object,
     resource: &ResourceType,
@@ -243,7 +247,7 @@ pub async fn watch_until<T>(
 }
 
 /// Waits until the object with this UID is gone. A new object of the same name does not count.
-pub async fn wait_until_gone(session: &Session, object: &Object) -> Result<()> {
+pub async fn wait_until_deleted(session: &Session, object: &Object) -> Result<()> {
     watch_until(session, object, |live| {
         Ok(live.is_none_or(|live| meta::uid(&live) != object.uid()).then_some(()))
     })
@@ -251,7 +255,7 @@ pub async fn wait_until_gone(session: &Session, object: &Object) -> Result<()> {
 }
 
 /// The error for a wait on `object` that timed out.
-pub fn timed_out(object: &Object) -> anyhow::Error {
+pub fn timeout_error(object: &Object) -> anyhow::Error {
     anyhow!("timed out waiting for the condition on {}/{}", object.resource.resource, object.name())
 }
 

@@ -25,7 +25,7 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of attempts. With `--current-replicas`, the controller's status updates can cause
 /// conflicts.
-const ATTEMPTS: usize = 10;
+const ATTEMPTS_MAX: usize = 10;
 
 /// The flags of `scale`.
 #[derive(clap::Args, Debug)]
@@ -90,7 +90,7 @@ impl Arguments {
             "{} cannot be scaled: it has no scale subresource",
             object.reference()
         );
-        for attempt in 1..=ATTEMPTS {
+        for attempt in 1..=ATTEMPTS_MAX {
             let patch = self.patch(session, object).await?;
             if self.dry_run.mode == DryRun::Client {
                 break;
@@ -106,7 +106,7 @@ impl Arguments {
             {
                 Ok(_) => break,
                 Err(error)
-                    if attempt < ATTEMPTS
+                    if attempt < ATTEMPTS_MAX
                         && error::status(&error).is_some_and(|status| status.code == 409) => {}
                 Err(error) => return Err(error),
             }
@@ -150,7 +150,7 @@ impl Arguments {
 }
 
 async fn read_scale(session: &Session, object: &Object) -> Result<Value> {
-    let resource = object.resource.subresource(object.namespace(), "scale");
+    let resource = object.resource.subresource_ref(object.namespace(), "scale");
     let scale = session
         .client
         .get(api::GetRequest { resource, name: object.name().to_owned(), ..Default::default() })

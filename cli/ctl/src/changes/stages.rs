@@ -11,8 +11,8 @@ use crate::manifest::Manifest;
 
 /// Objects per stage. It bounds the memory of a stage, and the time until progress is printed or an
 /// interrupt takes effect.
-const STAGE_MAX: usize = 500;
-const TIERS: usize = 3;
+const STAGE_OBJECTS_MAX: usize = 500;
+const TIER_COUNT: usize = 3;
 
 /// The dependency tier of a kind: an object may depend on objects of lower tiers. `None` for kinds
 /// that affect the admission of other objects, which get their own stage.
@@ -37,7 +37,7 @@ fn tier(kind: &str) -> Option<usize> {
 pub fn plan(manifests: &[Manifest], default_namespace: &str) -> Vec<Vec<usize>> {
     let mut stages = Vec::<Vec<usize>>::new();
     // The earliest stage allowed for each tier.
-    let mut earliest = [0; TIERS];
+    let mut earliest = [0; TIER_COUNT];
     let mut seen = HashSet::new();
     for (index, manifest) in manifests.iter().enumerate() {
         let name = meta::name(&manifest.value);
@@ -56,22 +56,22 @@ pub fn plan(manifests: &[Manifest], default_namespace: &str) -> Vec<Vec<usize>> 
         }
         stages[stage].push(index);
     }
-    stages.iter().flat_map(|stage| stage.chunks(STAGE_MAX)).map(<[usize]>::to_vec).collect()
+    stages.iter().flat_map(|stage| stage.chunks(STAGE_OBJECTS_MAX)).map(<[usize]>::to_vec).collect()
 }
 
 /// Puts the results of stages back into the order of the manifests.
-pub struct InOrder<T> {
+pub struct ReorderBuffer<T> {
     next: usize,
     waiting: BTreeMap<usize, T>,
 }
 
-impl<T> Default for InOrder<T> {
+impl<T> Default for ReorderBuffer<T> {
     fn default() -> Self {
         Self { next: 0, waiting: BTreeMap::new() }
     }
 }
 
-impl<T> InOrder<T> {
+impl<T> ReorderBuffer<T> {
     /// Buffers results by manifest index, and returns the next consecutive run of results that is
     /// available.
     pub fn push(&mut self, results: impl IntoIterator<Item = (usize, T)>) -> Vec<T> {
@@ -82,7 +82,7 @@ impl<T> InOrder<T> {
     }
 
     /// The results that are left if stages were skipped.
-    pub fn into_rest(self) -> Vec<T> {
+    pub fn into_remaining(self) -> Vec<T> {
         self.waiting.into_values().collect()
     }
 }

@@ -33,14 +33,14 @@ impl Patch {
 }
 
 /// The schema of a built-in object; `None` for a custom resource.
-pub fn type_of(object: &Value) -> Option<&'static Type> {
+pub fn schema_of(object: &Value) -> Option<&'static Type> {
     registry::find_kind(text(&object["apiVersion"]), text(&object["kind"]))?.type_()
 }
 
 /// A strategic merge patch for a built-in kind, and a JSON merge patch for any other. `original`
 /// may be null.
 pub fn patch(original: &Value, modified: &Value, current: &Value) -> Patch {
-    let schema = type_of(modified);
+    let schema = schema_of(modified);
     let type_ =
         if schema.is_some() { PatchType::StrategicMergePatch } else { PatchType::MergePatch };
     Patch { type_, body: diff_maps(Versions { original, modified, current }, schema, false).into() }
@@ -67,7 +67,8 @@ fn members(map: &Value) -> impl Iterator<Item = (&String, &Value)> {
 }
 
 fn has_strategy(field: Option<&Field>, strategy: &str) -> bool {
-    field.is_some_and(|field| field.patch_strategy.split(',').any(|own| own == strategy))
+    field
+        .is_some_and(|field| field.patch_strategy.split(',').any(|candidate| candidate == strategy))
 }
 
 /// The type of a field's value, or of its items.
@@ -130,7 +131,7 @@ fn diff_maps(
 }
 
 /// The items of a list by their merge key, in order.
-fn group<'a>(list: &'a Value, merge_key: &str) -> HashMap<&'a Value, Vec<&'a Value>> {
+fn group_by_merge_key<'a>(list: &'a Value, merge_key: &str) -> HashMap<&'a Value, Vec<&'a Value>> {
     let mut groups = HashMap::<_, Vec<_>>::new();
     for item in items(list) {
         groups.entry(&item[merge_key]).or_default().push(item);
@@ -144,8 +145,8 @@ fn diff_keyed_lists(
     merge_key: &str,
     patch: &mut Map<String, Value>,
 ) {
-    let [original, modified, current] =
-        [list.original, list.modified, list.current].map(|list| group(list, merge_key));
+    let [original, modified, current] = [list.original, list.modified, list.current]
+        .map(|list| group_by_merge_key(list, merge_key));
     let schema = nested_type(&field.shape);
     let retain_keys = has_strategy(Some(field), "retainKeys");
     let mut changes = Vec::new();
@@ -180,10 +181,9 @@ fn diff_keyed_lists(
     }
     // Replace the whole list if a merge key is ambiguous, as with two ports that differ only in
     // protocol.
-    if modified
-        .iter()
-        .any(|(key, own)| own.len() > 1 || current.get(key).is_some_and(|live| live.len() > 1))
-    {
+    if modified.iter().any(|(key, modified_items)| {
+        modified_items.len() > 1 || current.get(key).is_some_and(|live| live.len() > 1)
+    }) {
         let is_foreign = |item: &&Value| {
             !modified.contains_key(&item[merge_key]) && !original.contains_key(&item[merge_key])
         };
@@ -231,8 +231,12 @@ mod tests {
         let object = |spec: Value| json!({"apiVersion": api_version, "kind": kind, "spec": spec});
         let current = object(current);
         let patch = patch(&object(original), &object(modified), &current);
-        kontiki_api::patch::strategic_merge(current.clone(), patch.body, type_of(&current).unwrap())
-            .unwrap()["spec"]
+        kontiki_api::patch::strategic_merge(
+            current.clone(),
+            patch.body,
+            schema_of(&current).unwrap(),
+        )
+        .unwrap()["spec"]
             .take()
     }
 
@@ -294,7 +298,7 @@ mod tests {
         let merged = kontiki_api::patch::strategic_merge(
             current.clone(),
             patch.body,
-            type_of(&current).unwrap(),
+            schema_of(&current).unwrap(),
         )
         .unwrap();
         assert_eq!(merged, object(json!(["b", "c", "foreign"])));
@@ -311,10 +315,10 @@ mod tests {
         };
         let original = object(json!({"a": 1, "list": [1]}));
         let modified = object(json!({"b": 2, "list": [2]}));
-        let found =
+        let actual =
             patch(&original, &modified, &object(json!({"a": 1, "b": 2, "c": 3, "list": [1]})));
         assert_eq!(
-            found,
+            actual,
             Patch { type_: PatchType::MergePatch, body: json!({"spec": {"a": null, "list": [2]}}) }
         );
         assert!(patch(&modified, &modified, &modified).is_empty());

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::object::{items, text};
 
-pub const CURRENT: &str = "current-context";
+pub const CURRENT_CONTEXT: &str = "current-context";
 const LISTS: [&str; 3] = ["clusters", "contexts", "users"];
 
 struct Kubeconfig {
@@ -26,9 +26,9 @@ struct Kubeconfig {
 }
 
 /// At least one file, in order of precedence.
-pub struct Files(Vec<Kubeconfig>);
+pub struct Kubeconfigs(Vec<Kubeconfig>);
 
-impl Files {
+impl Kubeconfigs {
     pub fn read(path: Option<&Path>) -> Result<Self> {
         let paths = Config::kubeconfig_paths(path)?;
         ensure!(!paths.is_empty(), "no kubeconfig found: set KUBECONFIG or --kubeconfig");
@@ -45,11 +45,11 @@ impl Files {
     }
 
     pub fn current(&self) -> Option<&str> {
-        self.0.iter().map(|file| text(&file.content[CURRENT])).find(|name| !name.is_empty())
+        self.0.iter().map(|file| text(&file.content[CURRENT_CONTEXT])).find(|name| !name.is_empty())
     }
 
     /// The file whose definition of a context is in effect.
-    pub fn defining(&self, context: &str) -> Option<&Path> {
+    pub fn file_with_context(&self, context: &str) -> Option<&Path> {
         self.0
             .iter()
             .find(|file| find(&file.content["contexts"], context).is_some())
@@ -61,7 +61,7 @@ impl Files {
         let mut merged = json!({
             "apiVersion": "v1",
             "kind": "Config",
-            CURRENT: self.current().unwrap_or_default(),
+            CURRENT_CONTEXT: self.current().unwrap_or_default(),
         });
         for list in LISTS {
             let mut entries = BTreeMap::new();
@@ -102,17 +102,17 @@ fn read(path: &Path) -> Result<Value> {
 
 /// Changes a file's contexts and current context atomically, under kubectl's lock. Keeps its owner
 /// and symbolic links to it.
-pub fn change(path: &Path, edit: impl FnOnce(&mut Vec<Value>, &mut String)) -> Result<()> {
+pub fn update_contexts(path: &Path, edit: impl FnOnce(&mut Vec<Value>, &mut String)) -> Result<()> {
     let file = fs::canonicalize(path).with_context(|| format!("find {}", path.display()))?;
     let metadata = fs::metadata(&file)?;
     ensure!(metadata.is_file(), "{} is not a regular file", path.display());
     let _lock = Lock::take(path, LOCK_DEADLINE)?;
     let mut content = read(&file)?;
     let mut contexts = items(&content["contexts"]).to_vec();
-    let mut current = text(&content[CURRENT]).to_owned();
+    let mut current = text(&content[CURRENT_CONTEXT]).to_owned();
     edit(&mut contexts, &mut current);
     content["contexts"] = contexts.into();
-    content[CURRENT] = current.into();
+    content[CURRENT_CONTEXT] = current.into();
     write_for(
         (metadata.uid(), metadata.gid()),
         &file,

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use clap::builder::NonEmptyStringValueParser;
 use serde_json::{Value, json};
 
-use self::files::{CURRENT, Files, change, find};
+use self::files::{CURRENT_CONTEXT, Kubeconfigs, find, update_contexts};
 use crate::{
     Connection,
     object::{items, text},
@@ -49,10 +49,10 @@ pub enum Command {
 
 impl Command {
     pub fn run(self, connection: &Connection) -> Result<()> {
-        let files = Files::read(connection.kubeconfig.as_deref())?;
-        let defining = |name: &str| {
+        let files = Kubeconfigs::read(connection.kubeconfig.as_deref())?;
+        let require_context = |name: &str| {
             files
-                .defining(name)
+                .file_with_context(name)
                 .with_context(|| format!("no context exists with the name: {name:?}"))
         };
         match self {
@@ -63,16 +63,16 @@ impl Command {
             Self::SetContext(arguments) => arguments.run(&files, connection),
             Self::View(arguments) => arguments.run(&files, connection),
             Self::UseContext { name } => {
-                defining(&name)?;
-                change(files.first(), |_, current| current.clone_from(&name))?;
+                require_context(&name)?;
+                update_contexts(files.first(), |_, current| current.clone_from(&name))?;
                 output::line(format_args!("Switched to context {name:?}."))
             }
             Self::RenameContext { old, new } => {
                 ensure!(
-                    files.defining(&new).is_none(),
+                    files.file_with_context(&new).is_none(),
                     "cannot rename the context {old:?}, the context {new:?} already exists"
                 );
-                change(defining(&old)?, |contexts, current| {
+                update_contexts(require_context(&old)?, |contexts, current| {
                     contexts
                         .iter_mut()
                         .filter(|entry| entry["name"] == old)
@@ -82,15 +82,17 @@ impl Command {
                     }
                 })?;
                 if files.current() == Some(old.as_str()) {
-                    change(files.first(), |_, current| current.clone_from(&new))?;
+                    update_contexts(files.first(), |_, current| current.clone_from(&new))?;
                 }
                 output::line(format_args!("Context {old:?} renamed to {new:?}."))
             }
             Self::DeleteContext { name } => {
-                let path = defining(&name)?;
-                change(path, |contexts, _| contexts.retain(|entry| entry["name"] != name))?;
+                let path = require_context(&name)?;
+                update_contexts(path, |contexts, _| {
+                    contexts.retain(|entry| entry["name"] != name)
+                })?;
                 if files.current() == Some(name.as_str()) {
-                    output::note(
+                    output::stderr_line(
                         "warning: this removed your active context; select another with `kontiki \
                          config use-context`",
                     );
@@ -133,7 +135,7 @@ impl GetContexts {
             match self.output {
                 Some(_) => table.row([name]),
                 None => table.row([
-                    if merged[CURRENT] == name { "*" } else { "" },
+                    if merged[CURRENT_CONTEXT] == name { "*" } else { "" },
                     name,
                     cluster,
                     user,
@@ -163,11 +165,11 @@ pub struct SetContext {
 }
 
 impl SetContext {
-    fn run(self, files: &Files, connection: &Connection) -> Result<()> {
+    fn run(self, files: &Kubeconfigs, connection: &Connection) -> Result<()> {
         let name = if self.current { files.current() } else { self.name.as_deref() }
             .context("no current context is set")?;
-        let path = files.defining(name);
-        change(path.unwrap_or(files.first()), |contexts, _| {
+        let path = files.file_with_context(name);
+        update_contexts(path.unwrap_or(files.first()), |contexts, _| {
             let index =
                 contexts.iter().position(|entry| entry["name"] == name).unwrap_or(contexts.len());
             if index == contexts.len() {
@@ -204,7 +206,7 @@ pub struct View {
 }
 
 impl View {
-    fn run(self, files: &Files, connection: &Connection) -> Result<()> {
+    fn run(self, files: &Kubeconfigs, connection: &Connection) -> Result<()> {
         let mut merged = files.merged();
         if self.minify {
             let name = connection
@@ -222,7 +224,7 @@ impl View {
             ] {
                 merged[list] = find(&merged[list], name).into_iter().cloned().collect();
             }
-            merged[CURRENT] = name.into();
+            merged[CURRENT_CONTEXT] = name.into();
         }
         if !self.raw {
             redact(&mut merged);

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{
     Related,
-    document::{Document, entries, joined, show, show_or},
+    document::{Document, entries, join_items, show, show_or},
     metadata,
 };
 use crate::object::items;
@@ -60,7 +60,7 @@ pub fn namespace(document: &mut Document, namespace: &Value, related: &Related) 
     if let Some(quotas) = &related.quotas {
         document
             .line(0, if quotas.is_empty() { "\nNo resource quota." } else { "\nResource Quotas" });
-        quotas.iter().for_each(|one| quota(document, one));
+        quotas.iter().for_each(|item| quota(document, item));
     }
     if let Some(ranges) = &related.limit_ranges {
         limit_ranges(document, ranges);
@@ -69,7 +69,7 @@ pub fn namespace(document: &mut Document, namespace: &Value, related: &Related) 
 
 fn quota(document: &mut Document, quota: &Value) {
     document.value(1, "Name", &quota["metadata"]["name"]);
-    document.optional(1, "Scopes", &joined(&quota["spec"]["scopes"], ", ").into());
+    document.optional(1, "Scopes", &join_items(&quota["spec"]["scopes"], ", ").into());
     document.row(1, &["Resource", "Used", "Hard"]);
     document.row(1, &["--------", "---", "---"]);
     for (name, hard) in entries(&quota["status"]["hard"]) {

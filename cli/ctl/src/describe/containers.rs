@@ -3,7 +3,7 @@
 use kontiki_api::{object::field, quantity::Quantity};
 use serde_json::Value;
 
-use super::document::{Document, NONE, count, entries, joined, or_none, show};
+use super::document::{Document, NONE, count, entries, join_items, or_none, show};
 use crate::object::items;
 
 /// Adds the init, regular and ephemeral container sections. `pod` is `None` for a template, which
@@ -45,10 +45,10 @@ fn describe_container(
         document.value(2, "Image ID", &status["imageID"]);
     }
     let ports = items(&container["ports"]);
-    for (label, number) in [("Port", "containerPort"), ("Host Port", "hostPort")] {
+    for (label, key) in [("Port", "containerPort"), ("Host Port", "hostPort")] {
         let list: Vec<_> = ports
             .iter()
-            .map(|port| format!("{}/{}", count(&port[number]), show(&port["protocol"])))
+            .map(|port| format!("{}/{}", count(&port[key]), show(&port["protocol"])))
             .collect();
         document.field(
             2,
@@ -59,14 +59,14 @@ fn describe_container(
     let seccomp = &container["securityContext"]["seccompProfile"];
     document.optional(2, "SeccompProfile", &seccomp["type"]);
     document.optional(3, "LocalhostProfile", &seccomp["localhostProfile"]);
-    for (title, words) in
+    for (title, arguments) in
         [("Command:", items(&container["command"])), ("Args:", items(&container["args"]))]
     {
-        if !words.is_empty() {
+        if !arguments.is_empty() {
             document.line(2, title);
         }
-        for word in words {
-            show(word).split('\n').for_each(|line| document.line(3, line));
+        for argument in arguments {
+            show(argument).split('\n').for_each(|line| document.line(3, line));
         }
     }
     if let Some(status) = status {
@@ -130,7 +130,7 @@ fn probe(probe: &Value) -> String {
     let tcp = &probe["tcpSocket"];
     let grpc = &probe["grpc"];
     let action = if probe["exec"].is_object() {
-        format!("exec [{}]", joined(&probe["exec"]["command"], " "))
+        format!("exec [{}]", join_items(&probe["exec"]["command"], " "))
     } else if http.is_object() {
         let scheme = show(&http["scheme"]).to_lowercase();
         let path = show(&http["path"]);

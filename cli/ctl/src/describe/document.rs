@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Spaces between columns.
-const GAP: usize = 2;
+const COLUMN_PADDING: usize = 2;
 
 /// The placeholder for an empty list or map.
 pub const NONE: &str = "<none>";
@@ -114,7 +114,7 @@ impl Document {
 
     /// The aligned text.
     pub fn render(&self) -> String {
-        table::align(&self.text, 0, GAP)
+        table::align(&self.text, 0, COLUMN_PADDING)
     }
 }
 
@@ -144,7 +144,7 @@ pub fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
 }
 
 /// Joins the scalars of an array with `separator`.
-pub fn joined(value: &Value, separator: &str) -> String {
+pub fn join_items(value: &Value, separator: &str) -> String {
     items(value).iter().map(show).collect::<Vec<_>>().join(separator)
 }
 

@@ -27,7 +27,7 @@ pub fn describe(document: &mut Document, object: &Value) {
 /// Adds the fields of a map, recursively.
 pub fn content(document: &mut Document, level: usize, map: &Value) {
     for (name, value) in entries(map) {
-        let label = title(name);
+        let label = to_title(name);
         match value {
             Value::Object(_) => {
                 document.line(level, &format!("{label}:"));
@@ -70,7 +70,7 @@ fn inline(value: &Value) -> String {
 
 /// Converts `podIPAddress` to `Pod IP Address`. A name with characters other than letters and
 /// hyphens is user-defined, and is kept.
-fn title(name: &str) -> String {
+fn to_title(name: &str) -> String {
     if !name.chars().all(|character| character.is_alphabetic() || character == '-') {
         return name.to_owned();
     }
@@ -87,10 +87,10 @@ fn title(name: &str) -> String {
             _ => words.push(character.to_uppercase().collect()),
         }
     }
-    let capitalized = |word: String| {
+    let capitalize_acronym = |word: String| {
         Some(word.to_uppercase()).filter(|upper| ACRONYMS.contains(&upper.as_str())).unwrap_or(word)
     };
-    words.into_iter().map(capitalized).collect::<Vec<_>>().join(" ")
+    words.into_iter().map(capitalize_acronym).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
@@ -109,7 +109,7 @@ mod tests {
             ("sha256", "sha256"),
             ("", ""),
         ] {
-            assert_eq!(title(name), expected);
+            assert_eq!(to_title(name), expected);
         }
     }
 }

@@ -3,7 +3,9 @@
 
 use serde_json::Value;
 
-use super::document::{Document, NONE, count, entries, joined, or_none, show, show_or, timestamp};
+use super::document::{
+    Document, NONE, count, entries, join_items, or_none, show, show_or, timestamp,
+};
 use crate::object::items;
 
 /// Omitted from descriptions, because it contains a copy of the whole object.
@@ -70,7 +72,7 @@ pub fn selector(selector: &Value) -> String {
         let key = show(&expression["key"]);
         let mut values = items(&expression["values"]).to_vec();
         values.sort_by_key(show);
-        let values = joined(&values.into(), ",");
+        let values = join_items(&values.into(), ",");
         let text = match expression["operator"].as_str() {
             Some("In") => format!("{key} in ({values})"),
             Some("NotIn") => format!("{key} notin ({values})"),
@@ -86,7 +88,7 @@ pub fn selector(selector: &Value) -> String {
 
 /// Adds the conditions table of a node or a claim. `dates` has the column title and field name of
 /// each timestamp.
-pub fn dated_conditions(document: &mut Document, conditions: &[Value], dates: &[(&str, &str)]) {
+pub fn conditions_table(document: &mut Document, conditions: &[Value], dates: &[(&str, &str)]) {
     if conditions.is_empty() {
         return;
     }
@@ -130,12 +132,12 @@ pub fn events(document: &mut Document, events: &[Value]) {
         } else {
             &event["firstTimestamp"]
         });
-        let (last, times) = match &event["series"] {
+        let (last, occurrences) = match &event["series"] {
             Value::Null => (&event["lastTimestamp"], count(&event["count"])),
             series => (&series["lastObservedTime"], count(&series["count"])),
         };
-        let age = if times > 1 {
-            format!("{} (x{times} over {first})", document.age(last))
+        let age = if occurrences > 1 {
+            format!("{} (x{occurrences} over {first})", document.age(last))
         } else {
             first
         };

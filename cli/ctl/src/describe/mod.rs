@@ -67,7 +67,7 @@ impl Arguments {
         let mut errors = Vec::new();
         for target in &targets {
             match fetch(session, target, targets.len() == 1 && self.objects.len() == 2).await {
-                Ok(found) => objects.extend(found),
+                Ok(fetched) => objects.extend(fetched),
                 Err(error) => errors.push(error),
             }
         }
@@ -99,9 +99,10 @@ impl Arguments {
 
     async fn targets(&self, session: &Session) -> Result<Vec<Target>> {
         if !self.files.is_empty() {
-            let alone = self.objects.is_empty() && self.selector.is_none() && !self.all_namespaces;
+            let has_only_files =
+                self.objects.is_empty() && self.selector.is_none() && !self.all_namespaces;
             ensure!(
-                alone,
+                has_only_files,
                 "--filename cannot be combined with a resource type, --selector or --all-namespaces"
             );
             return self.files.targets(session).await;

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{
     Related,
-    document::{Document, UNSET, entries, joined, or_none, show, show_or},
+    document::{Document, UNSET, entries, join_items, or_none, show, show_or},
     metadata, pod,
 };
 use crate::object::items;
@@ -47,7 +47,7 @@ pub fn describe(document: &mut Document, node: &Value, related: &Related) {
     }
     let dates =
         [("LastHeartbeatTime", "lastHeartbeatTime"), ("LastTransitionTime", "lastTransitionTime")];
-    metadata::dated_conditions(document, items(&status["conditions"]), &dates);
+    metadata::conditions_table(document, items(&status["conditions"]), &dates);
     document.line(0, "Addresses:");
     for address in items(&status["addresses"]) {
         document.value(1, &show(&address["type"]), &address["address"]);
@@ -76,7 +76,7 @@ pub fn describe(document: &mut Document, node: &Value, related: &Related) {
         document.value(1, label, &status["nodeInfo"][name]);
     }
     document.optional(0, "PodCIDR", &spec["podCIDR"]);
-    document.optional(0, "PodCIDRs", &joined(&spec["podCIDRs"], ",").into());
+    document.optional(0, "PodCIDRs", &join_items(&spec["podCIDRs"], ",").into());
     document.optional(0, "ProviderID", &spec["providerID"]);
     match &related.pods {
         Some(pods) => allocation(document, status, pods),
@@ -90,11 +90,11 @@ struct Totals {
     amounts: Amounts,
     /// Whether each resource is printed with a binary suffix. As in Kubernetes, a sum keeps the
     /// format of its first quantity.
-    binary: BTreeMap<String, bool>,
+    has_binary_suffix: BTreeMap<String, bool>,
 }
 
 impl Totals {
-    fn of<'a>(pods: impl IntoIterator<Item = &'a Value>, list: &str) -> Self {
+    fn sum<'a>(pods: impl IntoIterator<Item = &'a Value>, list: &str) -> Self {
         let mut totals = Self::default();
         for spec in pods.into_iter().map(|pod| &pod["spec"]) {
             for (name, amount) in
@@ -103,12 +103,17 @@ impl Totals {
                 let sum = totals.amounts.entry(name).or_default();
                 *sum = *sum + amount;
             }
-            let holders = [spec]
+            let resource_specs = [spec]
                 .into_iter()
                 .chain(items(&spec["containers"]))
                 .chain(items(&spec["initContainers"]));
-            for (name, amount) in holders.flat_map(|holder| entries(&holder["resources"][list])) {
-                totals.binary.entry(name.clone()).or_insert_with(|| show(amount).ends_with('i'));
+            for (name, amount) in
+                resource_specs.flat_map(|resource_spec| entries(&resource_spec["resources"][list]))
+            {
+                totals
+                    .has_binary_suffix
+                    .entry(name.clone())
+                    .or_insert_with(|| show(amount).ends_with('i'));
             }
         }
         totals
@@ -116,7 +121,7 @@ impl Totals {
 
     fn amount(&self, resource: &str) -> String {
         let amount = self.amounts.get(resource).copied().unwrap_or_default();
-        if self.binary.get(resource) == Some(&true) {
+        if self.has_binary_suffix.get(resource) == Some(&true) {
             amount.to_binary()
         } else {
             amount.to_string()
@@ -124,13 +129,13 @@ impl Totals {
     }
 
     /// The amount and its percentage of the node's allocatable, such as `100m (5%)`.
-    fn share(&self, resource: &str, allocatable: &Value) -> String {
+    fn amount_with_percentage(&self, resource: &str, allocatable: &Value) -> String {
         let amount = i128::from(self.amounts.get(resource).map_or(0, |amount| amount.milli()));
-        let whole = i128::from(show(&allocatable[resource]).parse().map_or(0, Quantity::milli));
+        let total = i128::from(show(&allocatable[resource]).parse().map_or(0, Quantity::milli));
         format!(
             "{} ({}%)",
             self.amount(resource),
-            (amount * 100).checked_div(whole).unwrap_or_default()
+            (amount * 100).checked_div(total).unwrap_or_default()
         )
     }
 }
@@ -153,16 +158,16 @@ fn allocation(document: &mut Document, status: &Value, pods: &[Value]) {
     );
     for pod in pods {
         let meta = &pod["metadata"];
-        let requests = Totals::of([pod], "requests");
-        let limits = Totals::of([pod], "limits");
+        let requests = Totals::sum([pod], "requests");
+        let limits = Totals::sum([pod], "limits");
         let cells = [
             show(&meta["namespace"]),
             show(&meta["name"]),
             String::new(),
-            requests.share("cpu", allocatable),
-            limits.share("cpu", allocatable),
-            requests.share("memory", allocatable),
-            limits.share("memory", allocatable),
+            requests.amount_with_percentage("cpu", allocatable),
+            limits.amount_with_percentage("cpu", allocatable),
+            requests.amount_with_percentage("memory", allocatable),
+            limits.amount_with_percentage("memory", allocatable),
             document.age(&meta["creationTimestamp"]),
         ];
         document.row(1, &cells.each_ref().map(String::as_str));
@@ -170,8 +175,8 @@ fn allocation(document: &mut Document, status: &Value, pods: &[Value]) {
     document.line(0, "Allocated resources:");
     document.line(1, "(Total limits may be over 100 percent, i.e., overcommitted.)");
     document.header(1, &["Resource", "Requests", "Limits"]);
-    let requests = Totals::of(pods, "requests");
-    let limits = Totals::of(pods, "limits");
+    let requests = Totals::sum(pods, "requests");
+    let limits = Totals::sum(pods, "limits");
     let standard = ["cpu", "memory", "ephemeral-storage"];
     let others = entries(allocatable)
         .map(|(name, _)| name.as_str())
@@ -179,8 +184,14 @@ fn allocation(document: &mut Document, status: &Value, pods: &[Value]) {
     let (huge_pages, extended): (Vec<_>, Vec<_>) =
         others.partition(|name| name.starts_with("hugepages-"));
     for name in standard.into_iter().chain(huge_pages) {
-        document
-            .row(1, &[name, &requests.share(name, allocatable), &limits.share(name, allocatable)]);
+        document.row(
+            1,
+            &[
+                name,
+                &requests.amount_with_percentage(name, allocatable),
+                &limits.amount_with_percentage(name, allocatable),
+            ],
+        );
     }
     for name in extended {
         document.row(1, &[name, &requests.amount(name), &limits.amount(name)]);

@@ -117,9 +117,9 @@ fn placement(document: &mut Document, level: usize, spec: &Value) {
         let exists = (toleration["operator"] == "Exists").then(|| "op=Exists".to_owned());
         let seconds =
             toleration["tolerationSeconds"].as_i64().map(|seconds| format!("for {seconds}s"));
-        let words: Vec<_> =
+        let parts: Vec<_> =
             [Some(taint(toleration)), exists, seconds].into_iter().flatten().collect();
-        words.join(" ").trim_start().to_owned()
+        parts.join(" ").trim_start().to_owned()
     };
     document.list(level, "Tolerations", tolerations.into_iter().map(text));
 }

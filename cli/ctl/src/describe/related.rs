@@ -101,9 +101,9 @@ async fn list(
     labels: &str,
     fields: &str,
 ) -> Result<Option<Vec<Value>>> {
-    let all = Target::all(&ResourceType::builtin(resource), namespace);
+    let target = Target::all(&ResourceType::builtin(resource), namespace);
     match session
-        .list(&Target { label_selector: labels.into(), field_selector: fields.into(), ..all })
+        .list(&Target { label_selector: labels.into(), field_selector: fields.into(), ..target })
         .await
     {
         Ok(list) => Ok(Some(list.items.into_iter().map(|object| object.value).collect())),

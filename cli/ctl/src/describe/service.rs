@@ -4,25 +4,25 @@ use serde_json::Value;
 
 use super::{
     Related,
-    document::{Document, UNSET, joined, or_none, show, show_or},
+    document::{Document, UNSET, join_items, or_none, show, show_or},
     metadata,
 };
 use crate::object::items;
 
 /// How many endpoints of a port are listed.
-const ENDPOINTS_SHOWN: usize = 3;
+const ENDPOINTS_SHOWN_MAX: usize = 3;
 
 pub fn describe(document: &mut Document, service: &Value, related: &Related) {
     let spec = &service["spec"];
-    let list = |name: &str| Value::from(joined(&spec[name], ","));
+    let list = |name: &str| Value::from(join_items(&spec[name], ","));
     metadata::identity(document, service);
     metadata::labels_and_annotations(document, service);
     document.field(0, "Selector", or_none(metadata::pairs(&spec["selector"]).join(",")));
     document.value(0, "Type", &spec["type"]);
     document.optional(0, "IP Family Policy", &spec["ipFamilyPolicy"]);
-    document.field(0, "IP Families", or_none(joined(&spec["ipFamilies"], ",")));
+    document.field(0, "IP Families", or_none(join_items(&spec["ipFamilies"], ",")));
     document.value(0, "IP", &spec["clusterIP"]);
-    document.field(0, "IPs", or_none(joined(&spec["clusterIPs"], ",")));
+    document.field(0, "IPs", or_none(join_items(&spec["clusterIPs"], ",")));
     document.optional(0, "External IPs", &list("externalIPs"));
     document.optional(0, "Desired LoadBalancer IP", &spec["loadBalancerIP"]);
     document.optional(0, "External Name", &spec["externalName"]);
@@ -33,11 +33,12 @@ pub fn describe(document: &mut Document, service: &Value, related: &Related) {
     document.optional(0, "LoadBalancer Ingress", &ingress.collect::<Vec<_>>().join(", ").into());
     for port in items(&spec["ports"]) {
         let name = show_or(&port["name"], UNSET);
-        let number = |field: &str| format!("{}/{}", show(&port[field]), show(&port["protocol"]));
-        document.row(0, &["Port:", &name, &number("port")]);
-        document.field(0, "TargetPort", number("targetPort"));
+        let port_and_protocol =
+            |field: &str| format!("{}/{}", show(&port[field]), show(&port["protocol"]));
+        document.row(0, &["Port:", &name, &port_and_protocol("port")]);
+        document.field(0, "TargetPort", port_and_protocol("targetPort"));
         if port["nodePort"].is_number() {
-            document.row(0, &["NodePort:", &name, &number("nodePort")]);
+            document.row(0, &["NodePort:", &name, &port_and_protocol("nodePort")]);
         }
         document.field(0, "Endpoints", endpoints(&related.endpoint_slices, &show(&port["name"])));
     }
@@ -50,7 +51,7 @@ pub fn describe(document: &mut Document, service: &Value, related: &Related) {
 }
 
 fn endpoints(slices: &[Value], port_name: &str) -> String {
-    let mut found = Vec::new();
+    let mut addresses = Vec::new();
     for slice in slices {
         let Some(port) =
             items(&slice["ports"]).iter().find(|port| show(&port["name"]) == port_name)
@@ -63,18 +64,18 @@ fn endpoints(slices: &[Value], port_name: &str) -> String {
         {
             let address = show(&endpoint["addresses"][0]);
             let port = show(&port["port"]);
-            found.push(if address.contains(':') {
+            addresses.push(if address.contains(':') {
                 format!("[{address}]:{port}")
             } else {
                 format!("{address}:{port}")
             });
         }
     }
-    match found.split_at_checked(ENDPOINTS_SHOWN) {
+    match addresses.split_at_checked(ENDPOINTS_SHOWN_MAX) {
         _ if slices.is_empty() => or_none(String::new()),
         Some((shown, rest)) if !rest.is_empty() => {
             format!("{} + {} more...", shown.join(","), rest.len())
         }
-        _ => found.join(","),
+        _ => addresses.join(","),
     }
 }

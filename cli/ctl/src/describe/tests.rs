@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::*;
 
-fn described(object: &Value, related: &Related) -> String {
+fn describe_object(object: &Value, related: &Related) -> String {
     render(
         Document::new("2026-01-02T03:10:00Z".parse().unwrap(), TimeZone::fixed(offset(2))),
         object,
@@ -34,7 +34,7 @@ fn events_are_sorted_and_counted() {
             "eventTime": "2026-01-02T02:59:00.000000Z",
         }),
     ];
-    let text = described(
+    let text = describe_object(
         &json!({ "kind": "Widget" }),
         &Related { events: Some(events), ..Related::default() },
     );
@@ -64,7 +64,7 @@ fn terminating_pod_shows_local_time_dates_and_last_container_state() {
             "containerStatuses": [{ "name": "main", "lastState": { "terminated": terminated } }],
         },
     });
-    let text = described(&pod, &Related::default());
+    let text = describe_object(&pod, &Related::default());
     for part in [
         "Terminating (lasts 60s)",
         "Grace Period:  30s",
@@ -77,7 +77,7 @@ fn terminating_pod_shows_local_time_dates_and_last_container_state() {
 
 #[test]
 fn describe_escapes_control_characters_and_tolerates_missing_fields() {
-    let evil = format!("\u{1b}]0;title\u{7}\r\u{9b}{}", "é".repeat(200));
+    let untrusted = format!("\u{1b}]0;title\u{7}\r\u{9b}{}", "é".repeat(200));
     let core = [
         "ConfigMap",
         "Namespace",
@@ -94,19 +94,19 @@ fn describe_escapes_control_characters_and_tolerates_missing_fields() {
         )
         .chain(["CronJob", "Job"].map(|kind| ("batch/v1", kind)));
     for (version, kind) in kinds {
-        let metadata = json!({ "name": evil, "annotations": { "a": evil } });
+        let metadata = json!({ "name": untrusted, "annotations": { "a": untrusted } });
         let object = json!({
             "apiVersion": version,
             "kind": kind,
             "metadata": metadata,
-            "data": { &evil: evil },
+            "data": { &untrusted: untrusted },
         });
         let related = Related {
-            events: Some(vec![json!({ "message": evil })]),
+            events: Some(vec![json!({ "message": untrusted })]),
             pods: Some(vec![json!({})]),
             ..Related::default()
         };
-        let text = described(&object, &related);
+        let text = describe_object(&object, &related);
         assert!(
             !text.chars().any(|character| character.is_control() && character != '\n'),
             "{kind}: {text:?}"
@@ -125,7 +125,7 @@ fn a_secret_shows_sizes_only() {
             "annotations": { "kubectl.kubernetes.io/last-applied-configuration": "hunter2" },
         },
     });
-    let text = described(&secret, &Related::default());
+    let text = describe_object(&secret, &Related::default());
     assert!(
         text.ends_with("token:  7 bytes\n") && !text.contains("hunter2") && !text.contains("aHVud"),
         "{text}"

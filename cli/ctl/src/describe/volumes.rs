@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::{
     Related,
-    document::{Document, NONE, UNSET, entries, joined, show, show_or},
+    document::{Document, NONE, UNSET, entries, join_items, show, show_or},
     generic, metadata,
 };
 use crate::object::items;
@@ -194,23 +194,24 @@ pub fn claim(document: &mut Document, claim: &Value, related: &Related) {
     }
     document.value(0, "Volume", &spec["volumeName"]);
     metadata::labels_and_annotations(document, claim);
-    document.field(0, "Finalizers", format!("[{}]", joined(&meta["finalizers"], " ")));
+    document.field(0, "Finalizers", format!("[{}]", join_items(&meta["finalizers"], " ")));
     storage(document, 0, claim);
-    let uses = |pod: &&Value| {
-        let owns = items(&meta["ownerReferences"])
+    let uses_claim = |pod: &&Value| {
+        let owns_claim = items(&meta["ownerReferences"])
             .iter()
             .any(|owner| owner["uid"] == pod["metadata"]["uid"]);
-        owns || items(&pod["spec"]["volumes"])
-            .iter()
-            .any(|volume| volume["persistentVolumeClaim"]["claimName"] == meta["name"])
+        owns_claim
+            || items(&pod["spec"]["volumes"])
+                .iter()
+                .any(|volume| volume["persistentVolumeClaim"]["claimName"] == meta["name"])
     };
     document.list(
         0,
         "Used By",
-        related.pods.iter().flatten().filter(uses).map(|pod| show(&pod["metadata"]["name"])),
+        related.pods.iter().flatten().filter(uses_claim).map(|pod| show(&pod["metadata"]["name"])),
     );
     let dates = [("LastProbeTime", "lastProbeTime"), ("LastTransitionTime", "lastTransitionTime")];
-    metadata::dated_conditions(document, items(&claim["status"]["conditions"]), &dates);
+    metadata::conditions_table(document, items(&claim["status"]["conditions"]), &dates);
 }
 
 /// The class of a claim; the deprecated annotation takes precedence.

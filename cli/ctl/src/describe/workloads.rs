@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::{
     Related,
-    document::{Document, NONE, UNSET, count, joined, or_none, show, show_or, timestamp},
+    document::{Document, NONE, UNSET, count, join_items, or_none, show, show_or, timestamp},
     metadata, pod, volumes,
 };
 use crate::object::items;
@@ -43,15 +43,15 @@ pub fn deployment(document: &mut Document, deployment: &Value, related: &Related
     pod::template(document, &spec["template"]);
     conditions(document, status);
 
-    let mut old: Vec<_> = owned(&related.replica_sets, deployment).collect();
+    let mut old: Vec<_> = controlled_objects(&related.replica_sets, deployment).collect();
     if old.is_empty() {
         return;
     }
     old.sort_by_key(|set| timestamp(&set["metadata"]["creationTimestamp"]));
-    let wanted = without_hash(&spec["template"]);
+    let current_template = without_hash(&spec["template"]);
     let new = old
         .iter()
-        .position(|set| without_hash(&set["spec"]["template"]) == wanted)
+        .position(|set| without_hash(&set["spec"]["template"]) == current_template)
         .map(|index| old.remove(index));
     let text = |set: &Value| {
         let name = &set["metadata"]["name"];
@@ -134,7 +134,7 @@ pub fn stateful_set(document: &mut Document, set: &Value, related: &Related) {
         document.field(
             1,
             "Access Modes",
-            format!("[{}]", joined(&claim["spec"]["accessModes"], " ")),
+            format!("[{}]", join_items(&claim["spec"]["accessModes"], " ")),
         );
     }
 }
@@ -194,7 +194,9 @@ pub fn job(document: &mut Document, job: &Value) {
     );
     if spec["completionMode"] == "Indexed" {
         let mut indexes = show(&status["completedIndexes"]);
-        if let Some((comma, _)) = indexes.match_indices(',').find(|(at, _)| *at >= INDEXES_WIDTH) {
+        if let Some((comma, _)) =
+            indexes.match_indices(',').find(|(offset, _)| *offset >= INDEXES_WIDTH)
+        {
             indexes.replace_range(comma + 1.., "...");
         }
         document.field(0, "Completed Indexes", or_none(indexes));
@@ -240,9 +242,13 @@ fn active_deadline(document: &mut Document, spec: &Value) {
     }
 }
 
-fn owned<'a>(objects: &'a [Value], owner: &'a Value) -> impl Iterator<Item = &'a Value> {
+fn controlled_objects<'a>(
+    objects: &'a [Value],
+    owner: &'a Value,
+) -> impl Iterator<Item = &'a Value> {
     objects.iter().filter(|object| {
-        metadata::controller(object).is_some_and(|by| by["uid"] == owner["metadata"]["uid"])
+        metadata::controller(object)
+            .is_some_and(|reference| reference["uid"] == owner["metadata"]["uid"])
     })
 }
 
@@ -250,8 +256,10 @@ fn pods_status(document: &mut Document, owner: &Value, related: &Related) {
     let Some(pods) = &related.pods else {
         return document.field(0, "Pods Status", "not authorized");
     };
-    let [running, waiting, succeeded, failed] = ["Running", "Pending", "Succeeded", "Failed"]
-        .map(|phase| owned(pods, owner).filter(|pod| pod["status"]["phase"] == phase).count());
+    let [running, waiting, succeeded, failed] =
+        ["Running", "Pending", "Succeeded", "Failed"].map(|phase| {
+            controlled_objects(pods, owner).filter(|pod| pod["status"]["phase"] == phase).count()
+        });
     document.field(
         0,
         "Pods Status",

@@ -189,7 +189,7 @@ impl Get<'_> {
         let mut tables = Vec::<(&Target, api::Table)>::new();
         let mut errors = Vec::new();
         let mut results = stream::iter(targets)
-            .map(async |target| (target, self.table(target).await))
+            .map(async |target| (target, self.fetch_table(target).await))
             .buffered(CONCURRENT_READS);
         while let Some((target, result)) = results.next().await {
             match (result, tables.last_mut()) {
@@ -222,12 +222,12 @@ impl Get<'_> {
             if !self.arguments.all_namespaces
                 && targets.iter().all(|target| target.resource.namespaced)
             {
-                output::note(format_args!(
+                output::stderr_line(format_args!(
                     "No resources found in {} namespace.",
                     self.session.namespace
                 ));
             } else {
-                output::note("No resources found");
+                output::stderr_line("No resources found");
             }
         }
         Ok(errors)
@@ -241,7 +241,7 @@ impl Get<'_> {
 
     /// Reads all pages of a table, requesting objects or their metadata only if the output needs
     /// them.
-    async fn table(&self, target: &Target) -> Result<api::Table> {
+    async fn fetch_table(&self, target: &Target) -> Result<api::Table> {
         let include_object = match self.sort_by {
             Some(_) => "Object",
             None if self.arguments.all_namespaces || self.arguments.layout.needs_labels() => {

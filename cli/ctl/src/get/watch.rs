@@ -18,7 +18,7 @@ impl Get<'_> {
             bail!("you may only watch a single resource type or a single object")
         };
         if self.sort_by.is_some() {
-            output::note(
+            output::stderr_line(
                 "warning: --watch requested, --sort-by will be ignored for watch events received",
             );
         }
@@ -34,8 +34,8 @@ impl Get<'_> {
         let mut print = |table, event: &str| {
             printer.print(table, self.arguments.output_watch_events.then_some(event))
         };
-        let mut table = self.table(target).await?;
-        let start = Start::new(target, table.resource_version.clone());
+        let mut table = self.fetch_table(target).await?;
+        let start = WatchStart::new(target, table.resource_version.clone());
         if !self.arguments.watch_only {
             if let Some(sort_by) = &self.sort_by {
                 sort_by.sort_rows(&mut table.rows)?;
@@ -49,7 +49,7 @@ impl Get<'_> {
             // Drop only the rows of a duplicate event: it may be the only event that carries the
             // column definitions.
             let rows =
-                if start.is_known(&table.resource_version) { Vec::new() } else { table.rows };
+                if start.is_duplicate(&table.resource_version) { Vec::new() } else { table.rows };
             print(kontiki_proto::api::Table { rows, ..table }, &event.r#type)?;
         }
         Ok(())
@@ -75,10 +75,10 @@ impl Get<'_> {
                 .into_iter()
                 .try_for_each(|object| self.print_event(printer, "ADDED", object))?;
         }
-        let start = Start::new(target, resource_version);
+        let start = WatchStart::new(target, resource_version);
         let mut events = self.session.client.watch(target.watch_request(start.version())).await?;
         while let Some(event) = events.try_next().await? {
-            if !start.is_known(&event.resource_version) {
+            if !start.is_duplicate(&event.resource_version) {
                 self.print_event(printer, &event.r#type, object::decode(event.object.as_ref())?)?;
             }
         }
@@ -101,12 +101,12 @@ impl Get<'_> {
 }
 
 /// The starting point of the watch that follows the initial read.
-struct Start {
+struct WatchStart {
     resource_version: String,
     is_object: bool,
 }
 
-impl Start {
+impl WatchStart {
     fn new(target: &Target, resource_version: String) -> Self {
         Self { resource_version, is_object: target.name.is_some() }
     }
@@ -118,7 +118,7 @@ impl Start {
     }
 
     /// Whether an event repeats the initial read.
-    fn is_known(&self, resource_version: &str) -> bool {
+    fn is_duplicate(&self, resource_version: &str) -> bool {
         self.is_object && resource_version == self.resource_version
     }
 }

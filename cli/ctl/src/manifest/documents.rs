@@ -64,8 +64,8 @@ impl Text {
     /// document.
     pub fn parse(&self, document: &Document<'_>) -> Result<Value> {
         let value = convert(document.text).map_err(|error| {
-            let in_place = "\n".repeat(document.line - 1) + document.text;
-            convert(&in_place).err().unwrap_or(error)
+            let padded = "\n".repeat(document.line - 1) + document.text;
+            convert(&padded).err().unwrap_or(error)
         })?;
         if self.is_lossy && value.to_string().contains(char::REPLACEMENT_CHARACTER) {
             bail!("a value is not valid UTF-8; save the file as UTF-8");

@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// The delay before a rejected eviction is retried; up to a tenth is added as jitter.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The initial and maximum interval for polling an evicted pod.
 const POLL_BACKOFF: Exponential =
     Exponential::new(Duration::from_millis(100), Duration::from_secs(1));
@@ -75,12 +75,13 @@ impl Arguments {
     }
 
     async fn drain_all(&self, session: &Session) -> Result<ExitCode> {
-        crate::targets::refuse_blank("--pod-selector", self.pod_selector.as_deref())?;
+        crate::targets::reject_blank("--pod-selector", self.pod_selector.as_deref())?;
         let selector = self.pod_selector.as_deref().unwrap_or_default();
-        LabelSelector::parse(selector).map_err(|why| anyhow!("invalid --pod-selector: {why}"))?;
+        LabelSelector::parse(selector)
+            .map_err(|error| anyhow!("invalid --pod-selector: {error}"))?;
         let nodes = self.selection.read(session).await?;
         for node in &nodes {
-            self.selection.cordon_one(session, node, true).await?;
+            self.selection.cordon_node(session, node, true).await?;
         }
         let mut pending = Vec::new();
         let mut all_errors = Vec::new();
@@ -95,7 +96,7 @@ impl Arguments {
                 [only] => only.clone(),
                 several => format!("[{}]", several.join(", ")),
             };
-            output::note(format_args!(
+            output::stderr_line(format_args!(
                 "error: unable to drain node {:?} due to error: {summary}, continuing command...",
                 node.name()
             ));
@@ -105,7 +106,7 @@ impl Arguments {
         if pending.is_empty() {
             return Ok(ExitCode::SUCCESS);
         }
-        output::note(format_args!(
+        output::stderr_line(format_args!(
             "There are pending nodes to be drained:\n {}\n{}",
             pending.join("\n "),
             all_errors.join("\n")
@@ -141,9 +142,10 @@ impl Arguments {
         if !plan.warnings.is_empty() {
             output::warnings(&[plan.warnings.join("; ")]);
         }
-        let results =
-            future::join_all(plan.evict.iter().map(|&index| self.remove(session, &pods[index])))
-                .await;
+        let results = future::join_all(
+            plan.evict.iter().map(|&index| self.evict_and_wait(session, &pods[index])),
+        )
+        .await;
         Ok(results
             .iter()
             .filter_map(|result| result.as_ref().err())
@@ -152,22 +154,23 @@ impl Arguments {
     }
 
     /// Evicts a pod and waits until it is gone, within `--timeout`.
-    async fn remove(&self, session: &Session, pod: &Object) -> Result<()> {
+    async fn evict_and_wait(&self, session: &Session, pod: &Object) -> Result<()> {
         let name = pod.name();
         let namespace = pod.namespace();
         let dry_run = self.selection.dry_run.mode;
-        let (doing, done) =
+        let (progress_verb, past_verb) =
             if self.disable_eviction { ("deleting", "deleted") } else { ("evicting", "evicted") };
-        let announce =
-            || output::line(format_args!("{doing} pod {namespace}/{name}{}", dry_run.suffix()));
+        let print_progress = || {
+            output::line(format_args!("{progress_verb} pod {namespace}/{name}{}", dry_run.suffix()))
+        };
         if dry_run == DryRun::Client {
-            return announce();
+            return print_progress();
         }
-        let failed = format!("error when {doing} pods/{name:?} -n {namespace:?}");
-        let mut stage = failed.clone();
-        let work = async {
+        let failure_message = format!("error when {progress_verb} pods/{name:?} -n {namespace:?}");
+        let mut error_context = failure_message.clone();
+        let eviction = async {
             loop {
-                announce()?;
+                print_progress()?;
                 let Err(error) = self.evict(session, pod).await else { break };
                 // 429: a PodDisruptionBudget blocks the eviction. 409: the UID differs, or the
                 // budget changed concurrently.
@@ -179,33 +182,37 @@ impl Arguments {
                 match status.map(|status| status.code) {
                     Some(404) => break,
                     Some(403) if is_terminating => break,
-                    Some(409) if self.is_gone(session, pod).await? => break,
+                    Some(409) if self.is_deleted(session, pod).await? => break,
                     Some(409 | 429) => {}
                     _ => return Err(error),
                 }
-                output::note(format_args!(
-                    "{failed} (will retry after {}s): {error:#}",
-                    RETRY.as_secs()
+                output::stderr_line(format_args!(
+                    "{failure_message} (will retry after {}s): {error:#}",
+                    RETRY_DELAY.as_secs()
                 ));
-                sleep(RETRY + RETRY / 1000 * (RandomState::new().hash_one(()) % 100) as u32).await;
+                sleep(
+                    RETRY_DELAY
+                        + RETRY_DELAY / 1000 * (RandomState::new().hash_one(()) % 100) as u32,
+                )
+                .await;
             }
             if dry_run == DryRun::Server {
                 return Ok(());
             }
-            stage = format!(
+            error_context = format!(
                 "error when waiting for pod {name:?} in namespace {namespace:?} to terminate"
             );
             let mut backoff = POLL_BACKOFF.start();
-            while !self.is_gone(session, pod).await? {
+            while !self.is_deleted(session, pod).await? {
                 sleep(backoff.next_delay()).await;
             }
-            self.selection.report(pod, done)
+            self.selection.report(pod, past_verb)
         };
         let limit = if self.timeout.is_zero() { Duration::MAX } else { self.timeout };
-        let result = timeout(limit, work)
+        let result = timeout(limit, eviction)
             .await
             .unwrap_or_else(|_| Err(anyhow!("global timeout reached: {limit:?}")));
-        result.context(stage)
+        result.context(error_context)
     }
 
     async fn evict(&self, session: &Session, pod: &Object) -> Result<()> {
@@ -218,7 +225,7 @@ impl Arguments {
                 uid: pod.uid().into(),
                 ..DeleteOptions::default()
             };
-            let resource = pod.address();
+            let resource = pod.resource_ref();
             let name = pod.name().into();
             session
                 .client
@@ -240,7 +247,7 @@ impl Arguments {
                     "preconditions": { "uid": pod.uid() },
                 },
             });
-            let resource = pod.resource.subresource(pod.namespace(), "eviction");
+            let resource = pod.resource.subresource_ref(pod.namespace(), "eviction");
             let object = object::encode(&eviction);
             session
                 .client
@@ -251,7 +258,7 @@ impl Arguments {
         Ok(())
     }
 
-    async fn is_gone(&self, session: &Session, pod: &Object) -> Result<bool> {
+    async fn is_deleted(&self, session: &Session, pod: &Object) -> Result<bool> {
         match session.get(&pod.resource, pod.namespace(), pod.name()).await {
             Ok(current) => Ok(current.uid() != pod.uid()
                 || self.policy.is_overdue(&current.value, Timestamp::now())),

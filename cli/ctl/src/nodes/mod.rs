@@ -38,7 +38,7 @@ impl Selection {
     pub async fn cordon(&self, session: &Session, unschedulable: bool) -> Result<ExitCode> {
         let mut errors = Vec::new();
         for node in self.read(session).await? {
-            errors.extend(self.cordon_one(session, &node, unschedulable).await.err());
+            errors.extend(self.cordon_node(session, &node, unschedulable).await.err());
         }
         errors.retain(|error| !output::is_closed(error));
         Ok(error::report_all(&errors))
@@ -55,7 +55,7 @@ impl Selection {
             self.nodes.is_empty() || selector.is_empty(),
             "cannot specify both a node name and a --selector option"
         );
-        crate::targets::refuse_blank(
+        crate::targets::reject_blank(
             "--selector",
             self.selector.as_deref().filter(|_| self.nodes.is_empty()),
         )?;
@@ -82,7 +82,7 @@ impl Selection {
         Ok(nodes)
     }
 
-    async fn cordon_one(
+    async fn cordon_node(
         &self,
         session: &Session,
         node: &Object,
@@ -95,7 +95,7 @@ impl Selection {
         if self.dry_run.mode != DryRun::Client {
             let patch = json!({ "spec": { "unschedulable": unschedulable.then_some(true) } });
             let request = PatchRequest {
-                resource: node.address(),
+                resource: node.resource_ref(),
                 name: node.name().into(),
                 patch: Some(Patch::Json(patch.to_string().into())),
                 options: Some(self.dry_run.mode.options("")),

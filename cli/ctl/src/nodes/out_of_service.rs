@@ -14,16 +14,16 @@ use crate::{
     session::Session,
 };
 
-const TAINT: &str = "node.kubernetes.io/out-of-service";
+const TAINT_KEY: &str = "node.kubernetes.io/out-of-service";
 /// Maximum number of attempts to patch the Node when writes conflict.
-const ATTEMPTS: usize = 5;
+const ATTEMPTS_MAX: usize = 5;
 
 /// Taints the node, or removes the taint if `undo` is set. Returns the message for the user.
 pub async fn run(connection: &Connection, name: &str, undo: bool) -> Result<String> {
     ensure!(!name.trim().is_empty(), "the node's name must not be blank");
     let session = Session::new(connection)?;
     let nodes = session.resolve("nodes").await?;
-    for _ in 0..ATTEMPTS {
+    for _ in 0..ATTEMPTS_MAX {
         let node = session.get(&nodes, "", name).await?;
         let Some(taints) = plan(&node.value, undo)? else {
             return Ok(format!("{name} is already {} service", if undo { "in" } else { "out of" }));
@@ -34,7 +34,7 @@ pub async fn run(connection: &Connection, name: &str, undo: bool) -> Result<Stri
         });
         let patch = Some(Patch::Json(patch.to_string().into()));
         let request = PatchRequest {
-            resource: node.address(),
+            resource: node.resource_ref(),
             name: name.into(),
             patch,
             ..PatchRequest::default()
@@ -61,20 +61,23 @@ fn plan(node: &Value, undo: bool) -> Result<Option<Vec<Value>>> {
     let before = items(&node["spec"]["taints"]);
     let mut taints = before.to_vec();
     if undo {
-        taints.retain(|taint| taint["key"] != TAINT);
-    } else if !before.iter().any(|taint| taint["key"] == TAINT && taint["effect"] == "NoExecute") {
-        let is = |kind: &str| {
+        taints.retain(|taint| taint["key"] != TAINT_KEY);
+    } else if !before
+        .iter()
+        .any(|taint| taint["key"] == TAINT_KEY && taint["effect"] == "NoExecute")
+    {
+        let has_condition = |kind: &str| {
             items(&node["status"]["conditions"])
                 .iter()
-                .any(|one| one["type"] == kind && one["status"] == "True")
+                .any(|condition| condition["type"] == kind && condition["status"] == "True")
         };
         ensure!(
-            !is("Ready") || is("Unreachable"),
+            !has_condition("Ready") || has_condition("Unreachable"),
             "node {0} is Ready, so its pods may still write to their volumes; power the machine \
              off first, or use `kontiki drain {0}`",
             text(&node["metadata"]["name"])
         );
-        taints.push(json!({ "key": TAINT, "value": "kontiki", "effect": "NoExecute" }));
+        taints.push(json!({ "key": TAINT_KEY, "value": "kontiki", "effect": "NoExecute" }));
     }
     Ok((taints.len() != before.len()).then_some(taints))
 }
@@ -92,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn ready_node_is_refused_unless_it_is_unreachable() {
+    fn ready_node_is_rejected_unless_it_is_unreachable() {
         assert!(plan(&node("True", "False", &[]), false).is_err());
         assert!(plan(&node("True", "True", &[]), false).unwrap().is_some());
     }

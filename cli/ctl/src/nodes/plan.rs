@@ -37,10 +37,10 @@ pub struct Plan {
     pub errors: Vec<String>,
 }
 
-enum Verdict {
+enum PodAction {
     Evict(Option<&'static str>),
-    Leave(Option<&'static str>),
-    Refuse(&'static str),
+    Skip(Option<&'static str>),
+    Block(&'static str),
 }
 
 /// The namespace and name of the DaemonSet that controls a pod.
@@ -67,27 +67,27 @@ impl Policy {
                 text(&pod["metadata"]["namespace"]),
                 text(&pod["metadata"]["name"])
             );
-            let verdict = self.verdict(pod, missing, now);
-            if matches!(verdict, Verdict::Evict(_)) {
+            let action = self.classify(pod, missing, now);
+            if matches!(action, PodAction::Evict(_)) {
                 evict.push(index);
             }
-            match verdict {
-                Verdict::Evict(Some(why)) | Verdict::Leave(Some(why)) => {
-                    warnings.entry(why).or_default().push(name)
+            match action {
+                PodAction::Evict(Some(reason)) | PodAction::Skip(Some(reason)) => {
+                    warnings.entry(reason).or_default().push(name)
                 }
-                Verdict::Refuse(why) => errors.entry(why).or_default().push(name),
-                Verdict::Evict(None) | Verdict::Leave(None) => {}
+                PodAction::Block(reason) => errors.entry(reason).or_default().push(name),
+                PodAction::Evict(None) | PodAction::Skip(None) => {}
             }
         }
         Plan {
             evict: if errors.is_empty() { evict } else { Vec::new() },
             warnings: warnings
                 .iter()
-                .map(|(why, pods)| format!("{why}: {}", pods.join(", ")))
+                .map(|(reason, pods)| format!("{reason}: {}", pods.join(", ")))
                 .collect(),
             errors: errors
                 .iter()
-                .map(|(why, pods)| format!("cannot delete {why}: {}", pods.join(", ")))
+                .map(|(reason, pods)| format!("cannot delete {reason}: {}", pods.join(", ")))
                 .collect(),
         }
     }
@@ -99,40 +99,44 @@ impl Policy {
         limit > 0 && deleted.is_ok_and(|deleted| now.as_second() - deleted.as_second() > limit)
     }
 
-    fn verdict(&self, pod: &Value, missing: &BTreeSet<(&str, &str)>, now: Timestamp) -> Verdict {
+    fn classify(&self, pod: &Value, missing: &BTreeSet<(&str, &str)>, now: Timestamp) -> PodAction {
         let is_static = pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].is_string();
         if is_static || self.is_overdue(pod, now) {
-            return Verdict::Leave(None);
+            return PodAction::Skip(None);
         }
         if matches!(text(&pod["status"]["phase"]), "Succeeded" | "Failed") {
-            return Verdict::Evict(None);
+            return PodAction::Evict(None);
         }
         let is_orphan = daemon_set(pod).is_some_and(|set| missing.contains(&set));
         if daemon_set(pod).is_some() && !is_orphan {
             return match self.ignore_daemonsets {
-                true => Verdict::Leave(Some("ignoring DaemonSet-managed Pods")),
+                true => PodAction::Skip(Some("ignoring DaemonSet-managed Pods")),
                 false => {
-                    Verdict::Refuse("DaemonSet-managed Pods (use --ignore-daemonsets to ignore)")
+                    PodAction::Block("DaemonSet-managed Pods (use --ignore-daemonsets to ignore)")
                 }
             };
         }
         if !self.delete_emptydir_data
             && items(&pod["spec"]["volumes"]).iter().any(|volume| volume["emptyDir"].is_object())
         {
-            return Verdict::Refuse(
+            return PodAction::Block(
                 "Pods with local storage (use --delete-emptydir-data to override)",
             );
         }
         match (is_orphan, controller(pod), self.force) {
-            (true, _, true) => Verdict::Evict(Some("deleting Pods whose DaemonSet does not exist")),
+            (true, _, true) => {
+                PodAction::Evict(Some("deleting Pods whose DaemonSet does not exist"))
+            }
             (true, _, false) => {
-                Verdict::Refuse("Pods whose DaemonSet does not exist (use --force to override)")
+                PodAction::Block("Pods whose DaemonSet does not exist (use --force to override)")
             }
-            (false, None, true) => Verdict::Evict(Some("deleting Pods that declare no controller")),
+            (false, None, true) => {
+                PodAction::Evict(Some("deleting Pods that declare no controller"))
+            }
             (false, None, false) => {
-                Verdict::Refuse("Pods that declare no controller (use --force to override)")
+                PodAction::Block("Pods that declare no controller (use --force to override)")
             }
-            (false, Some(_), _) => Verdict::Evict(None),
+            (false, Some(_), _) => PodAction::Evict(None),
         }
     }
 }
@@ -163,17 +167,17 @@ mod tests {
 
     fn plan(policy: &Policy) -> Plan {
         let mut scratch = pod("scratch", Some("ReplicaSet"));
-        let mut done = pod("done", None);
+        let mut succeeded = pod("done", None);
         let mut mirror = pod("static", None);
         let mut stuck = pod("stuck", Some("ReplicaSet"));
         scratch["spec"] = json!({ "volumes": [{ "emptyDir": {} }] });
-        done["status"] = json!({ "phase": "Succeeded" });
+        succeeded["status"] = json!({ "phase": "Succeeded" });
         mirror["metadata"]["annotations"] = json!({ "kubernetes.io/config.mirror": "x" });
         stuck["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
         let web = pod("web", Some("ReplicaSet"));
         let bare = pod("bare", None);
         let [daemon, orphan] = ["daemon", "orphan"].map(|name| pod(name, Some("DaemonSet")));
-        let pods = [&web, &bare, &scratch, &done, &orphan, &daemon, &mirror, &stuck];
+        let pods = [&web, &bare, &scratch, &succeeded, &orphan, &daemon, &mirror, &stuck];
         policy.plan(&pods, &[("n", "orphan")].into(), "2026-01-01T00:01:00Z".parse().unwrap())
     }
 
@@ -188,18 +192,22 @@ mod tests {
 
     #[test]
     fn daemon_set_static_and_overdue_pods_are_not_evicted() {
-        let all = Policy {
+        let permissive = Policy {
             ignore_daemonsets: true,
             delete_emptydir_data: true,
             force: true,
             skip_wait_for_delete_timeout: 59,
         };
         assert_eq!(
-            (plan(&all).evict, plan(&all).warnings.len(), plan(&all).errors.len()),
+            (
+                plan(&permissive).evict,
+                plan(&permissive).warnings.len(),
+                plan(&permissive).errors.len()
+            ),
             (vec![0, 1, 2, 3, 4], 3, 0)
         );
         assert_eq!(
-            plan(&Policy { skip_wait_for_delete_timeout: 0, ..all }).evict,
+            plan(&Policy { skip_wait_for_delete_timeout: 0, ..permissive }).evict,
             [0, 1, 2, 3, 4, 7]
         );
     }

@@ -27,9 +27,9 @@ use super::{
 use crate::{completion, duration, object::text, output, session::Session};
 
 /// Maximum size of one read from standard input, in bytes.
-const CHUNK: usize = 32 << 10;
+const CHUNK_BYTES: usize = 32 << 10;
 /// Capacity of the outgoing request channel.
-pub const QUEUE: usize = 4;
+pub const QUEUE_CAPACITY: usize = 4;
 
 /// The flags of `exec`.
 #[derive(clap::Args)]
@@ -87,7 +87,7 @@ impl Arguments {
         } else if self.tty && !tty {
             notes.push("Unable to use a TTY - --tty needs --stdin".into());
         }
-        notes.into_iter().filter(|_| !self.quiet).for_each(output::note);
+        notes.into_iter().filter(|_| !self.quiet).for_each(output::stderr_line);
         let namespace = pod.namespace().into();
         let pod = pod.name().into();
         let start =
@@ -116,7 +116,7 @@ impl Arguments {
             execute(session, start).await?
         };
         if code != 0 {
-            output::note(format_args!("command terminated with exit code {code}"));
+            output::stderr_line(format_args!("command terminated with exit code {code}"));
         }
         Ok(ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX)))
     }
@@ -127,9 +127,9 @@ impl Arguments {
 pub async fn execute(session: &Session, start: ExecStart) -> Result<i32> {
     let stdin = start.stdin;
     let tty = start.tty;
-    let resized =
+    let resize_signal =
         tty.then(|| signal(SignalKind::window_change())).transpose().context("handle SIGWINCH")?;
-    let (sender, receiver) = mpsc::channel(QUEUE);
+    let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     if let Some(size) = terminal::size().filter(|_| tty) {
         sender.send(ExecRequest { message: Some(Input::Resize(size)) }).await?;
     }
@@ -159,7 +159,7 @@ pub async fn execute(session: &Session, start: ExecStart) -> Result<i32> {
     tokio::select! {
         code = receive => code,
         Err(error) = send_stdin(tokio::io::stdin(), &sender), if stdin => Err(error),
-        () = send_sizes(&sender, resized) => bail!("the terminal's size cannot be watched"),
+        () = send_sizes(&sender, resize_signal) => bail!("the terminal's size cannot be watched"),
     }
 }
 
@@ -169,7 +169,7 @@ pub async fn send_stdin(
     sender: &mpsc::Sender<ExecRequest>,
 ) -> Result<()> {
     loop {
-        let mut chunk = BytesMut::with_capacity(CHUNK);
+        let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
         let is_end = stdin.read_buf(&mut chunk).await.context("read standard input")? == 0;
         let message = if is_end { Input::CloseStdin(true) } else { Input::Stdin(chunk.freeze()) };
         if sender.send(ExecRequest { message: Some(message) }).await.is_err() || is_end {
@@ -179,9 +179,9 @@ pub async fn send_stdin(
 }
 
 /// Sends the terminal's size whenever it changes.
-async fn send_sizes(sender: &mpsc::Sender<ExecRequest>, resized: Option<Signal>) {
-    let Some(mut resized) = resized else { return future::pending().await };
-    while resized.recv().await.is_some() {
+async fn send_sizes(sender: &mpsc::Sender<ExecRequest>, resize_signal: Option<Signal>) {
+    let Some(mut resize_signal) = resize_signal else { return future::pending().await };
+    while resize_signal.recv().await.is_some() {
         if let Some(size) = terminal::size() {
             // If the server has stopped reading, the response stream reports the cause.
             sender.send(ExecRequest { message: Some(Input::Resize(size)) }).await.ok();

@@ -16,13 +16,13 @@ use crate::{
 };
 
 /// The default of `--tail` with a selector.
-const SELECTOR_TAIL: i64 = 10;
+const DEFAULT_SELECTOR_TAIL_LINES: i64 = 10;
 /// The default of `--max-log-requests`.
-const FOLLOWED_MAX: u16 = 5;
+const DEFAULT_MAX_LOG_REQUESTS: u16 = 5;
 /// The default of `--pod-running-timeout`.
-const POD_TIMEOUT: Duration = Duration::from_secs(20);
+const DEFAULT_POD_RUNNING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum buffered line length, in bytes. A longer line is written in parts.
-const LINE_MAX: usize = 1 << 20;
+const LINE_BYTES_MAX: usize = 1 << 20;
 
 /// The flags of `logs`.
 #[derive(clap::Args)]
@@ -121,12 +121,12 @@ impl Arguments {
                 );
             } else {
                 let (name, notes) = select::container(&pod.value, container)?;
-                notes.into_iter().for_each(output::note);
+                notes.into_iter().for_each(output::stderr_line);
                 requests.push(self.request(&pod, &name));
             }
         }
         let count = requests.len();
-        let limit = usize::from(options.max_log_requests.unwrap_or(FOLLOWED_MAX));
+        let limit = usize::from(options.max_log_requests.unwrap_or(DEFAULT_MAX_LOG_REQUESTS));
         ensure!(
             !self.follow || count <= limit,
             "you are attempting to follow {count} log streams, but maximum allowed concurrency is \
@@ -139,11 +139,11 @@ impl Arguments {
             }
             result => result,
         };
-        let all = stream::iter(requests)
+        let print_all = stream::iter(requests)
             .map(print)
             .buffer_unordered(if self.follow { limit } else { 1 })
             .try_collect();
-        if self.follow { session.until_request_timeout(all).await } else { all.await }
+        if self.follow { session.until_request_timeout(print_all).await } else { print_all.await }
     }
 
     async fn pods(&self, session: &Session) -> Result<Vec<Object>> {
@@ -154,9 +154,11 @@ impl Arguments {
                  logs --help'"
             ),
             (None, Some(selector)) => {
-                let all = Target::all(&ResourceType::builtin(&PODS), &session.namespace);
-                let pods =
-                    session.list(&Target { label_selector: selector.clone(), ..all }).await?.items;
+                let all_pods = Target::all(&ResourceType::builtin(&PODS), &session.namespace);
+                let pods = session
+                    .list(&Target { label_selector: selector.clone(), ..all_pods })
+                    .await?
+                    .items;
                 if pods.is_empty() {
                     output::no_resources(&session.namespace);
                 }
@@ -167,11 +169,11 @@ impl Arguments {
                 let mut pods = select::pods(
                     session,
                     &owner,
-                    self.options.pod_running_timeout.unwrap_or(POD_TIMEOUT),
+                    self.options.pod_running_timeout.unwrap_or(DEFAULT_POD_RUNNING_TIMEOUT),
                 )
                 .await?;
                 if pods.len() > 1 && !self.options.all_pods {
-                    output::note(format_args!(
+                    output::stderr_line(format_args!(
                         "Found {} pods, using pod/{}",
                         pods.len(),
                         pods[0].name()
@@ -195,7 +197,7 @@ impl Arguments {
             timestamps: options.timestamps,
             tail_lines: options
                 .tail
-                .or(options.selector.as_ref().map(|_| SELECTOR_TAIL))
+                .or(options.selector.as_ref().map(|_| DEFAULT_SELECTOR_TAIL_LINES))
                 .filter(|lines| *lines >= 0),
             since_seconds: since.map(|since| since.as_secs_f64().ceil() as i64),
             since_time: options.since_time.map(|time| time.to_string()).unwrap_or_default(),
@@ -205,7 +207,7 @@ impl Arguments {
 
     async fn print(&self, session: &Session, request: LogsRequest) -> Result<()> {
         let source = format!("pod/{}/{}", request.pod, request.container);
-        let mut lines = Lines::new(if self.options.prefix || self.options.all_pods {
+        let mut lines = LineBuffer::new(if self.options.prefix || self.options.all_pods {
             format!("[{source}] ")
         } else {
             String::new()
@@ -225,13 +227,13 @@ impl Arguments {
 }
 
 /// Regroups chunks into whole, prefixed lines, so that the lines of concurrent logs do not mix.
-struct Lines {
+struct LineBuffer {
     prefix: String,
     buffer: Vec<u8>,
     at_line_start: bool,
 }
 
-impl Lines {
+impl LineBuffer {
     fn new(prefix: String) -> Self {
         Self { prefix, buffer: Vec::new(), at_line_start: true }
     }
@@ -245,7 +247,7 @@ impl Lines {
             }
             self.buffer.extend_from_slice(part);
             self.at_line_start = part.ends_with(b"\n");
-            if self.at_line_start || self.buffer.len() - complete > LINE_MAX {
+            if self.at_line_start || self.buffer.len() - complete > LINE_BYTES_MAX {
                 complete = self.buffer.len();
             }
         }
@@ -264,10 +266,10 @@ mod tests {
 
     #[test]
     fn only_whole_lines_are_written_each_with_one_prefix() {
-        let mut lines = Lines::new("> ".into());
+        let mut lines = LineBuffer::new("> ".into());
         assert_eq!(lines.push(b"on"), "");
         assert_eq!(lines.push(b"e\n\ntw"), "> one\n> \n");
-        assert_eq!(lines.push(&vec![b'o'; LINE_MAX]).len(), LINE_MAX + 4);
+        assert_eq!(lines.push(&vec![b'o'; LINE_BYTES_MAX]).len(), LINE_BYTES_MAX + 4);
         assert_eq!(lines.push(b"!\nend"), "!\n");
         assert_eq!(lines.take(), "> end");
     }

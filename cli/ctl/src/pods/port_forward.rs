@@ -37,13 +37,13 @@ use crate::{
 };
 
 /// Maximum size of one read from a connection, in bytes.
-const CHUNK: usize = 32 << 10;
+const CHUNK_BYTES: usize = 32 << 10;
 /// Maximum number of outgoing chunks queued per connection.
-const QUEUE: usize = 4;
+const QUEUE_CAPACITY: usize = 4;
 /// Maximum number of concurrent connections; further ones wait in the listen backlog. Below both
 /// the server's limit of 1,000 streams and the usual limit of 1,024 open files.
 const CONNECTIONS_MAX: usize = 900;
-/// The pause after a failed `accept`, which would otherwise fail again at once.
+/// The delay after a failed `accept`, which would otherwise fail again at once.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The flags of `port-forward`.
@@ -111,9 +111,11 @@ impl Arguments {
                 _ = interrupt.recv() => return Ok(ExitCode::SUCCESS),
                 Some(result) = connections.next() => result?,
                 Some((accepted, mapping)) = incoming.next(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                    Ok(socket) => connections.push(handle(session, &pod, socket, mapping)),
+                    Ok(socket) => {
+                        connections.push(handle_connection(session, &pod, socket, mapping));
+                    }
                     Err(error) => {
-                        output::note(format_args!("error accepting a connection: {error}"));
+                        output::stderr_line(format_args!("error accepting a connection: {error}"));
                         tokio::time::sleep(ACCEPT_BACKOFF).await;
                     }
                 },
@@ -128,19 +130,19 @@ async fn listen(
     addresses: &[Address],
     mut mapping: Mapping,
 ) -> Result<Vec<(TcpListener, Mapping)>> {
-    let mut wanted: Vec<(IpAddr, bool)> = Vec::new();
+    let mut bind_addresses: Vec<(IpAddr, bool)> = Vec::new();
     for address in addresses {
         match *address {
             // A machine may have no IPv6.
-            Address::Localhost => wanted
+            Address::Localhost => bind_addresses
                 .extend([(Ipv4Addr::LOCALHOST.into(), true), (Ipv6Addr::LOCALHOST.into(), false)]),
-            Address::Ip(ip) => wanted.push((ip, true)),
+            Address::Ip(ip) => bind_addresses.push((ip, true)),
         }
     }
     let any_port = mapping.local == 0;
     let mut listeners: Vec<(TcpListener, Mapping)> = Vec::new();
-    for (index, &(ip, required)) in wanted.iter().enumerate() {
-        if wanted[..index].contains(&(ip, true)) {
+    for (index, &(ip, required)) in bind_addresses.iter().enumerate() {
+        if bind_addresses[..index].contains(&(ip, true)) {
             continue;
         }
         let address = SocketAddr::new(ip, mapping.local);
@@ -157,7 +159,7 @@ async fn listen(
 }
 
 /// Forwards one connection and reports its failure. Returns an error only if the pod is gone.
-async fn handle(
+async fn handle_connection(
     session: &Session,
     pod: &Object,
     socket: TcpStream,
@@ -172,11 +174,11 @@ async fn handle(
             mapping.local, mapping.remote
         )),
     );
-    let is_gone = match session.get(&pod.resource, pod.namespace(), pod.name()).await {
+    let is_pod_lost = match session.get(&pod.resource, pod.namespace(), pod.name()).await {
         Ok(current) => current.uid() != pod.uid() || current.value["status"]["phase"] != "Running",
         Err(error) => error::is_not_found(&error),
     };
-    ensure!(!is_gone, "lost connection to pod");
+    ensure!(!is_pod_lost, "lost connection to pod");
     Ok(())
 }
 
@@ -185,7 +187,7 @@ async fn handle(
 async fn forward(session: &Session, pod: &Object, mut socket: TcpStream, port: u16) -> Result<()> {
     socket.set_nodelay(true).ok();
     let (mut reader, mut writer) = socket.split();
-    let (sender, receiver) = mpsc::channel(QUEUE);
+    let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let start = PortForwardStart {
         namespace: pod.namespace().into(),
         pod: pod.name().into(),
@@ -195,7 +197,7 @@ async fn forward(session: &Session, pod: &Object, mut socket: TcpStream, port: u
     // Dropping the sender half-closes the connection to the pod.
     let upload = async move {
         loop {
-            let mut chunk = BytesMut::with_capacity(CHUNK);
+            let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
             if reader.read_buf(&mut chunk).await? == 0
                 || sender
                     .send(PortForwardRequest { message: Some(Message::Data(chunk.freeze())) })

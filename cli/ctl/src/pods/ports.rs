@@ -22,24 +22,24 @@ pub fn resolve(argument: &str, pod: &Value, service: Option<&Value>) -> Result<M
         "invalid port format '{argument}': expected [LOCAL_PORT:]REMOTE_PORT"
     );
     let remote = if remote.bytes().all(|byte| byte.is_ascii_digit()) {
-        Value::from(number(remote)?)
+        Value::from(parse_port(remote)?)
     } else {
         Value::from(remote)
     };
     ensure!(remote != 0, "remote port must be > 0");
-    let (named, remote) = match service {
+    let (default_local, remote) = match service {
         Some(service) => service_port(service, pod, &remote)?,
         None => container_port(pod, &remote).map(|port| (port, port))?,
     };
     let local = match local {
-        None => named,
+        None => default_local,
         Some("") => 0,
-        Some(local) => number(local)?,
+        Some(local) => parse_port(local)?,
     };
     Ok(Mapping { local, remote })
 }
 
-fn number(port: &str) -> Result<u16> {
+fn parse_port(port: &str) -> Result<u16> {
     port.parse().map_err(|_| anyhow!("invalid port '{port}': expected a number up to 65535"))
 }
 
@@ -52,7 +52,7 @@ fn service_port(service: &Value, pod: &Value, port: &Value) -> Result<(u16, u16)
     let name = text(&service["metadata"]["name"]);
     let matching: Vec<_> = items(&service["spec"]["ports"])
         .iter()
-        .filter(|one| one["port"] == *port || one["name"] == *port)
+        .filter(|candidate| candidate["port"] == *port || candidate["name"] == *port)
         .collect();
     match port.as_str() {
         Some(port) => {
@@ -60,22 +60,26 @@ fn service_port(service: &Value, pod: &Value, port: &Value) -> Result<(u16, u16)
         }
         None => ensure!(!matching.is_empty(), "Service {name} does not have a service port {port}"),
     }
-    let found = matching
+    let matched = matching
         .into_iter()
-        .find(|one| is_tcp(one))
+        .find(|candidate| is_tcp(candidate))
         .with_context(|| format!("port {port} is not a TCP port"))?;
-    let own = number(&found["port"].to_string())?;
+    let port_number = parse_port(&matched["port"].to_string())?;
     // Clients of a headless Service connect to the pod directly, on the Service's port.
-    let is_direct = service["spec"]["clusterIP"] == "None" || found["targetPort"].is_null();
-    Ok((own, if is_direct { own } else { container_port(pod, &found["targetPort"])? }))
+    let is_direct = service["spec"]["clusterIP"] == "None" || matched["targetPort"].is_null();
+    Ok((
+        port_number,
+        if is_direct { port_number } else { container_port(pod, &matched["targetPort"])? },
+    ))
 }
 
 fn container_port(pod: &Value, port: &Value) -> Result<u16> {
     let containers =
         items(&pod["spec"]["containers"]).iter().chain(items(&pod["spec"]["initContainers"]));
     let declared = containers.flat_map(|container| items(&container["ports"]));
-    let matching: Vec<_> =
-        declared.filter(|one| one["containerPort"] == *port || one["name"] == *port).collect();
+    let matching: Vec<_> = declared
+        .filter(|candidate| candidate["containerPort"] == *port || candidate["name"] == *port)
+        .collect();
     if let Some(name) = port.as_str() {
         ensure!(
             !matching.is_empty(),
@@ -84,10 +88,10 @@ fn container_port(pod: &Value, port: &Value) -> Result<u16> {
         );
     }
     ensure!(
-        matching.is_empty() || matching.iter().any(|one| is_tcp(one)),
+        matching.is_empty() || matching.iter().any(|candidate| is_tcp(candidate)),
         "port {port} is not a TCP port"
     );
-    number(&matching.first().map_or(port, |one| &one["containerPort"]).to_string())
+    parse_port(&matching.first().map_or(port, |candidate| &candidate["containerPort"]).to_string())
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::{
 
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 /// Poll interval while waiting for a workload to have a pod.
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The object that `POD` or `TYPE/NAME` names.
 pub async fn object(session: &Session, argument: &str) -> Result<Object> {
@@ -40,31 +40,31 @@ pub async fn pods(session: &Session, owner: &Object, timeout: Duration) -> Resul
         ..Target::all(&ResourceType::builtin(&PODS), owner.namespace())
     };
     let start = Instant::now();
-    let mut announced = false;
+    let mut has_reported_wait = false;
     loop {
         let mut pods = session.list(&target).await?.items;
         if !pods.is_empty() {
-            pods.sort_by(|one, other| preference(&one.value).cmp(&preference(&other.value)));
+            pods.sort_by(|left, right| sort_key(&left.value).cmp(&sort_key(&right.value)));
             return Ok(pods);
         }
         ensure!(start.elapsed() < timeout, "timed out waiting for a pod of {}", owner.reference());
-        if !std::mem::replace(&mut announced, true) {
-            output::note(format_args!("Waiting for a pod of {}...", owner.reference()));
+        if !std::mem::replace(&mut has_reported_wait, true) {
+            output::stderr_line(format_args!("Waiting for a pod of {}...", owner.reference()));
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Sort key that prefers the pod that is not terminating, is running, has been ready longest, has
 /// restarted most, and is oldest.
-fn preference(pod: &Value) -> impl Ord {
+fn sort_key(pod: &Value) -> impl Ord {
     let status = &pod["status"];
     let ready = items(&status["conditions"])
         .iter()
-        .find(|one| one["type"] == "Ready" && one["status"] == "True");
+        .find(|condition| condition["type"] == "Ready" && condition["status"] == "True");
     let restarts = items(&status["containerStatuses"])
         .iter()
-        .filter_map(|one| one["restartCount"].as_i64())
+        .filter_map(|container| container["restartCount"].as_i64())
         .max();
     (
         pod["metadata"]["deletionTimestamp"].is_string(),
@@ -94,7 +94,7 @@ pub fn all_containers(pod: &Value) -> impl Iterator<Item = &str> {
 /// the first. Also returns notes about the choice for standard error.
 pub fn container(pod: &Value, requested: Option<&str>) -> Result<(String, Vec<String>)> {
     let pod_name = text(&pod["metadata"]["name"]);
-    let exists = |name: &str| all_containers(pod).any(|known| known == name);
+    let exists = |name: &str| all_containers(pod).any(|candidate| candidate == name);
     let mut notes = Vec::new();
     match (requested, pod["metadata"]["annotations"][DEFAULT_CONTAINER].as_str()) {
         (Some(name), _) | (None, Some(name)) if exists(name) => {
@@ -111,12 +111,12 @@ pub fn container(pod: &Value, requested: Option<&str>) -> Result<(String, Vec<St
         .with_context(|| format!("pod {pod_name} does not have any containers"))?;
     let lists =
         [("containers", ""), ("ephemeralContainers", " (ephem)"), ("initContainers", " (init)")];
-    let all: Vec<_> = lists
+    let display_names: Vec<_> = lists
         .iter()
-        .flat_map(|(list, mark)| names(pod, list).map(move |name| format!("{name}{mark}")))
+        .flat_map(|(list, suffix)| names(pod, list).map(move |name| format!("{name}{suffix}")))
         .collect();
-    if all.len() > 1 {
-        notes.push(format!("Defaulted container {first:?} out of: {}", all.join(", ")));
+    if display_names.len() > 1 {
+        notes.push(format!("Defaulted container {first:?} out of: {}", display_names.join(", ")));
     }
     Ok((first.to_owned(), notes))
 }
@@ -170,6 +170,6 @@ mod tests {
             pod("Pending", "False", None),
             pod("Running", "True", Some("2026-01-01T00:00:00Z")),
         ];
-        assert!(order.windows(2).all(|pair| preference(&pair[0]) < preference(&pair[1])));
+        assert!(order.windows(2).all(|pair| sort_key(&pair[0]) < sort_key(&pair[1])));
     }
 }

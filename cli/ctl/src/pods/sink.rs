@@ -13,7 +13,7 @@ use crate::output;
 
 const ESCAPE: u8 = 0x1b;
 /// The longest colour sequence that is recognized, in bytes.
-const SEQUENCE_MAX: usize = 64;
+const SEQUENCE_BYTES_MAX: usize = 64;
 
 /// Standard output or standard error, for one stream of a container.
 pub struct Sink {
@@ -80,7 +80,7 @@ impl Filter {
         let mut kept = Vec::with_capacity(input.len());
         let mut rest = &input[..];
         while let Some((&first, tail)) = rest.split_first() {
-            match droppable(rest) {
+            match droppable_length(rest) {
                 None if !is_last => break,
                 None | Some(0) => {
                     kept.push(first);
@@ -96,14 +96,14 @@ impl Filter {
 
 /// How many bytes to drop from the start of `bytes`; `None` if that depends on bytes that have not
 /// arrived.
-fn droppable(bytes: &[u8]) -> Option<usize> {
+fn droppable_length(bytes: &[u8]) -> Option<usize> {
     match bytes {
         [b'\r' | ESCAPE] => None,
         [b'\r', b'\n', ..] => Some(1),
         [ESCAPE, b'[', rest @ ..] => {
             let parameters = rest
                 .iter()
-                .take(SEQUENCE_MAX)
+                .take(SEQUENCE_BYTES_MAX)
                 .take_while(|byte| matches!(byte, b'0'..=b';'))
                 .count();
             // GCC and grep follow each colour with "erase to the end of the line".

@@ -91,7 +91,7 @@ impl OutputFlags {
                 Format::Columns(Mutex::new(CustomColumns::from_file(&file()?)?))
             }
             ("go-template" | "go-template-file" | "template" | "templatefile" | "kyaml", _) => {
-                return Err(unsupported::refuse(&format!("-o {name}")));
+                return Err(unsupported::kubectl_hint_error(&format!("-o {name}")));
             }
             _ => bail!(
                 "unable to match a printer suitable for the output format {output:?}, allowed \

@@ -28,26 +28,31 @@ pub fn cause(workload: &Value, pods: &[Value], events: &[Value]) -> Option<Strin
         .collect();
     // Check the newest pods first, because they use the applied template.
     unready.sort_by_key(|pod| std::cmp::Reverse(meta::text(pod, "creationTimestamp")));
-    let of_pod =
+    let describe_pod =
         |pod: &&Value| Some(format!("pod {}: {}", meta::name(pod), pod_cause(pod, events)?));
-    unready.iter().find_map(of_pod).or_else(|| {
-        // Only ReplicaSets report a refused pod in a condition; the other controllers record an
+    unready.iter().find_map(describe_pod).or_else(|| {
+        // Only ReplicaSets report a rejected pod in a condition; the other controllers record an
         // event.
         let has_events = unready.is_empty() && workload["kind"] != "Deployment";
-        let event = || latest(events, workload, &["FailedCreate"]).filter(|_| has_events);
-        let refusal = true_condition(workload, "ReplicaFailure")
+        let event =
+            || latest_event_message(events, workload, &["FailedCreate"]).filter(|_| has_events);
+        let create_error = true_condition(workload, "ReplicaFailure")
             .map(|failure| text(failure, "/message"))
             .or_else(event)?;
         // Strip the prefix: it contains the pod name, which differs in every attempt.
         Some(format!(
             "cannot create pods: {}",
-            refusal.split_once(" is forbidden: ").map_or(refusal, |(_, why)| why)
+            create_error.split_once(" is forbidden: ").map_or(create_error, |(_, reason)| reason)
         ))
     })
 }
 
 /// The message of an object's most recent event with one of the reasons.
-fn latest<'a>(events: &'a [Value], object: &Value, reasons: &[&str]) -> Option<&'a str> {
+fn latest_event_message<'a>(
+    events: &'a [Value],
+    object: &Value,
+    reasons: &[&str],
+) -> Option<&'a str> {
     let matches = |event: &&Value| {
         text(event, "/involvedObject/uid") == meta::uid(object)
             && reasons.contains(&text(event, "/reason"))
@@ -60,13 +65,13 @@ fn pod_cause(pod: &Value, events: &[Value]) -> Option<String> {
     if let Some(scheduled) =
         condition(pod, "PodScheduled").filter(|scheduled| scheduled["status"] == "False")
     {
-        return Some(unscheduled(pod, text(scheduled, "/message")));
+        return Some(unschedulable_cause(pod, text(scheduled, "/message")));
     }
     let status = &pod["status"];
     let containers = || {
         items(&status["initContainerStatuses"]).iter().chain(items(&status["containerStatuses"]))
     };
-    let probe = latest(events, pod, &["Unhealthy"]);
+    let probe = latest_event_message(events, pod, &["Unhealthy"]);
     if let Some(cause) =
         containers().find_map(|container| container_cause(container, pod, events, probe))
     {
@@ -77,10 +82,10 @@ fn pod_cause(pod: &Value, events: &[Value]) -> Option<String> {
     }
     let is_running = containers().any(|container| container["state"]["running"].is_object());
     let setup = ["FailedMount", "FailedAttachVolume", "FailedCreatePodSandBox"];
-    if is_running { probe } else { latest(events, pod, &setup) }.map(str::to_owned)
+    if is_running { probe } else { latest_event_message(events, pod, &setup) }.map(str::to_owned)
 }
 
-fn unscheduled(pod: &Value, message: &str) -> String {
+fn unschedulable_cause(pod: &Value, message: &str) -> String {
     // Strip the preemption details that the scheduler appends to the cause.
     let message = message.split(" preemption:").next().unwrap_or(message);
     if !message.contains("unbound") {
@@ -199,9 +204,12 @@ mod tests {
                 [json!({"metadata": {"name": "p", "uid": "u"}, "spec": spec, "status": status})];
             assert_eq!(cause(&json!({}), &pods, &events), Some(format!("pod p: {expected}")));
         }
-        let refused = [event("FailedCreate", "pods \"p\" is forbidden: exceeded quota: q")];
+        let failed_create = [event("FailedCreate", "pods \"p\" is forbidden: exceeded quota: q")];
         let job = json!({"kind": "Job", "metadata": {"uid": "u"}});
-        assert_eq!(cause(&job, &[], &refused).unwrap(), "cannot create pods: exceeded quota: q");
+        assert_eq!(
+            cause(&job, &[], &failed_create).unwrap(),
+            "cannot create pods: exceeded quota: q"
+        );
         assert_eq!(cause(&job, &[], &[]), None);
     }
 }

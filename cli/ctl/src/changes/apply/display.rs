@@ -13,7 +13,7 @@ const SPINNER_INTERVAL: Duration = Duration::from_millis(120);
 const ROWS_MAX: usize = 20;
 
 /// One row per workload.
-pub struct Display {
+pub struct ProgressDisplay {
     rows: Vec<Row>,
 }
 
@@ -23,12 +23,13 @@ struct Row {
     bar: Option<ProgressBar>,
 }
 
-impl Display {
+impl ProgressDisplay {
     /// Starts with an empty row for each name.
     pub fn new(names: Vec<String>) -> Self {
-        let is_dumb = std::env::var_os("TERM").is_none_or(|terminal| terminal == "dumb");
-        let bars = (std::io::stderr().is_terminal() && !is_dumb && names.len() <= ROWS_MAX)
-            .then(MultiProgress::new);
+        let is_dumb_terminal = std::env::var_os("TERM").is_none_or(|terminal| terminal == "dumb");
+        let bars =
+            (std::io::stderr().is_terminal() && !is_dumb_terminal && names.len() <= ROWS_MAX)
+                .then(MultiProgress::new);
         let width = names.iter().map(String::len).max().unwrap_or(0);
         let row = |name: String| {
             let bar = bars.as_ref().map(|bars| {
@@ -42,8 +43,8 @@ impl Display {
         Self { rows: names.into_iter().map(row).collect() }
     }
 
-    /// Sets the text of a row. `mark` replaces the spinner of a workload that is not in progress.
-    pub fn set(&mut self, index: usize, mark: Option<&str>, text: String) {
+    /// Sets the text of a row. `symbol` replaces the spinner of a workload that is not in progress.
+    pub fn set(&mut self, index: usize, symbol: Option<&str>, text: String) {
         let row = &mut self.rows[index];
         if row.text == text {
             return;
@@ -53,12 +54,12 @@ impl Display {
             Some(bar) => {
                 let style = ProgressStyle::with_template(&format!(
                     "{} {{prefix}}  {{msg}}",
-                    mark.unwrap_or("{spinner}")
+                    symbol.unwrap_or("{spinner}")
                 ));
                 bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner()));
                 bar.set_message(escaped);
             }
-            None => output::note(format_args!("{}: {escaped}", row.name)),
+            None => output::stderr_line(format_args!("{}: {escaped}", row.name)),
         }
         row.text = text;
     }

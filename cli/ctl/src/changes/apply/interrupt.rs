@@ -14,12 +14,12 @@ pub struct Interrupts {
     has_occurred: bool,
     /// Number of SIGINTs and SIGTERMs. SIGHUP is excluded: when a terminal closes, the shell and
     /// the kernel each send one.
-    deliberate: usize,
+    interrupt_count: usize,
 }
 
 impl Interrupts {
     /// Replaces the default action of SIGHUP, SIGINT and SIGTERM for the rest of the process.
-    pub fn catch() -> Result<Self> {
+    pub fn install() -> Result<Self> {
         let kinds = [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::terminate()];
         let signals = kinds
             .into_iter()
@@ -37,16 +37,16 @@ impl Interrupts {
         let (_, index, _) =
             future::select_all(self.signals.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
         self.has_occurred = true;
-        self.deliberate += usize::from(index > 0);
+        self.interrupt_count += usize::from(index > 0);
     }
 
     /// Waits for the second SIGINT or SIGTERM.
-    pub async fn abort(&mut self) {
-        while self.deliberate < 2 {
-            let before = self.deliberate;
+    pub async fn wait_for_abort(&mut self) {
+        while self.interrupt_count < 2 {
+            let before = self.interrupt_count;
             self.next().await;
-            if (before, self.deliberate) == (0, 1) {
-                output::note(
+            if (before, self.interrupt_count) == (0, 1) {
+                output::stderr_line(
                     "Finishing, so that the previous state is restored. Interrupt again to exit \
                      at once.",
                 );
@@ -54,12 +54,12 @@ impl Interrupts {
         }
     }
 
-    /// Runs `work` to completion despite a first signal, because the result of an abandoned write
+    /// Runs `task` to completion despite a first signal, because the result of an abandoned write
     /// is unknown. Returns `None` after a second SIGINT or SIGTERM.
-    pub async fn defer<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+    pub async fn defer<T>(&mut self, task: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
-            result = work => Some(result),
-            () = self.abort() => None,
+            result = task => Some(result),
+            () = self.wait_for_abort() => None,
         }
     }
 

@@ -15,23 +15,24 @@ pub fn patch(object: &Value, manager: &str) -> Option<Patch> {
     let annotation = FieldSet::of(&[&["metadata", "annotations", LAST_APPLIED]]);
     let mut entries = meta::get(object, "managedFields")?.as_array()?.clone();
     let fields = |entry: &Value| FieldSet::decode(&entry["fieldsV1"]).unwrap_or_default();
-    let is_own = |entry: &Value| {
+    let is_server_side = |entry: &Value| {
         entry["manager"] == manager
             && entry["operation"] == "Apply"
             && entry["subresource"].is_null()
     };
-    let own = entries.iter().position(is_own)?;
-    let client_side = entries.iter().position(|entry| {
+    let server_side_index = entries.iter().position(is_server_side)?;
+    let client_side_index = entries.iter().position(|entry| {
         entry["operation"] == "Update"
-            && entry["apiVersion"] == entries[own]["apiVersion"]
+            && entry["apiVersion"] == entries[server_side_index]["apiVersion"]
             && fields(entry).intersects(&annotation)
     })?;
-    let moved = Some(fields(&entries[client_side]).difference(&annotation))
-        .filter(|moved| !moved.is_empty())?;
-    entries[own]["fieldsV1"] = fields(&entries[own]).union(&moved).encode();
+    let transferred = Some(fields(&entries[client_side_index]).difference(&annotation))
+        .filter(|transferred| !transferred.is_empty())?;
+    entries[server_side_index]["fieldsV1"] =
+        fields(&entries[server_side_index]).union(&transferred).encode();
     // The annotation keeps its owner, so that it outlives the apply and a later client-side apply
     // still works.
-    entries[client_side]["fieldsV1"] = annotation.encode();
+    entries[client_side_index]["fieldsV1"] = annotation.encode();
     let body = json!({
         "metadata": {"resourceVersion": meta::resource_version(object), "managedFields": entries},
     });
@@ -60,20 +61,20 @@ pub fn without_dropped_fields(object: &Value) -> Value {
 /// Removes the fields that are in `dropped` but not in `kept`, both FieldsV1 sets. Returns whether
 /// to keep `value` itself.
 fn prune(value: &mut Value, dropped: &Value, kept: &Value) -> bool {
-    let Some(steps) = dropped.as_object() else { return true };
-    if kept.is_null() && (steps.is_empty() || steps.contains_key(".")) {
+    let Some(elements) = dropped.as_object() else { return true };
+    if kept.is_null() && (elements.is_empty() || elements.contains_key(".")) {
         return false;
     }
     match value {
         Value::Object(members) => members.retain(|name, member| {
-            let step = format!("f:{name}");
-            prune(member, &dropped[&step], &kept[&step])
+            let element = format!("f:{name}");
+            prune(member, &dropped[&element], &kept[&element])
         }),
         Value::Array(list) => list.retain_mut(|item| {
-            steps
+            elements
                 .iter()
-                .find(|(step, _)| selects(step, item))
-                .is_none_or(|(step, dropped)| prune(item, dropped, &kept[step]))
+                .find(|(element, _)| selects(element, item))
+                .is_none_or(|(element, dropped)| prune(item, dropped, &kept[element]))
         }),
         _ => {}
     }
@@ -81,8 +82,8 @@ fn prune(value: &mut Value, dropped: &Value, kept: &Value) -> bool {
 }
 
 /// Whether a FieldsV1 path element, `k:{...}` or `v:...`, refers to the list item `item`.
-fn selects(step: &str, item: &Value) -> bool {
-    match step.split_once(':').map(|(kind, json)| (kind, serde_json::from_str::<Value>(json))) {
+fn selects(element: &str, item: &Value) -> bool {
+    match element.split_once(':').map(|(kind, json)| (kind, serde_json::from_str::<Value>(json))) {
         Some(("k", Ok(Value::Object(keys)))) => keys.iter().all(|(key, value)| item[key] == *value),
         Some(("v", Ok(value))) => *item == value,
         _ => false,

@@ -21,13 +21,13 @@ use clap::ArgGroup;
 use self::{
     atomic::Journal,
     interrupt::Interrupts,
-    writer::{Entry, Method, Options, Writer},
+    writer::{ApplyResult, MergeFlags, Options, Writer},
 };
 use super::{
     flags::Input,
     kinds, readiness,
     report::Reporter,
-    stages::{self, InOrder},
+    stages::{self, ReorderBuffer},
 };
 use crate::{
     dry_run::{DryRun, DryRunFlag},
@@ -46,7 +46,7 @@ pub const EXAMPLES: &str = "Examples:
   kontiki apply -f app.yaml --atomic --timeout 2m";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The conventional exit code after Ctrl-C: 128 + SIGINT.
-const INTERRUPTED: u8 = 130;
+const EXIT_INTERRUPTED: u8 = 130;
 
 /// The flags of `apply`.
 #[derive(clap::Args, Debug)]
@@ -66,35 +66,35 @@ pub struct Arguments {
     #[command(flatten)]
     dry_run: DryRunFlag,
     #[command(flatten)]
-    method: Method,
+    merge_flags: MergeFlags,
     #[command(flatten)]
     output: OutputFlags,
 }
 
 /// The accumulated results of an apply's writes.
 #[derive(Default)]
-struct Applied {
+struct ApplySummary {
     workloads: Vec<Object>,
     has_changed: bool,
     errors: Vec<Error>,
 }
 
-impl Applied {
-    fn add(&mut self, entry: Entry, reporter: &mut Reporter) {
-        match entry {
-            Entry::Done(done) => {
-                reporter.report(&done.after, done.operation);
-                self.has_changed |= done.is_changed();
-                if readiness::is_workload(&done.after.resource) {
-                    let mut workload = done.after;
+impl ApplySummary {
+    fn add(&mut self, result: ApplyResult, reporter: &mut Reporter) {
+        match result {
+            ApplyResult::Applied(applied) => {
+                reporter.report(&applied.after, applied.operation);
+                self.has_changed |= applied.is_changed();
+                if readiness::is_workload(&applied.after.resource) {
+                    let mut workload = applied.after;
                     readiness::keep_replaced_containers(
                         &mut workload.value,
-                        done.before.as_ref().map(|before| &before.value),
+                        applied.before.as_ref().map(|before| &before.value),
                     );
                     self.workloads.push(workload);
                 }
             }
-            Entry::Failed { error, .. } => self.errors.push(error),
+            ApplyResult::Failed { error, .. } => self.errors.push(error),
         }
     }
 }
@@ -112,44 +112,46 @@ impl Arguments {
         let options = Options {
             dry_run,
             validation: self.input.validate,
-            annotates: true,
+            writes_last_applied: true,
             is_conditional: self.atomic,
-            needs_states: waits || reporter.prints_objects(),
+            needs_objects: waits || reporter.prints_objects(),
         };
-        let mut writer = Writer::new(session, &self.method, options)?;
+        let mut writer = Writer::new(session, &self.merge_flags, options)?;
         let manifests = self.input.read()?;
         ensure!(!manifests.is_empty(), "no objects passed to apply");
         session.discovery().await?;
         let mut journal = None;
         if self.atomic {
-            check_all(session, &manifests).await?;
-            journal = Some(Journal::begin(session, &manifests, writer.manager()).await);
+            check_manifests(session, &manifests).await?;
+            journal = Some(Journal::start(session, &manifests, writer.manager()).await);
         }
 
-        let mut interrupts = if self.atomic { Interrupts::catch()? } else { Interrupts::default() };
-        let mut applied = Applied::default();
-        let mut entries = InOrder::default();
+        let mut interrupts =
+            if self.atomic { Interrupts::install()? } else { Interrupts::default() };
+        let mut summary = ApplySummary::default();
+        let mut results = ReorderBuffer::default();
         for stage in stages::plan(&manifests, &session.namespace) {
             let batch: Vec<&Manifest> = stage.iter().map(|index| &manifests[*index]).collect();
             let Some(written) = interrupts.defer(Box::pin(writer.apply(&batch))).await else {
-                output::note("error: interrupted again; the objects were not restored");
-                return Ok(INTERRUPTED.into());
+                output::stderr_line("error: interrupted again; the objects were not restored");
+                return Ok(EXIT_INTERRUPTED.into());
             };
-            let has_failed = written.iter().any(|entry| matches!(entry, Entry::Failed { .. }));
+            let has_failed =
+                written.iter().any(|result| matches!(result, ApplyResult::Failed { .. }));
             if let Some(journal) = &mut journal {
-                written.iter().for_each(|entry| journal.record(entry));
+                written.iter().for_each(|result| journal.record(result));
             }
-            entries
+            results
                 .push(stage.into_iter().zip(written))
                 .into_iter()
-                .for_each(|entry| applied.add(entry, &mut reporter));
+                .for_each(|result| summary.add(result, &mut reporter));
             if self.atomic && (has_failed || interrupts.has_occurred()) {
                 break;
             }
         }
-        entries.into_rest().into_iter().for_each(|entry| applied.add(entry, &mut reporter));
+        results.into_remaining().into_iter().for_each(|result| summary.add(result, &mut reporter));
 
-        let Applied { workloads, has_changed, mut errors } = applied;
+        let ApplySummary { workloads, has_changed, mut errors } = summary;
         if waits && errors.is_empty() && !interrupts.has_occurred() {
             let timeout =
                 Some(self.timeout.unwrap_or(DEFAULT_TIMEOUT)).filter(|timeout| !timeout.is_zero());
@@ -165,12 +167,12 @@ impl Arguments {
         if let Some(journal) = journal {
             journal.restore(session, &mut interrupts).await;
         }
-        Ok(if is_interrupted { INTERRUPTED.into() } else { code })
+        Ok(if is_interrupted { EXIT_INTERRUPTED.into() } else { code })
     }
 }
 
 /// Runs the checks that need no write, so that an atomic apply fails before it changes anything.
-async fn check_all(session: &Session, manifests: &[Manifest]) -> Result<()> {
+async fn check_manifests(session: &Session, manifests: &[Manifest]) -> Result<()> {
     let mut defined = HashSet::new();
     for manifest in manifests {
         if !defined.contains(&kinds::TypeMeta::from(manifest)) {

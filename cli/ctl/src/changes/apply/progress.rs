@@ -10,7 +10,7 @@ use kontiki_client::grpc::Change;
 use serde_json::Value;
 use tokio::time::{Instant, sleep_until};
 
-use super::{diagnosis, display::Display};
+use super::{diagnosis, display::ProgressDisplay};
 use crate::{
     changes::{
         readiness::{self, State},
@@ -35,7 +35,7 @@ struct Workload {
     live: Object,
     state: State,
     cause: Option<String>,
-    diagnosed: Option<Instant>,
+    diagnosed_at: Option<Instant>,
 }
 
 impl Workload {
@@ -75,8 +75,8 @@ struct Watch {
 
 struct Progress {
     workloads: Vec<Workload>,
-    watched: Vec<Watch>,
-    display: Display,
+    watches: Vec<Watch>,
+    display: ProgressDisplay,
 }
 
 /// Returns one error for each workload that failed or was not ready in time.
@@ -93,9 +93,10 @@ pub async fn wait(
     let settle_time = if has_changed { SETTLE_TIME } else { Duration::ZERO };
     let limit = timeout.unwrap_or(Duration::MAX);
     let has_timed_out =
-        match tokio::time::timeout(limit, progress.follow(session, settle_time)).await {
+        match tokio::time::timeout(limit, progress.watch_until_settled(session, settle_time)).await
+        {
             Ok(Err(error)) => return vec![error],
-            followed => followed.is_err(),
+            result => result.is_err(),
         };
     progress.diagnose(session).await;
     progress.show();
@@ -141,8 +142,8 @@ impl Progress {
             let target = Target { name, ..Target::all(&first.resource, first.namespace()) };
             Watch { target, index_by_name }
         };
-        let watched = requests::group(&applied).into_iter().map(watch).collect();
-        let display = Display::new(
+        let watches = requests::group_by_resource(&applied).into_iter().map(watch).collect();
+        let display = ProgressDisplay::new(
             applied.iter().map(|object| display_name(object, default_namespace)).collect(),
         );
         let workload = |applied: Object| Workload {
@@ -150,14 +151,18 @@ impl Progress {
             applied,
             state: State::Pending(String::new()),
             cause: None,
-            diagnosed: None,
+            diagnosed_at: None,
         };
-        Self { workloads: applied.into_iter().map(workload).collect(), watched, display }
+        Self { workloads: applied.into_iter().map(workload).collect(), watches, display }
     }
 
     /// Returns when a workload has failed, or all have been ready for `settle_time`.
-    async fn follow(&mut self, session: &Session, settle_time: Duration) -> Result<()> {
-        let watches = self.watched.iter().enumerate().map(|(index, Watch { target, .. })| {
+    async fn watch_until_settled(
+        &mut self,
+        session: &Session,
+        settle_time: Duration,
+    ) -> Result<()> {
+        let watches = self.watches.iter().enumerate().map(|(index, Watch { target, .. })| {
             session.client.list_and_watch(target.list_request()).map(move |change| (index, change))
         });
         let mut changes = stream::select_all(watches);
@@ -188,7 +193,7 @@ impl Progress {
     }
 
     fn record(&mut self, watch: usize, change: Change) -> Result<()> {
-        let Watch { target, index_by_name } = &self.watched[watch];
+        let Watch { target, index_by_name } = &self.watches[watch];
         let decode = |item| Object::decode(&target.resource, item);
         let mut observed = Vec::new();
         match &change {
@@ -224,34 +229,35 @@ impl Progress {
 
     fn show_row(&mut self, index: usize) {
         let workload = &self.workloads[index];
-        let mark = match workload.state {
+        let symbol = match workload.state {
             State::Ready(_) => Some("✓"),
             State::Failed(_) => Some("✗"),
             State::Pending(_) => None,
         };
-        self.display.set(index, mark, workload.describe());
+        self.display.set(index, symbol, workload.describe());
     }
 
     /// Diagnoses up to `DIAGNOSES_MAX` unready workloads: failed workloads first, then the least
     /// recently diagnosed. If a read fails, the previous cause is kept.
     async fn diagnose(&mut self, session: &Session) {
-        let mut stuck: Vec<&mut Workload> =
+        let mut unready: Vec<&mut Workload> =
             self.workloads.iter_mut().filter(|workload| !workload.is_ready()).collect();
-        stuck.sort_by_key(|workload| {
-            (matches!(workload.state, State::Pending(_)), workload.diagnosed)
+        unready.sort_by_key(|workload| {
+            (matches!(workload.state, State::Pending(_)), workload.diagnosed_at)
         });
         let diagnose = async {
             let mut events = HashMap::new();
-            for workload in stuck.into_iter().take(DIAGNOSES_MAX) {
-                workload.diagnosed = Some(Instant::now());
+            for workload in unready.into_iter().take(DIAGNOSES_MAX) {
+                workload.diagnosed_at = Some(Instant::now());
                 let live = &workload.live;
                 let namespace = workload.live.namespace().to_owned();
                 if !events.contains_key(&namespace) {
-                    events.insert(namespace.clone(), warnings(session, &namespace).await);
+                    events
+                        .insert(namespace.clone(), list_warning_events(session, &namespace).await);
                 }
                 let pods = match live.resource.kind.as_str() {
                     "Pod" => vec![live.clone()],
-                    _ => requests::selected(session, live, &ResourceType::builtin(&PODS))
+                    _ => requests::list_selected(session, live, &ResourceType::builtin(&PODS))
                         .await
                         .unwrap_or_default(),
                 };
@@ -267,7 +273,7 @@ impl Progress {
 }
 
 /// The warning events of a namespace; none if they cannot be read.
-pub async fn warnings(session: &Session, namespace: &str) -> Vec<Value> {
+pub async fn list_warning_events(session: &Session, namespace: &str) -> Vec<Value> {
     let target = Target {
         field_selector: "type=Warning".to_owned(),
         ..Target::all(&ResourceType::builtin(&EVENTS), namespace)

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     changes::{
         flags::Validation,
-        kinds::Kinds,
+        kinds::KindResolver,
         requests::{self, CONCURRENCY},
         three_way::{self, Patch},
     },
@@ -37,14 +37,14 @@ const SERVER_SIDE_MANAGER: &str = "kubectl";
 const CLIENT_SIDE_MANAGER: &str = "kubectl-client-side-apply";
 /// Size from which a last-applied annotation is sent with Create instead of ApplyMany. Server-side
 /// apply silently drops an annotation over the 256 KiB limit, whereas Create returns an error.
-const ANNOTATION_BYTES_SAFE: usize = 120 << 10;
+const STREAMED_ANNOTATION_BYTES_MAX: usize = 120 << 10;
 /// Maximum number of retries of a conditional write after a conflict.
 const RETRIES_MAX: u32 = 20;
 
 /// The flags that select how manifests are merged into objects.
 #[derive(clap::Args, Debug)]
 #[command(about = None, long_about = None)]
-pub struct Method {
+pub struct MergeFlags {
     /// Merge on the server, and fail for a field that another manager owns
     #[arg(long)]
     server_side: bool,
@@ -64,18 +64,18 @@ pub struct Options {
     pub validation: Validation,
     /// Whether to write the last-applied annotation. `diff` disables this, because the annotation
     /// would repeat every change.
-    pub annotates: bool,
-    /// Whether the caller needs the full objects in [`Done::before`] and [`Done::after`], rather
-    /// than only the name.
-    pub needs_states: bool,
-    /// Whether [`Done::before`] must be exactly the version that the write replaced.
+    pub writes_last_applied: bool,
+    /// Whether the caller needs the full objects in [`Applied::before`] and [`Applied::after`],
+    /// rather than only the name.
+    pub needs_objects: bool,
+    /// Whether [`Applied::before`] must be exactly the version that the write replaced.
     pub is_conditional: bool,
 }
 
 /// The result of applying one manifest.
-pub enum Entry {
+pub enum ApplyResult {
     /// The object has the manifest's content.
-    Done(Done),
+    Applied(Applied),
     /// The manifest was not applied, or it is unknown whether it was.
     Failed {
         /// The cause, with the manifest's location.
@@ -94,7 +94,7 @@ pub struct UncertainWrite {
 }
 
 /// A successful apply of one object.
-pub struct Done {
+pub struct Applied {
     /// The operation as kubectl prints it, such as `configured`.
     pub operation: &'static str,
     /// Whether the server created the object, updated it or left it unchanged.
@@ -105,7 +105,7 @@ pub struct Done {
     pub after: Object,
 }
 
-impl Done {
+impl Applied {
     /// Whether the server stored a new version.
     pub fn is_changed(&self) -> bool {
         self.outcome != Outcome::Unchanged
@@ -124,49 +124,53 @@ struct Task<'a> {
 /// Applies stages, one after the other.
 pub struct Writer<'a> {
     session: &'a Session,
-    method: &'a Method,
+    merge_flags: &'a MergeFlags,
     options: Options,
-    kinds: Kinds,
+    kinds: KindResolver,
 }
 
 impl<'a> Writer<'a> {
     /// Validates the combination of flags.
-    pub fn new(session: &'a Session, method: &'a Method, options: Options) -> Result<Self> {
+    pub fn new(
+        session: &'a Session,
+        merge_flags: &'a MergeFlags,
+        options: Options,
+    ) -> Result<Self> {
         ensure!(
-            method.server_side || !method.force_conflicts,
+            merge_flags.server_side || !merge_flags.force_conflicts,
             "--force-conflicts only works with --server-side"
         );
         let is_local = options.dry_run == DryRun::Client;
         ensure!(
-            !method.server_side || !is_local,
+            !merge_flags.server_side || !is_local,
             "--dry-run=client doesn't work with --server-side (did you mean --dry-run=server \
              instead?)"
         );
-        Ok(Self { session, method, options, kinds: Kinds::default() })
+        Ok(Self { session, merge_flags, options, kinds: KindResolver::default() })
     }
 
     /// Applies manifests that do not depend on each other, and returns one result for each, in
     /// order.
-    pub async fn apply(&mut self, manifests: &[&Manifest]) -> Vec<Entry> {
-        let mut entries = self.apply_once(manifests).await;
-        for (entry, manifest) in entries.iter_mut().zip(manifests) {
+    pub async fn apply(&mut self, manifests: &[&Manifest]) -> Vec<ApplyResult> {
+        let mut results = self.apply_once(manifests).await;
+        for (result, manifest) in results.iter_mut().zip(manifests) {
             let may_retry =
                 self.options.is_conditional && meta::resource_version(&manifest.value).is_empty();
             let mut attempts = 0;
             while may_retry
                 && attempts < RETRIES_MAX
-                && matches!(entry, Entry::Failed { error, .. } if is_outdated(error))
+                && matches!(result, ApplyResult::Failed { error, .. } if is_version_conflict(error))
             {
                 requests::back_off(&mut attempts).await;
-                *entry = self.apply_once(&[manifest]).await.remove(0);
+                *result = self.apply_once(&[manifest]).await.remove(0);
             }
         }
-        entries
+        results
     }
 
     /// The field manager of changes to existing objects.
     pub fn manager(&self) -> String {
-        self.write_options(if self.method.server_side {
+        self.write_options(if self.merge_flags.server_side {
             SERVER_SIDE_MANAGER
         } else {
             CLIENT_SIDE_MANAGER
@@ -184,7 +188,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    async fn apply_once(&mut self, manifests: &[&Manifest]) -> Vec<Entry> {
+    async fn apply_once(&mut self, manifests: &[&Manifest]) -> Vec<ApplyResult> {
         let tasks = self.prepare(manifests).await;
         let streamed: Vec<&Object> = tasks
             .iter()
@@ -193,7 +197,7 @@ impl<'a> Writer<'a> {
             .map(|task| &task.object)
             .collect();
         let options = self.write_options(SERVER_SIDE_MANAGER);
-        let force = self.method.force_conflicts;
+        let force = self.merge_flags.force_conflicts;
         let mut responses =
             requests::apply_many(self.session, &streamed, &options, force).await.into_iter();
         let this = &*self;
@@ -206,21 +210,21 @@ impl<'a> Writer<'a> {
             async move {
                 match task {
                     Ok(task) => this.finish(task, response).await,
-                    Err(error) => Entry::Failed { error, uncertain: None },
+                    Err(error) => ApplyResult::Failed { error, uncertain: None },
                 }
             }
         });
-        let entries: Vec<Entry> = stream::iter(writes).buffered(CONCURRENCY).collect().await;
-        for entry in entries.iter().filter(|_| !options.dry_run) {
-            if let Entry::Done(done) = entry {
-                self.kinds.stored(&done.after.value);
+        let results: Vec<ApplyResult> = stream::iter(writes).buffered(CONCURRENCY).collect().await;
+        for result in results.iter().filter(|_| !options.dry_run) {
+            if let ApplyResult::Applied(applied) = result {
+                self.kinds.record_stored(&applied.after.value);
             }
         }
-        entries
+        results
     }
 
     fn write_options(&self, default_manager: &str) -> api::WriteOptions {
-        let manager = self.method.field_manager.as_deref().unwrap_or(default_manager);
+        let manager = self.merge_flags.field_manager.as_deref().unwrap_or(default_manager);
         api::WriteOptions {
             field_validation: self.options.validation.directive().to_owned(),
             ..self.options.dry_run.options(manager)
@@ -232,36 +236,41 @@ impl<'a> Writer<'a> {
         for manifest in manifests {
             objects.push(
                 self.kinds
-                    .object(self.session, manifest)
+                    .resolve(self.session, manifest)
                     .await
-                    .and_then(|object| named(object, &manifest.source)),
+                    .and_then(|object| require_name(object, &manifest.source)),
             );
         }
-        let needs_live = !self.method.server_side || self.options.needs_states;
+        let needs_live = !self.merge_flags.server_side || self.options.needs_objects;
         let valid: Vec<&Object> = objects.iter().flatten().filter(|_| needs_live).collect();
-        let mut lives = requests::read_many(self.session, &valid).await.into_iter();
+        let mut live_objects = requests::read_many(self.session, &valid).await.into_iter();
         let task = |(object, manifest): (Result<Object>, &&'m Manifest)| {
             let object = object?;
             let source = &manifest.source;
-            let live = lives
+            let live = live_objects
                 .next()
                 .transpose()
                 .with_context(|| format!("error when retrieving the object of {source}"))?;
-            Ok(self.task(source, object, live.flatten()))
+            Ok(self.build_task(source, object, live.flatten()))
         };
         objects.into_iter().zip(manifests).map(task).collect()
     }
 
-    fn task<'m>(&self, source: &'m Source, mut object: Object, live: Option<Object>) -> Task<'m> {
-        if self.method.server_side {
+    fn build_task<'m>(
+        &self,
+        source: &'m Source,
+        mut object: Object,
+        live: Option<Object>,
+    ) -> Task<'m> {
+        if self.merge_flags.server_side {
             self.add_precondition(&mut object.value, live.as_ref());
             return Task { source, object, live, is_streamed: true };
         }
-        if self.options.annotates || live.is_some() {
+        if self.options.writes_last_applied || live.is_some() {
             object.value = configuration::annotate(&object.value);
         }
         let value = &mut object.value;
-        if !self.options.annotates
+        if !self.options.writes_last_applied
             && let Some(annotations) =
                 value.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut)
         {
@@ -276,21 +285,25 @@ impl<'a> Writer<'a> {
                 .iter()
                 .all(|field| meta::get(value, field).is_none())
             && meta::annotation(value, LAST_APPLIED)
-                .is_none_or(|recorded| recorded.len() < ANNOTATION_BYTES_SAFE)
+                .is_none_or(|recorded| recorded.len() < STREAMED_ANNOTATION_BYTES_MAX)
             && self.options.dry_run != DryRun::Client;
         Task { source, object, live, is_streamed }
     }
 
-    async fn finish(&self, task: Task<'_>, streamed: Option<Result<api::WriteResponse>>) -> Entry {
+    async fn finish(
+        &self,
+        task: Task<'_>,
+        streamed: Option<Result<api::WriteResponse>>,
+    ) -> ApplyResult {
         let (verb, result) = match (streamed, &task.live) {
-            (Some(response), _) if self.method.server_side => {
-                ("applying", self.applied_on_server(&task.object, response).await)
+            (Some(response), _) if self.merge_flags.server_side => {
+                ("applying", self.finish_server_side_apply(&task.object, response).await)
             }
             (_, Some(live)) => ("patching", self.patch(&task.object, live).await),
             (streamed, None) => ("creating", self.create(&task.object, streamed).await),
         };
         match result {
-            Ok(Written { operation, outcome, after }) => Entry::Done(Done {
+            Ok(WriteResult { operation, outcome, after }) => ApplyResult::Applied(Applied {
                 operation,
                 outcome,
                 before: task.live,
@@ -300,7 +313,7 @@ impl<'a> Writer<'a> {
                 let is_uncertain = error::status(&error).is_none_or(|status| status.code >= 500);
                 let uncertain = is_uncertain
                     .then(|| Box::new(UncertainWrite { desired: task.object, before: task.live }));
-                Entry::Failed {
+                ApplyResult::Failed {
                     error: error.context(format!("error when {verb} {}", task.source)),
                     uncertain,
                 }
@@ -310,22 +323,22 @@ impl<'a> Writer<'a> {
 
     /// Builds the result of a write. The response is decoded only if the caller needs it, because
     /// decoding dominates the client's cost for small objects.
-    fn written(
+    fn decode_response(
         &self,
         operation: &'static str,
         object: &Object,
         response: &api::WriteResponse,
-    ) -> Result<Written> {
+    ) -> Result<WriteResult> {
         let after =
-            self.options.needs_states.then(|| requests::decode(object, response)).transpose()?;
-        Ok(Written { operation, outcome: response.outcome(), after })
+            self.options.needs_objects.then(|| requests::decode(object, response)).transpose()?;
+        Ok(WriteResult { operation, outcome: response.outcome(), after })
     }
 
     async fn create(
         &self,
         object: &Object,
         streamed: Option<Result<api::WriteResponse>>,
-    ) -> Result<Written> {
+    ) -> Result<WriteResult> {
         // Fall back to Create: server-side apply is stricter, for example about duplicate
         // environment variables, and needs the `patch` verb.
         let may_create = |error: &Error| {
@@ -334,7 +347,7 @@ impl<'a> Writer<'a> {
         };
         let response = match streamed {
             _ if self.options.dry_run == DryRun::Client => {
-                return Ok(Written {
+                return Ok(WriteResult {
                     operation: "created",
                     outcome: Outcome::Created,
                     after: None,
@@ -346,36 +359,37 @@ impl<'a> Writer<'a> {
                     .await?
             }
         };
-        self.written(
+        self.decode_response(
             if response.outcome() == Outcome::Created { "created" } else { "configured" },
             object,
             &response,
         )
     }
 
-    async fn patch(&self, object: &Object, live: &Object) -> Result<Written> {
+    async fn patch(&self, object: &Object, live: &Object) -> Result<WriteResult> {
         let name = format!("{}/{}", live.resource.resource, live.name());
-        if self.options.annotates && meta::annotation(&live.value, LAST_APPLIED).is_none() {
-            output::note(format_args!(
+        if self.options.writes_last_applied && meta::annotation(&live.value, LAST_APPLIED).is_none()
+        {
+            output::stderr_line(format_args!(
                 "Warning: resource {name} is missing the {LAST_APPLIED} annotation which is \
                  required by kontiki apply. The missing annotation will be patched automatically."
             ));
         }
         if meta::is_deleting(&live.value) {
-            output::note(format_args!(
+            output::stderr_line(format_args!(
                 "Warning: Detected changes to resource {name} which is currently being deleted."
             ));
         }
         let mut patch = configuration::patch(&object.value, &live.value)?;
         if patch.is_empty() {
-            return Ok(Written {
+            return Ok(WriteResult {
                 operation: "unchanged",
                 outcome: Outcome::Unchanged,
-                after: self.options.needs_states.then(|| live.clone()),
+                after: self.options.needs_objects.then(|| live.clone()),
             });
         }
         if self.options.dry_run == DryRun::Client {
-            return Ok(Written {
+            return Ok(WriteResult {
                 operation: "configured",
                 outcome: Outcome::Updated,
                 after: Some(patch_locally(live, &patch)?),
@@ -390,23 +404,23 @@ impl<'a> Writer<'a> {
             self.write_options(CLIENT_SIDE_MANAGER),
         )
         .await?;
-        self.written("configured", object, &response)
+        self.decode_response("configured", object, &response)
     }
 
     /// Completes a server-side apply by taking ownership of fields from an earlier client-side
     /// apply, so that fields dropped from the manifest are removed.
-    async fn applied_on_server(
+    async fn finish_server_side_apply(
         &self,
         object: &Object,
         response: Result<api::WriteResponse>,
-    ) -> Result<Written> {
+    ) -> Result<WriteResult> {
         let response = response?;
         let mut after = requests::decode(object, &response)?;
         let mut outcome = response.outcome();
         let options = self.write_options(SERVER_SIDE_MANAGER);
         if migration::patch(&after.value, &options.field_manager).is_some() {
             if options.dry_run {
-                return Ok(Written {
+                return Ok(WriteResult {
                     operation: "serverside-applied",
                     outcome: Outcome::Updated,
                     after: Some(self.preview_migration(&after, options).await?),
@@ -417,14 +431,14 @@ impl<'a> Writer<'a> {
                     after = migrated;
                     outcome = Outcome::Updated;
                 }
-                Err(error) => output::note(format_args!(
+                Err(error) => output::stderr_line(format_args!(
                     "Warning: {} keeps the fields of an earlier client-side apply until the next \
                      apply: {error:#}",
                     object.reference()
                 )),
             }
         }
-        Ok(Written { operation: "serverside-applied", outcome, after: Some(after) })
+        Ok(WriteResult { operation: "serverside-applied", outcome, after: Some(after) })
     }
 
     /// Migrates field ownership from client-side to server-side apply. Retries on conflict, because
@@ -439,7 +453,7 @@ impl<'a> Writer<'a> {
         let mut attempts = 0;
         loop {
             match self.migrate_once(object.clone(), &mut live, options).await {
-                Err(error) if is_outdated(&error) && attempts < RETRIES_MAX => {
+                Err(error) if is_version_conflict(&error) && attempts < RETRIES_MAX => {
                     requests::back_off(&mut attempts).await
                 }
                 result => return result,
@@ -467,10 +481,14 @@ impl<'a> Writer<'a> {
         }
         meta::remove(&mut object.value, "resourceVersion");
         self.add_precondition(&mut object.value, Some(live));
-        let response =
-            requests::apply_many(self.session, &[&object], options, self.method.force_conflicts)
-                .await
-                .pop();
+        let response = requests::apply_many(
+            self.session,
+            &[&object],
+            options,
+            self.merge_flags.force_conflicts,
+        )
+        .await
+        .pop();
         requests::decode(&object, &response.context("the server sent no response")??)
     }
 
@@ -497,7 +515,7 @@ impl<'a> Writer<'a> {
 }
 
 /// The result of a successful write.
-struct Written {
+struct WriteResult {
     /// As kubectl prints it, such as `configured`.
     operation: &'static str,
     outcome: Outcome,
@@ -507,14 +525,14 @@ struct Written {
 
 /// Whether the error is a resourceVersion conflict. A field manager conflict is also a 409, but has
 /// `details.causes`.
-fn is_outdated(error: &Error) -> bool {
+fn is_version_conflict(error: &Error) -> bool {
     error::status(error).is_some_and(|status| {
         status.code == 409
             && status.details.as_ref().is_none_or(|details| details.causes.is_empty())
     })
 }
 
-fn named(object: Object, source: &Source) -> Result<Object> {
+fn require_name(object: Object, source: &Source) -> Result<Object> {
     match (object.name(), meta::text(&object.value, "generateName")) {
         ("", "") => bail!("error validating {source}: metadata.name is not set"),
         ("", prefix) => {
@@ -527,7 +545,7 @@ fn named(object: Object, source: &Source) -> Result<Object> {
 /// Applies a patch without the server, and therefore without defaults.
 pub fn patch_locally(live: &Object, patch: &Patch) -> Result<Object> {
     let body = patch.body.to_string().into_bytes();
-    let patched = match three_way::type_of(&live.value) {
+    let patched = match three_way::schema_of(&live.value) {
         Some(type_) => patches::apply(
             patches::PatchType::Strategic,
             &live.value,

@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 
 use super::{
     preflight,
-    stack::{self, MANAGER, Stack},
+    stack::{self, FIELD_MANAGER, Stack},
 };
 use crate::{
     changes::{requests, three_way::Patch},
@@ -36,9 +36,9 @@ use crate::{
 
 /// The scheme of the embedded runtime's container IDs. Only that runtime can hand over a
 /// container's files.
-const EMBEDDED_RUNTIME: &str = "kontiki://";
+const EMBEDDED_RUNTIME_SCHEME: &str = "kontiki://";
 
-struct State {
+struct VolumeState {
     storage: Storage,
     handover: Handover,
 }
@@ -48,7 +48,7 @@ pub struct AnonymousVolumes<'a> {
     stack: &'a Stack,
     plan: &'a Plan,
     /// By service name. An unchanged service of 0.3.0 has no entry.
-    states: HashMap<&'a str, State>,
+    states: HashMap<&'a str, VolumeState>,
 }
 
 fn belongs_to(object: &Object, service: &Service) -> bool {
@@ -56,7 +56,7 @@ fn belongs_to(object: &Object, service: &Service) -> bool {
 }
 
 /// Whether a claim holds anonymous volumes of one of the plan's services.
-pub fn is_defined(claim: &Object, plan: &Plan) -> bool {
+pub fn belongs_to_plan(claim: &Object, plan: &Plan) -> bool {
     meta::label(&claim.value, CLAIM_LABEL).is_some()
         && plan.services.iter().any(|service| belongs_to(claim, service))
 }
@@ -72,7 +72,8 @@ pub async fn detach(stack: &Stack, claim: &Object) -> Result<()> {
             type_: PatchType::MergePatch,
             body: json!({"metadata": {"labels": {CLAIM_LABEL: DETACHED}}}),
         };
-        requests::patch(&stack.session, claim, "", &patch, DryRun::None.options(MANAGER)).await?;
+        requests::patch(&stack.session, claim, "", &patch, DryRun::None.options(FIELD_MANAGER))
+            .await?;
     }
     Ok(())
 }
@@ -84,26 +85,29 @@ pub fn convert(service: &Service) -> Vec<Value> {
     if service.anonymous_volumes.is_empty() {
         return vec![service.workload.clone()];
     }
-    if service.claim_obstacle.is_some() {
-        warn_of_pod_storage(service);
-        return vec![service.workload_with(&Storage::Pod, &handover)];
+    if service.claim_conflict.is_some() {
+        warn_about_pod_storage(service);
+        return vec![service.workload_with(&Storage::EmptyDir, &handover)];
     }
     let name = service.claim_name(1);
     vec![service.claim(&name, &handover), service.workload_with(&Storage::Claim(name), &handover)]
 }
 
-fn warn_of_pod_storage(service: &Service) {
-    let obstacle = service.claim_obstacle.unwrap_or_default();
+fn warn_about_pod_storage(service: &Service) {
+    let conflict = service.claim_conflict.unwrap_or_default();
     stack::warn(format!(
-        "services.{}: with {obstacle}, an update discards the anonymous volumes, as in Swarm",
+        "services.{}: with {conflict}, an update discards the anonymous volumes, as in Swarm",
         service.name
     ));
 }
 
-async fn pods(stack: &Stack) -> Result<Vec<Object>> {
-    let all = Target::all(&ResourceType::builtin(&PODS), &stack.session.namespace);
-    let mut pods =
-        stack.session.list(&Target { label_selector: stack.selector(&[]), ..all }).await?.items;
+async fn list_pods(stack: &Stack) -> Result<Vec<Object>> {
+    let all_pods = Target::all(&ResourceType::builtin(&PODS), &stack.session.namespace);
+    let mut pods = stack
+        .session
+        .list(&Target { label_selector: stack.selector(&[]), ..all_pods })
+        .await?
+        .items;
     pods.retain(|pod| !meta::is_deleting(&pod.value));
     Ok(pods)
 }
@@ -119,32 +123,32 @@ impl<'a> AnonymousVolumes<'a> {
         let mut states = HashMap::new();
         for service in &plan.services {
             let live = workloads.iter().find(|workload| belongs_to(workload, service));
-            let handover = match live.map(|live| (live, Handover::of(&live.value))) {
+            let handover = match live.map(|live| (live, Handover::from_workload(&live.value))) {
                 None => Handover::default(),
                 Some((_, Some(handover))) => handover,
-                Some((live, None)) if keeps_its_pods(stack, service, live).await? => {
-                    warn_of_transient_volumes(service, &pods(stack).await?);
+                Some((live, None)) if apply_keeps_pods(stack, service, live).await? => {
+                    warn_about_transient_volumes(service, &list_pods(stack).await?);
                     continue;
                 }
-                Some((live, None)) => plan_handover(service, live, &pods(stack).await?)?,
+                Some((live, None)) => plan_handover(service, live, &list_pods(stack).await?)?,
             };
             let claim =
                 claims.iter().find(|claim| is_attached(claim) && belongs_to(claim, service));
-            let storage = match (claim, service.claim_obstacle) {
+            let storage = match (claim, service.claim_conflict) {
                 (Some(claim), None) => Storage::Claim(claim.name().to_owned()),
-                (Some(claim), Some(obstacle)) => bail!(
-                    "services.{}: with {obstacle}, it cannot keep the anonymous volumes in {}; to \
+                (Some(claim), Some(conflict)) => bail!(
+                    "services.{}: with {conflict}, it cannot keep the anonymous volumes in {}; to \
                      start without them, run `kontiki compose down` first",
                     service.name,
                     claim.reference()
                 ),
                 (None, Some(_)) if live.is_some_and(|live| anonymous::has_storage(&live.value)) => {
-                    warn_of_pod_storage(service);
-                    Storage::Pod
+                    warn_about_pod_storage(service);
+                    Storage::EmptyDir
                 }
                 (None, _) => Storage::None,
             };
-            states.insert(service.name.as_str(), State { storage, handover });
+            states.insert(service.name.as_str(), VolumeState { storage, handover });
         }
         Ok(Self { stack, plan, states })
     }
@@ -152,7 +156,7 @@ impl<'a> AnonymousVolumes<'a> {
     /// The workload to apply for a service.
     pub fn workload(&self, service: &Service) -> Result<Object> {
         match self.states.get(service.name.as_str()) {
-            Some(State { storage, handover }) => {
+            Some(VolumeState { storage, handover }) => {
                 stack::object(&service.workload_with(storage, handover))
             }
             None => stack::object(&service.workload),
@@ -174,7 +178,7 @@ impl<'a> AnonymousVolumes<'a> {
         let mut attempts = 0;
         loop {
             requests::back_off(&mut attempts).await;
-            for pod in pods(self.stack).await? {
+            for pod in list_pods(self.stack).await? {
                 let has_image = |service: &Service| {
                     pod.value["spec"]["containers"][0]["image"]
                         == service.workload["spec"]["template"]["spec"]["containers"][0]["image"]
@@ -193,17 +197,17 @@ impl<'a> AnonymousVolumes<'a> {
     /// Gives a service storage, which its next [`Self::workload`] uses.
     pub async fn add_storage(&mut self, service: &Service) -> Result<()> {
         let Some(state) = self.states.get_mut(service.name.as_str()) else { return Ok(()) };
-        if service.claim_obstacle.is_some() {
-            warn_of_pod_storage(service);
-            state.storage = Storage::Pod;
+        if service.claim_conflict.is_some() {
+            warn_about_pod_storage(service);
+            state.storage = Storage::EmptyDir;
             return Ok(());
         }
-        let all = Target::all(
+        let all_claims = Target::all(
             &ResourceType::builtin(&PERSISTENT_VOLUME_CLAIMS),
             &self.stack.session.namespace,
         );
-        let claims = self.stack.session.list(&all).await?.items;
-        let mut names = (1..u32::MAX).map(|number| service.claim_name(number));
+        let claims = self.stack.session.list(&all_claims).await?.items;
+        let mut names = (1..u32::MAX).map(|ordinal| service.claim_name(ordinal));
         let name =
             names.find(|name| claims.iter().all(|claim| claim.name() != name)).unwrap_or_default();
         self.stack
@@ -215,9 +219,9 @@ impl<'a> AnonymousVolumes<'a> {
 }
 
 /// Whether applying the service as 0.3.0 did would leave the pods of `live` alone.
-async fn keeps_its_pods(stack: &Stack, service: &Service, live: &Object) -> Result<bool> {
+async fn apply_keeps_pods(stack: &Stack, service: &Service, live: &Object) -> Result<bool> {
     let desired = stack::object(&service.workload)?;
-    if live.resource.kind != desired.resource.kind || preflight::is_outdated(live, &desired) {
+    if live.resource.kind != desired.resource.kind || preflight::needs_recreation(live, &desired) {
         return Ok(false);
     }
     let stored = stack.apply(slice::from_ref(&desired), DryRun::Server).await?;
@@ -239,20 +243,20 @@ fn has_volumes(pod: &Object, service: &Service) -> Option<bool> {
 }
 
 fn is_on_embedded_runtime(pod: &Object) -> bool {
-    text(&container_status(pod)["containerID"]).starts_with(EMBEDDED_RUNTIME)
+    text(&container_status(pod)["containerID"]).starts_with(EMBEDDED_RUNTIME_SCHEME)
 }
 
 fn is_running(pod: &Object) -> bool {
     pod.value["status"]["phase"] == "Running"
 }
 
-fn node_of(pod: &Object) -> &str {
+fn node_name(pod: &Object) -> &str {
     text(&pod.value["spec"]["nodeName"])
 }
 
 /// A CRI runtime gives each container new image volumes, and only a pod with the annotation avoids
 /// that.
-fn warn_of_transient_volumes(service: &Service, pods: &[Object]) {
+fn warn_about_transient_volumes(service: &Service, pods: &[Object]) {
     let mut pods = pods.iter().filter(|pod| belongs_to(pod, service) && is_running(pod));
     if pods.any(|pod| !is_on_embedded_runtime(pod) && has_volumes(pod, service) == Some(true)) {
         stack::warn(format!(
@@ -275,22 +279,22 @@ fn plan_handover(service: &Service, live: &Object, pods: &[Object]) -> Result<Ha
     };
     let mut pods: Vec<&Object> = pods.iter().filter(may_have_data).collect();
     // A claim is on one node.
-    let node = pods.first().map(|pod| node_of(pod)).filter(|_| service.claim_obstacle.is_none());
-    let is_elsewhere = |pod: &Object| node.is_some_and(|node| node_of(pod) != node);
+    let node = pods.first().map(|pod| node_name(pod)).filter(|_| service.claim_conflict.is_none());
+    let is_on_other_node = |pod: &Object| node.is_some_and(|node| node_name(pod) != node);
     // Under a read-only root file system, 0.3.0 made an `emptyDir` of an anonymous volume.
     let is_on_disk =
         |volume: &Value| volume["emptyDir"].is_object() && volume["emptyDir"]["medium"] != "Memory";
-    let is_stranded = |pod: &Object| {
-        is_elsewhere(pod)
+    let would_lose_data = |pod: &Object| {
+        is_on_other_node(pod)
             || !is_on_embedded_runtime(pod)
             || items(&pod.value["spec"]["volumes"]).iter().any(is_on_disk)
     };
-    if let Some(pod) = pods.iter().find(|pod| is_running(pod) && is_stranded(pod)) {
+    if let Some(pod) = pods.iter().find(|pod| is_running(pod) && would_lose_data(pod)) {
         let (problem, alternative) = match has_volumes(pod, service) {
             Some(_) => ("cannot hand over its anonymous volumes", String::new()),
             None => (
                 "may have anonymous volumes that it cannot hand over",
-                format!("upgrade the node {}, or ", node_of(pod)),
+                format!("upgrade the node {}, or ", node_name(pod)),
             ),
         };
         bail!(
@@ -302,7 +306,7 @@ fn plan_handover(service: &Service, live: &Object, pods: &[Object]) -> Result<Ha
             live.namespace()
         );
     }
-    pods.retain(|pod| !is_elsewhere(pod));
+    pods.retain(|pod| !is_on_other_node(pod));
     Ok(Handover {
         predecessors: pods.iter().map(|pod| pod.uid().to_owned()).collect(),
         node: node.map(str::to_owned),

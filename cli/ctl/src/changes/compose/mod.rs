@@ -17,7 +17,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use kontiki_compose::{Options, Plan, Project, SERVICE_LABEL, object_name};
 
-use self::{files::Disk, stack::Stack};
+use self::{files::LocalFileSystem, stack::Stack};
 use crate::{Connection, duration, get, output, pods::logs, printers::yaml};
 
 /// The arguments of `compose`.
@@ -102,34 +102,34 @@ enum Command {
 impl Arguments {
     pub async fn run(self, connection: &Connection) -> Result<ExitCode> {
         let options = self.options()?;
-        let existing = || {
+        let existing_stack = || {
             let name = match &options.name {
                 Some(name) => Project::check_name(name).map(|()| name.clone())?,
-                None => Project::load(&options, &Disk)?.name,
+                None => Project::load(&options, &LocalFileSystem)?.name,
             };
             Stack::new(connection, namespace(connection, &name)?, name)
         };
         match self.command {
             Command::Convert(_) => {
-                let (_, plan) = plan(&options, connection)?;
+                let (_, plan) = load_plan(&options, connection)?;
                 convert(&plan)?;
             }
             Command::Up { remove_orphans, timeout, .. } => {
-                let (name, plan) = plan(&options, connection)?;
+                let (name, plan) = load_plan(&options, connection)?;
                 let stack = Stack::new(connection, namespace(connection, &name)?, name)?;
                 let timeout = if timeout.is_zero() { Duration::MAX } else { timeout };
                 Box::pin(up::run(&stack, &plan, remove_orphans, timeout)).await?;
             }
             Command::Down { volumes, .. } => {
-                let plan = volumes.then(|| plan(&options, connection)).transpose();
+                let plan = volumes.then(|| load_plan(&options, connection)).transpose();
                 let plan = plan.context(
                     "--volumes deletes only the volumes that the project's files define",
                 )?;
-                Box::pin(existing()?.down(plan.as_ref().map(|(_, plan)| plan))).await?;
+                Box::pin(existing_stack()?.down(plan.as_ref().map(|(_, plan)| plan))).await?;
             }
             Command::Ps(_) => {
-                let stack = existing()?;
-                let arguments = parse::<get::Arguments>(&[
+                let stack = existing_stack()?;
+                let arguments = parse_arguments::<get::Arguments>(&[
                     "pods",
                     "-l",
                     &stack.selector(&[]),
@@ -143,7 +143,7 @@ impl Arguments {
                 return Ok(code);
             }
             Command::Logs { services, follow, tail, timestamps, .. } => {
-                let stack = existing()?;
+                let stack = existing_stack()?;
                 for service in &services {
                     let workloads = stack.list(stack::WORKLOADS).await?;
                     ensure!(
@@ -153,7 +153,7 @@ impl Arguments {
                 }
                 let selector = stack.selector(&services);
                 let tail = format!("--tail={}", tail.map_or(-1, i64::from));
-                let mut words = vec![
+                let mut args = vec![
                     "-l",
                     &selector,
                     &tail,
@@ -161,13 +161,13 @@ impl Arguments {
                     "--ignore-errors",
                     "--max-log-requests=100",
                 ];
-                words.extend(
+                args.extend(
                     follow
                         .then_some("--follow")
                         .into_iter()
                         .chain(timestamps.then_some("--timestamps")),
                 );
-                Box::pin(parse::<logs::Arguments>(&words)?.run(&stack.session)).await?;
+                Box::pin(parse_arguments::<logs::Arguments>(&args)?.run(&stack.session)).await?;
             }
         }
         Ok(ExitCode::SUCCESS)
@@ -200,8 +200,8 @@ fn namespace(connection: &Connection, project: &str) -> Result<String> {
 }
 
 /// Prints the warnings, and returns the project's name and plan.
-fn plan(options: &Options, connection: &Connection) -> Result<(String, Plan)> {
-    let project = Project::load(options, &Disk)?;
+fn load_plan(options: &Options, connection: &Connection) -> Result<(String, Plan)> {
+    let project = Project::load(options, &LocalFileSystem)?;
     let name = project.name.clone();
     let plan = project.plan(&namespace(connection, &name)?)?;
     plan.warnings.iter().for_each(stack::warn);
@@ -221,7 +221,7 @@ fn convert(plan: &Plan) -> Result<()> {
 }
 
 /// Parses the arguments of another client command.
-fn parse<T: Args>(words: &[&str]) -> Result<T> {
+fn parse_arguments<T: Args>(args: &[&str]) -> Result<T> {
     let command = T::augment_args(clap::Command::new("compose").no_binary_name(true));
-    Ok(T::from_arg_matches(&command.try_get_matches_from(words)?)?)
+    Ok(T::from_arg_matches(&command.try_get_matches_from(args)?)?)
 }

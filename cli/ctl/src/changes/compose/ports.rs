@@ -28,15 +28,15 @@ use crate::{
 };
 
 /// SSH and the default ports of the store, the API server and the kubelet.
-const RESERVED: [u16; 5] = [22, 2379, 2380, 6443, 10250];
+const RESERVED_PORTS: [u16; 5] = [22, 2379, 2380, 6443, 10250];
 
-fn balanced(objects: &[Object]) -> impl Iterator<Item = &Object> {
+fn load_balancers(objects: &[Object]) -> impl Iterator<Item = &Object> {
     objects.iter().filter(|object| object.value["spec"]["type"] == "LoadBalancer")
 }
 
 /// The protocol and number of each port that has a fixed number.
-pub fn published(objects: &[Object]) -> Vec<(&str, u16)> {
-    let ports = balanced(objects).flat_map(|service| items(&service.value["spec"]["ports"]));
+pub fn published_ports(objects: &[Object]) -> Vec<(&str, u16)> {
+    let ports = load_balancers(objects).flat_map(|service| items(&service.value["spec"]["ports"]));
     ports
         .filter_map(|port| {
             Some((text(&port["protocol"]), u16::try_from(port["port"].as_u64()?).ok()?))
@@ -44,7 +44,7 @@ pub fn published(objects: &[Object]) -> Vec<(&str, u16)> {
         .collect()
 }
 
-fn address(service: &Value) -> Option<&str> {
+fn ingress_address(service: &Value) -> Option<&str> {
     let ingress = &service["status"]["loadBalancer"]["ingress"][0];
     ingress["ip"].as_str().or(ingress["hostname"].as_str())
 }
@@ -55,9 +55,12 @@ pub async fn check_free(stack: &Stack, desired: &[Object]) -> Result<()> {
         return check_free_on_nodes(stack, desired).await;
     }
     let live = stack.list(&[SERVICES]).await?;
-    let mut own = published(&live);
-    own.extend(yielded_ingress_ports(stack).await.into_iter().map(|port| ("TCP", port)));
-    for (protocol, port) in published(desired).into_iter().filter(|port| !own.contains(port)) {
+    let mut project_ports = published_ports(&live);
+    project_ports
+        .extend(releasable_ingress_ports(stack).await.into_iter().map(|port| ("TCP", port)));
+    for (protocol, port) in
+        published_ports(desired).into_iter().filter(|port| !project_ports.contains(port))
+    {
         let address = (Ipv4Addr::LOCALHOST, port);
         let bind = || {
             if protocol == "UDP" {
@@ -96,7 +99,7 @@ async fn is_rootless(stack: &Stack) -> bool {
 
 /// The ports that the ingress yields to the project, because no other namespace has routes on them.
 /// Empty for a user who cannot read the routing table.
-async fn yielded_ingress_ports(stack: &Stack) -> Vec<u16> {
+async fn releasable_ingress_ports(stack: &Stack) -> Vec<u16> {
     let secrets = Target::all(&ResourceType::builtin(&SECRETS), records::NAMESPACE);
     let table = stack
         .session
@@ -106,36 +109,42 @@ async fn yielded_ingress_ports(stack: &Stack) -> Vec<u16> {
     let shards = secrets
         .iter()
         .filter_map(|secret| records::decode::<Shard>(kontiki_routes::RECORD_KIND, &secret.value));
-    let (own, foreign): (Vec<Shard>, Vec<Shard>) =
+    let (project_shards, foreign): (Vec<Shard>, Vec<Shard>) =
         shards.partition(|shard| shard.source.namespace == stack.session.namespace);
-    let taken: Vec<u16> = foreign.iter().flat_map(Shard::ports).collect();
-    own.iter().flat_map(Shard::ports).filter(|port| !taken.contains(port)).collect()
+    let foreign_ports: Vec<u16> = foreign.iter().flat_map(Shard::ports).collect();
+    project_shards
+        .iter()
+        .flat_map(Shard::ports)
+        .filter(|port| !foreign_ports.contains(port))
+        .collect()
 }
 
 /// Applies where the nodes' addresses serve as the load balancer. For a user who cannot list all
 /// Services, [`wait`] reports it.
 async fn check_free_on_nodes(stack: &Stack, desired: &[Object]) -> Result<()> {
-    let Ok(all) = stack.session.list(&Target::all(&ResourceType::builtin(&SERVICES), "")).await
+    let Ok(all_services) =
+        stack.session.list(&Target::all(&ResourceType::builtin(&SERVICES), "")).await
     else {
         return Ok(());
     };
-    let own = stack.list(&[SERVICES]).await?;
-    let wanted = published(desired);
-    for service in all
+    let project_services = stack.list(&[SERVICES]).await?;
+    let desired_ports = published_ports(desired);
+    for service in all_services
         .items
         .iter()
         .filter(|service| true_condition(&service.value, "kontiki.io/NodeAddresses").is_some())
     {
-        let is_own = own.iter().any(|own| own.uid() == service.uid());
-        for &(protocol, port) in &wanted {
+        let belongs_to_project =
+            project_services.iter().any(|project_service| project_service.uid() == service.uid());
+        for &(protocol, port) in &desired_ports {
             ensure!(
-                protocol != "TCP" || !RESERVED.contains(&port),
+                protocol != "TCP" || !RESERVED_PORTS.contains(&port),
                 "TCP port {port} is used by the nodes; publish another one"
             );
-            let is_taken =
-                !is_own && published(std::slice::from_ref(service)).contains(&(protocol, port));
+            let is_in_use = !belongs_to_project
+                && published_ports(std::slice::from_ref(service)).contains(&(protocol, port));
             ensure!(
-                !is_taken,
+                !is_in_use,
                 "{protocol} port {port} is used by {} in {}",
                 service.reference(),
                 service.namespace()
@@ -147,7 +156,7 @@ async fn check_free_on_nodes(stack: &Stack, desired: &[Object]) -> Result<()> {
 
 /// Waits until the LoadBalancer Services among `objects` have an address.
 pub async fn wait(stack: &Stack, objects: &[Object], timeout: Duration) -> Result<()> {
-    for service in balanced(objects) {
+    for service in load_balancers(objects) {
         let reference = service.reference();
         let mut cause = String::new();
         let assigned = requests::watch_until(&stack.session, service, |live| {
@@ -156,7 +165,7 @@ pub async fn wait(stack: &Stack, objects: &[Object], timeout: Duration) -> Resul
                 .as_str()
                 .unwrap_or("no load balancer serves it")
                 .clone_into(&mut cause);
-            Ok(address(&live).is_some().then_some(()))
+            Ok(ingress_address(&live).is_some().then_some(()))
         });
         let result = tokio::time::timeout(timeout, Box::pin(assigned)).await;
         result.map_err(|_| anyhow!("{reference} has no address after {timeout:?}: {cause}"))??;
@@ -175,7 +184,7 @@ pub async fn print(stack: &Stack) -> Result<()> {
     for Object { value, .. } in &services {
         let (host, field) = match text(&value["spec"]["type"]) {
             "NodePort" => ("<node>", "nodePort"),
-            _ => (address(value).unwrap_or("<pending>"), "port"),
+            _ => (ingress_address(value).unwrap_or("<pending>"), "port"),
         };
         let host = if stack.is_local() { "127.0.0.1" } else { host };
         for port in items(&value["spec"]["ports"]) {

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::{
     ports,
-    stack::{self, MANAGER, Stack},
+    stack::{self, FIELD_MANAGER, Stack},
 };
 use crate::{
     changes::{readiness::true_condition, requests},
@@ -39,14 +39,15 @@ pub async fn check(stack: &Stack, plan: &Plan, desired: &mut [Object]) -> Result
     }
     check_external(stack, plan).await?;
     let mut outdated = Vec::new();
-    let mut trials = Vec::new();
+    let mut dry_run_objects = Vec::new();
     for object in desired.iter_mut() {
-        let mut trial_name = object.name().to_owned();
+        let mut dry_run_name = object.name().to_owned();
         if let Some(live) = requests::read(&stack.session, object).await? {
             let reference = live.reference();
-            let is_own = meta::label(&live.value, PROJECT_LABEL) == Some(stack.name.as_str());
+            let belongs_to_project =
+                meta::label(&live.value, PROJECT_LABEL) == Some(stack.name.as_str());
             ensure!(
-                is_own,
+                belongs_to_project,
                 "{reference} exists in {} and is not part of this project; choose another name \
                  with -p",
                 live.namespace()
@@ -55,25 +56,25 @@ pub async fn check(stack: &Stack, plan: &Plan, desired: &mut [Object]) -> Result
             if live.resource.kind == "PersistentVolumeClaim" {
                 // The user may have expanded it.
                 object.value["spec"]["resources"] = live.value["spec"]["resources"].clone();
-            } else if is_outdated(&live, object) {
-                trial_name.push_str("-dry-run");
+            } else if needs_recreation(&live, object) {
+                dry_run_name.push_str("-dry-run");
                 outdated.push(live);
             }
         }
-        let mut trial = object.clone();
-        meta::set(&mut trial.value, "name", trial_name);
-        trials.push(trial);
+        let mut dry_run_object = object.clone();
+        meta::set(&mut dry_run_object.value, "name", dry_run_name);
+        dry_run_objects.push(dry_run_object);
     }
     ports::check_free(stack, desired).await?;
     check_images(stack, plan).await?;
     let namespace = stack::object(&plan.namespace)?;
-    match requests::create(&stack.session, &namespace, DryRun::None.options(MANAGER)).await {
+    match requests::create(&stack.session, &namespace, DryRun::None.options(FIELD_MANAGER)).await {
         Ok(_) => stack::report(&namespace, "created"),
         // A user who is confined to an existing namespace may not create it.
         Err(error) if has_code(&error, 403) || has_code(&error, 409) => {}
         Err(error) => return Err(error),
     }
-    stack.apply(&trials, DryRun::Server).await.context("no service was changed")?;
+    stack.apply(&dry_run_objects, DryRun::Server).await.context("no service was changed")?;
     Ok(outdated)
 }
 
@@ -82,11 +83,13 @@ pub fn has_code(error: &Error, code: u16) -> bool {
 }
 
 /// As with Compose, a service that has exited runs again.
-pub fn is_outdated(live: &Object, desired: &Object) -> bool {
+pub fn needs_recreation(live: &Object, desired: &Object) -> bool {
     meta::annotation(&live.value, IMMUTABLE_ANNOTATION)
         != meta::annotation(&desired.value, IMMUTABLE_ANNOTATION)
         || (live.resource.kind == "Job"
-            && ["Complete", "Failed"].iter().any(|end| true_condition(&live.value, end).is_some()))
+            && ["Complete", "Failed"]
+                .iter()
+                .any(|condition_type| true_condition(&live.value, condition_type).is_some()))
 }
 
 async fn check_external(stack: &Stack, plan: &Plan) -> Result<()> {
@@ -121,7 +124,10 @@ async fn check_images(stack: &Stack, plan: &Plan) -> Result<()> {
             missing.join(", ")
         );
         if attempts == 1 {
-            output::note(format_args!("Waiting for a node to report {}", missing.join(", ")));
+            output::stderr_line(format_args!(
+                "Waiting for a node to report {}",
+                missing.join(", ")
+            ));
         }
         requests::back_off(&mut attempts).await;
         let nodes = match stack.session.list(&Target::all(&ResourceType::builtin(&NODES), "")).await

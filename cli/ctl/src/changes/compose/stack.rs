@@ -24,10 +24,10 @@ use crate::{
     targets::Target,
 };
 
-pub const MANAGER: &str = "kontiki-compose";
+pub const FIELD_MANAGER: &str = "kontiki-compose";
 pub const WORKLOADS: &[ResourceKey] = &[DEPLOYMENTS, DAEMON_SETS, JOBS];
 /// The other resources that belong to a service.
-pub const PARTS: &[ResourceKey] = &[SERVICES, CONFIG_MAPS, SECRETS];
+pub const AUXILIARY_RESOURCES: &[ResourceKey] = &[SERVICES, CONFIG_MAPS, SECRETS];
 const DELETE_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub struct Stack {
@@ -44,7 +44,7 @@ pub fn object(value: &Value) -> Result<Object> {
 }
 
 pub fn warn(message: impl Display) {
-    output::note(format_args!("Warning: {message}"));
+    output::stderr_line(format_args!("Warning: {message}"));
 }
 
 /// A closed standard output must not stop a command between two changes.
@@ -83,10 +83,10 @@ impl Stack {
     pub async fn list(&self, keys: &[ResourceKey]) -> Result<Vec<Object>> {
         let mut objects = Vec::new();
         for key in keys {
-            let all = Target::all(&ResourceType::builtin(key), &self.session.namespace);
+            let target = Target::all(&ResourceType::builtin(key), &self.session.namespace);
             objects.extend(
                 self.session
-                    .list(&Target { label_selector: self.selector(&[]), ..all })
+                    .list(&Target { label_selector: self.selector(&[]), ..target })
                     .await?
                     .items,
             );
@@ -94,7 +94,7 @@ impl Stack {
         objects.retain(|object| {
             items(&object.value["metadata"]["managedFields"])
                 .iter()
-                .any(|entry| entry["manager"] == MANAGER)
+                .any(|entry| entry["manager"] == FIELD_MANAGER)
         });
         Ok(objects)
     }
@@ -105,7 +105,7 @@ impl Stack {
         let responses = requests::apply_many(
             &self.session,
             &Vec::from_iter(objects),
-            &dry_run.options(MANAGER),
+            &dry_run.options(FIELD_MANAGER),
             true,
         )
         .await;
@@ -144,12 +144,12 @@ impl Stack {
             }
         }
         for object in objects {
-            let gone = tokio::time::timeout(
+            let result = tokio::time::timeout(
                 DELETE_TIMEOUT,
-                Box::pin(requests::wait_until_gone(&self.session, object)),
+                Box::pin(requests::wait_until_deleted(&self.session, object)),
             )
             .await;
-            gone.with_context(|| {
+            result.with_context(|| {
                 format!("{} is still being deleted; see `kontiki status`", object.reference())
             })??;
             report(object, "deleted");
@@ -158,30 +158,30 @@ impl Stack {
     }
 
     /// With the plan of the project's files, it also deletes their claims.
-    pub async fn down(&self, defined: Option<&Plan>) -> Result<()> {
+    pub async fn down(&self, plan: Option<&Plan>) -> Result<()> {
         let workloads = self.list(WORKLOADS).await?;
-        let parts = self.list(PARTS).await?;
+        let auxiliary = self.list(AUXILIARY_RESOURCES).await?;
         let claims = self.list(&[PERSISTENT_VOLUME_CLAIMS]).await?;
-        if workloads.is_empty() && parts.is_empty() && claims.is_empty() {
+        if workloads.is_empty() && auxiliary.is_empty() && claims.is_empty() {
             output::no_resources(&self.session.namespace);
         }
         self.delete(&workloads).await?;
-        self.delete(&parts).await?;
+        self.delete(&auxiliary).await?;
         for claim in claims {
             anonymous::detach(self, &claim).await?;
             let is_claim = |object: &Value| {
                 object["kind"] == "PersistentVolumeClaim"
                     && object["metadata"]["name"] == claim.name()
             };
-            match defined.map(|plan| {
-                plan.objects.iter().any(is_claim) || anonymous::is_defined(&claim, plan)
+            match plan.map(|plan| {
+                plan.objects.iter().any(is_claim) || anonymous::belongs_to_plan(&claim, plan)
             }) {
                 None => report(&claim, "kept; --volumes deletes it"),
                 Some(false) => report(
                     &claim,
                     "kept: it is external, or no enabled service of the files mounts it",
                 ),
-                Some(true) => match self.user_of(&claim).await? {
+                Some(true) => match self.find_claim_user(&claim).await? {
                     Some(user) => report(&claim, &format!("kept: {user} uses it")),
                     None => self.delete(&[claim]).await?,
                 },
@@ -192,7 +192,7 @@ impl Stack {
 
     /// A workload or pod that mounts the claim. Deleting the claim would destroy its data as soon
     /// as that pod stops.
-    async fn user_of(&self, claim: &Object) -> Result<Option<String>> {
+    async fn find_claim_user(&self, claim: &Object) -> Result<Option<String>> {
         for key in WORKLOADS.iter().chain(&[
             resources::STATEFUL_SETS,
             resources::CRON_JOBS,

@@ -18,7 +18,7 @@ use serde_json::Value;
 use super::{
     anonymous::AnonymousVolumes,
     ports, preflight,
-    stack::{self, PARTS, Stack, WORKLOADS},
+    stack::{self, AUXILIARY_RESOURCES, Stack, WORKLOADS},
 };
 use crate::{
     changes::{
@@ -35,7 +35,7 @@ use crate::{
 pub async fn run(
     stack: &Stack,
     plan: &Plan,
-    removes_orphans: bool,
+    remove_orphans: bool,
     timeout: Duration,
 ) -> Result<()> {
     let mut stale = stack.list(WORKLOADS).await.map_err(|error| {
@@ -49,9 +49,9 @@ pub async fn run(
     let workloads = plan.services.iter().map(|service| anonymous.workload(service));
     let mut desired =
         plan.objects.iter().map(stack::object).chain(workloads).collect::<Result<Vec<_>>>()?;
-    stale.extend(stack.list(PARTS).await?);
+    stale.extend(stack.list(AUXILIARY_RESOURCES).await?);
     let mut outdated = Box::pin(preflight::check(stack, plan, &mut desired)).await?;
-    let (parts, workloads) = desired.split_at(plan.objects.len());
+    let (auxiliary, workloads) = desired.split_at(plan.objects.len());
 
     let mut old_files = Vec::new();
     for live in stale
@@ -60,11 +60,11 @@ pub async fn run(
     {
         let service = meta::label(&live.value, SERVICE_LABEL).unwrap_or_default();
         let is_orphan = plan.defined.iter().all(|name| name != service);
-        if is_orphan && !removes_orphans {
+        if is_orphan && !remove_orphans {
             let orphan =
                 format!("{} belongs to a service that the files do not define", live.reference());
             ensure!(
-                !competes(&live, parts, workloads),
+                !conflicts_with_project(&live, auxiliary, workloads),
                 "{orphan}, and uses their volume or port; pass --remove-orphans"
             );
             stack::warn(format!("{orphan}; --remove-orphans deletes it"));
@@ -75,10 +75,10 @@ pub async fn run(
         }
     }
     Box::pin(stack.delete(&outdated)).await?;
-    stack.apply(parts, DryRun::None).await?;
+    stack.apply(auxiliary, DryRun::None).await?;
     Box::pin(Rollout { stack, anonymous, applied: HashMap::new(), timeout }.start(plan)).await?;
     Box::pin(delete_unused(stack, old_files)).await?;
-    ports::wait(stack, parts, timeout).await?;
+    ports::wait(stack, auxiliary, timeout).await?;
     ports::print(stack).await
 }
 
@@ -87,15 +87,15 @@ fn volumes(workload: &Object) -> &[Value] {
 }
 
 /// A renamed service must not run beside its former self.
-fn competes(orphan: &Object, parts: &[Object], workloads: &[Object]) -> bool {
+fn conflicts_with_project(orphan: &Object, auxiliary: &[Object], workloads: &[Object]) -> bool {
     let mut claims = workloads
         .iter()
         .flat_map(volumes)
         .filter(|volume| volume["persistentVolumeClaim"].is_object());
     claims.any(|claim| volumes(orphan).contains(claim))
-        || ports::published(slice::from_ref(orphan))
+        || ports::published_ports(slice::from_ref(orphan))
             .iter()
-            .any(|port| ports::published(parts).contains(port))
+            .any(|port| ports::published_ports(auxiliary).contains(port))
 }
 
 /// The services that `up` has applied so far.
@@ -109,33 +109,36 @@ struct Rollout<'a> {
 
 impl<'a> Rollout<'a> {
     async fn start(&mut self, plan: &'a Plan) -> Result<()> {
-        let mut met = HashSet::new();
-        let mut excused = HashSet::new();
+        let mut satisfied = HashSet::new();
+        let mut skipped = HashSet::new();
         for service in &plan.services {
             for dependency in &service.dependencies {
                 let name = dependency.service.as_str();
-                let goal = (name, dependency.condition);
-                if met.contains(&goal) {
+                let requirement = (name, dependency.condition);
+                if satisfied.contains(&requirement) {
                     continue;
                 }
-                match Box::pin(self.wait(&[goal])).await {
-                    Ok(()) => met.insert(goal),
+                match Box::pin(self.wait(&[requirement])).await {
+                    Ok(()) => satisfied.insert(requirement),
                     Err(error) if dependency.is_required => {
                         return Err(error.context(format!("{} depends on {name}", service.name)));
                     }
                     Err(error) => {
                         stack::warn(format!("{} starts without {name}: {error:#}", service.name));
-                        excused.insert(name)
+                        skipped.insert(name)
                     }
                 };
             }
             self.apply(service).await?;
         }
-        let goals = plan.services.iter().map(|service| (service.name.as_str(), service.goal));
-        let open: Vec<_> = goals
-            .filter(|goal @ (name, _)| !met.contains(goal) && !excused.contains(name))
+        let requirements =
+            plan.services.iter().map(|service| (service.name.as_str(), service.ready_condition));
+        let pending: Vec<_> = requirements
+            .filter(|requirement @ (name, _)| {
+                !satisfied.contains(requirement) && !skipped.contains(name)
+            })
             .collect();
-        Box::pin(self.wait(&open)).await
+        Box::pin(self.wait(&pending)).await
     }
 
     async fn apply(&mut self, service: &'a Service) -> Result<()> {
@@ -147,10 +150,12 @@ impl<'a> Rollout<'a> {
 
     /// Waits for services to meet their conditions, and adds storage for anonymous volumes to those
     /// that turn out to need it.
-    async fn wait(&mut self, goals: &[(&str, Condition)]) -> Result<()> {
+    async fn wait(&mut self, requirements: &[(&str, Condition)]) -> Result<()> {
         loop {
-            let workloads: Vec<_> =
-                goals.iter().map(|(name, condition)| (&self.applied[*name], *condition)).collect();
+            let workloads: Vec<_> = requirements
+                .iter()
+                .map(|(name, condition)| (&self.applied[*name], *condition))
+                .collect();
             let service = tokio::select! {
                 result = Box::pin(wait(self.stack, &workloads, self.timeout)) => return result,
                 service = Box::pin(self.anonymous.next_blocked(&self.applied)) => service?,
@@ -166,9 +171,13 @@ impl<'a> Rollout<'a> {
     }
 }
 
-async fn wait(stack: &Stack, goals: &[(&Object, Condition)], timeout: Duration) -> Result<()> {
+async fn wait(
+    stack: &Stack,
+    requirements: &[(&Object, Condition)],
+    timeout: Duration,
+) -> Result<()> {
     let mut rollouts = Vec::new();
-    for &(workload, condition) in goals {
+    for &(workload, condition) in requirements {
         let has_probe =
             workload.value["spec"]["template"]["spec"]["containers"][0]["startupProbe"].is_object();
         let is_rollout = match workload.resource.kind.as_str() {
@@ -206,8 +215,8 @@ async fn wait_for_pod(
         phase => phase == "Succeeded",
     };
     loop {
-        let pods =
-            requests::selected(&stack.session, workload, &ResourceType::builtin(&PODS)).await?;
+        let pods = requests::list_selected(&stack.session, workload, &ResourceType::builtin(&PODS))
+            .await?;
         let pods: Vec<Value> =
             pods.into_iter().map(|pod| pod.value).filter(|pod| !meta::is_deleting(pod)).collect();
         let live = requests::read(&stack.session, workload)
@@ -228,9 +237,13 @@ async fn wait_for_pod(
 /// Deletes the Secrets and ConfigMaps that no revision mounts. A rollback can return to any
 /// revision.
 async fn delete_unused(stack: &Stack, mut files: Vec<Object>) -> Result<()> {
-    let all = Target::all(&ResourceType::builtin(&REPLICA_SETS), &stack.session.namespace);
-    let revisions =
-        stack.session.list(&Target { label_selector: stack.selector(&[]), ..all }).await?.items;
+    let all_replica_sets =
+        Target::all(&ResourceType::builtin(&REPLICA_SETS), &stack.session.namespace);
+    let revisions = stack
+        .session
+        .list(&Target { label_selector: stack.selector(&[]), ..all_replica_sets })
+        .await?
+        .items;
     for volume in revisions.iter().flat_map(volumes) {
         files.retain(|file| {
             volume["secret"]["secretName"] != file.name()

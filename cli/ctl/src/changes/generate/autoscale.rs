@@ -6,14 +6,14 @@ use anyhow::{Result, ensure};
 use kontiki_api::{quantity, resources::HORIZONTAL_POD_AUTOSCALERS};
 use serde_json::{Value, json};
 
-use super::{Derivation, named, non_empty};
+use super::{SourceFlags, new_object, non_empty};
 use crate::{object::Object, session::Session};
 
 /// The flags of `autoscale`.
 #[derive(clap::Args, Debug)]
 pub struct Arguments {
     #[command(flatten)]
-    derivation: Derivation,
+    source_flags: SourceFlags,
     /// Minimum number of replicas [default: 1]
     #[arg(long, value_name = "COUNT")]
     min: Option<u32>,
@@ -22,19 +22,23 @@ pub struct Arguments {
     max: u32,
     /// Target CPU usage of a pod, such as 70% of its request or 500m [default: 80%, unless --memory
     /// is set]
-    #[arg(long, value_name = "TARGET", value_parser = |text: &str| metric("cpu", "m", text))]
+    #[arg(long, value_name = "TARGET", value_parser = |text: &str| parse_metric("cpu", "m", text))]
     cpu: Option<Value>,
     /// Target memory usage of a pod, such as 70% of its request or 200Mi
-    #[arg(long, value_name = "TARGET", value_parser = |text: &str| metric("memory", "Mi", text))]
+    #[arg(
+        long,
+        value_name = "TARGET",
+        value_parser = |text: &str| parse_metric("memory", "Mi", text)
+    )]
     memory: Option<Value>,
     /// The same as --cpu with a percentage
     #[arg(long, value_name = "PERCENT", conflicts_with = "cpu")]
-    #[arg(value_parser = |text: &str| metric("cpu", "", &format!("{text}%")))]
+    #[arg(value_parser = |text: &str| parse_metric("cpu", "", &format!("{text}%")))]
     cpu_percent: Option<Value>,
 }
 
 /// `unit` applies to a plain number.
-fn metric(resource: &str, unit: &str, text: &str) -> Result<Value> {
+fn parse_metric(resource: &str, unit: &str, text: &str) -> Result<Value> {
     let unit = if text.parse::<f64>().is_ok() { unit } else { "" };
     let target = match text.strip_suffix('%') {
         Some(percent) => {
@@ -53,7 +57,7 @@ fn metric(resource: &str, unit: &str, text: &str) -> Result<Value> {
 impl Arguments {
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
         ensure!(self.max >= self.min.unwrap_or(1), "--max must be at least 1, and at least --min");
-        self.derivation.run(session, "autoscale", |source, name| self.build(source, name)).await
+        self.source_flags.run(session, "autoscale", |source, name| self.build(source, name)).await
     }
 
     fn build(&self, source: &Object, name: &str) -> Result<Object> {
@@ -76,6 +80,6 @@ impl Arguments {
             "maxReplicas": self.max,
             "metrics": non_empty(&metrics),
         });
-        Ok(named(&HORIZONTAL_POD_AUTOSCALERS, name, json!({"spec": spec})))
+        Ok(new_object(&HORIZONTAL_POD_AUTOSCALERS, name, json!({"spec": spec})))
     }
 }

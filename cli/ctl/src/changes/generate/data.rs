@@ -14,7 +14,7 @@ use kontiki_api::{
 };
 use serde_json::{Value, json};
 
-use super::named;
+use super::new_object;
 use crate::{changes::apply::configuration::prune_nulls, manifest::read_file, object::Object};
 
 type Entry = (String, Vec<u8>);
@@ -22,7 +22,7 @@ type Entry = (String, Vec<u8>);
 /// The name and the data of a ConfigMap or a generic Secret.
 #[derive(clap::Args, Debug)]
 #[command(about = None, long_about = None)]
-pub struct Sources {
+pub struct DataSources {
     /// Name of the object
     name: String,
     /// A key and its value; can be repeated
@@ -46,7 +46,7 @@ pub struct Sources {
     from_env_file: Vec<PathBuf>,
 }
 
-impl Sources {
+impl DataSources {
     pub fn config_map(&self) -> Result<Object> {
         let mut fields = json!({});
         for (key, value) in self.read()? {
@@ -55,7 +55,7 @@ impl Sources {
                 Err(_) => fields["binaryData"][key] = BASE64_STANDARD.encode(&value).into(),
             }
         }
-        Ok(named(&CONFIG_MAPS, &self.name, fields))
+        Ok(new_object(&CONFIG_MAPS, &self.name, fields))
     }
 
     fn read(&self) -> Result<BTreeMap<String, Vec<u8>>> {
@@ -150,7 +150,7 @@ pub enum Secret {
     /// Create a Secret from files or literal values
     Generic {
         #[command(flatten)]
-        sources: Sources,
+        sources: DataSources,
         /// Type of the Secret [default: Opaque]
         #[arg(long = "type", value_name = "TYPE")]
         type_: Option<String>,
@@ -194,7 +194,7 @@ impl Secret {
         };
         let data: Value =
             data.into_iter().map(|(key, value)| (key, BASE64_STANDARD.encode(value))).collect();
-        Ok(named(&SECRETS, name, json!({"type": type_, "data": data})))
+        Ok(new_object(&SECRETS, name, json!({"type": type_, "data": data})))
     }
 }
 

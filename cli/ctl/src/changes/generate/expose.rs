@@ -6,9 +6,9 @@ use anyhow::{Result, bail, ensure};
 use kontiki_api::resources::SERVICES;
 use serde_json::{Value, json};
 
-use super::{Derivation, map, named, non_empty, port_parser};
+use super::{SourceFlags, new_object, non_empty, port_parser, to_map};
 use crate::{
-    changes::flags::{Pair, pair},
+    changes::flags::{KeyValue, parse_key_value},
     object::{Object, items},
     session::Session,
 };
@@ -17,7 +17,7 @@ use crate::{
 #[derive(clap::Args, Debug)]
 pub struct Arguments {
     #[command(flatten)]
-    derivation: Derivation,
+    source_flags: SourceFlags,
     /// Port of the Service [default: all ports of the object]
     #[arg(long, value_parser = port_parser())]
     port: Option<u16>,
@@ -35,11 +35,22 @@ pub struct Arguments {
     )]
     type_: Option<String>,
     /// Labels of the pods [default: the object's selector]
-    #[arg(long, value_name = "KEY=VALUE,...", value_delimiter = ',', value_parser = pair)]
-    selector: Vec<Pair>,
+    #[arg(
+        long,
+        value_name = "KEY=VALUE,...",
+        value_delimiter = ',',
+        value_parser = parse_key_value
+    )]
+    selector: Vec<KeyValue>,
     /// Labels of the Service [default: the object's]
-    #[arg(short, long, value_name = "KEY=VALUE,...", value_delimiter = ',', value_parser = pair)]
-    labels: Vec<Pair>,
+    #[arg(
+        short,
+        long,
+        value_name = "KEY=VALUE,...",
+        value_delimiter = ',',
+        value_parser = parse_key_value
+    )]
+    labels: Vec<KeyValue>,
     /// Cluster IP, or None for a headless Service
     #[arg(long, value_name = "IP")]
     cluster_ip: Option<String>,
@@ -56,7 +67,7 @@ pub struct Arguments {
 
 impl Arguments {
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
-        self.derivation.run(session, "expose", |source, name| self.build(source, name)).await
+        self.source_flags.run(session, "expose", |source, name| self.build(source, name)).await
     }
 
     fn build(&self, source: &Object, name: &str) -> Result<Object> {
@@ -72,7 +83,7 @@ impl Arguments {
             }
             kind => bail!("cannot expose a {kind}"),
         };
-        let selector = map(&self.selector).unwrap_or_else(|| selector.clone());
+        let selector = to_map(&self.selector).unwrap_or_else(|| selector.clone());
         ensure!(
             selector.is_object(),
             "no plain labels select the pods of {}; set --selector",
@@ -93,31 +104,31 @@ impl Arguments {
             "externalIPs": non_empty(&self.external_ip),
             "loadBalancerIP": self.load_balancer_ip,
         });
-        let labels = map(&self.labels).unwrap_or_else(|| labels.clone());
-        Ok(named(&SERVICES, name, json!({"metadata": {"labels": labels}, "spec": spec})))
+        let labels = to_map(&self.labels).unwrap_or_else(|| labels.clone());
+        Ok(new_object(&SERVICES, name, json!({"metadata": {"labels": labels}, "spec": spec})))
     }
 
     fn ports(&self, spec: &Value) -> Vec<Value> {
         let containers = items(&spec.pointer("/template/spec").unwrap_or(spec)["containers"]);
         let requested = self.port.map(u64::from);
         let protocol = self.protocol.as_deref();
-        let mut found = Vec::new();
+        let mut matching = Vec::new();
         for port in containers.iter().chain([spec]).flat_map(|owner| items(&owner["ports"])) {
             let number = port["containerPort"].as_u64().or(port["port"].as_u64());
             let entry = (number, protocol.or(port["protocol"].as_str()));
-            if (requested.is_none() || requested == number) && !found.contains(&entry) {
-                found.push(entry);
+            if (requested.is_none() || requested == number) && !matching.contains(&entry) {
+                matching.push(entry);
             }
         }
-        if found.is_empty() && requested.is_some() {
-            found.push((requested, protocol));
+        if matching.is_empty() && requested.is_some() {
+            matching.push((requested, protocol));
         }
         let target = self
             .target_port
             .as_ref()
             .map(|port| port.parse::<u32>().map_or_else(|_| json!(port), Value::from));
-        let ports = found.iter().enumerate().map(|(index, (number, protocol))| {
-            let name = (found.len() > 1).then(|| format!("port-{}", index + 1));
+        let ports = matching.iter().enumerate().map(|(index, (number, protocol))| {
+            let name = (matching.len() > 1).then(|| format!("port-{}", index + 1));
             let target = target.clone().unwrap_or_else(|| json!(number));
             json!({
                 "name": name,

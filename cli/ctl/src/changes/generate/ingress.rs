@@ -4,9 +4,9 @@ use anyhow::{Context, Result};
 use kontiki_api::resources::INGRESSES;
 use serde_json::{Value, json};
 
-use super::{map, named, non_empty};
+use super::{new_object, non_empty, to_map};
 use crate::{
-    changes::flags::{Pair, pair},
+    changes::flags::{KeyValue, parse_key_value},
     object::Object,
 };
 
@@ -26,8 +26,8 @@ pub struct Arguments {
     #[arg(long)]
     class: Option<String>,
     /// An annotation; can be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
-    annotation: Vec<Pair>,
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
+    annotation: Vec<KeyValue>,
 }
 
 #[derive(Clone, Debug)]
@@ -65,7 +65,7 @@ fn parse_rule(text: &str) -> Result<Rule> {
 }
 
 /// The values of each key, in the order of their first occurrence. An empty key becomes `None`.
-fn group<'a, T: PartialEq>(
+fn group_by_key<'a, T: PartialEq>(
     pairs: impl Iterator<Item = (&'a str, T)>,
 ) -> Vec<(Option<&'a str>, Vec<T>)> {
     let mut groups: Vec<(Option<&str>, Vec<T>)> = Vec::new();
@@ -82,15 +82,15 @@ fn group<'a, T: PartialEq>(
 
 impl Arguments {
     pub fn build(&self) -> Object {
-        let hosts = group(self.rule.iter().map(|rule| (rule.host.as_str(), &rule.path)));
+        let hosts = group_by_key(self.rule.iter().map(|rule| (rule.host.as_str(), &rule.path)));
         let rules: Vec<_> = hosts
             .iter()
             .map(|(host, paths)| json!({"host": host, "http": {"paths": paths}}))
             .collect();
         let mut tls = Vec::new();
-        for (secret, mut hosts) in
-            group(self.rule.iter().filter_map(|rule| Some((rule.tls.as_deref()?, &rule.host))))
-        {
+        for (secret, mut hosts) in group_by_key(
+            self.rule.iter().filter_map(|rule| Some((rule.tls.as_deref()?, &rule.host))),
+        ) {
             hosts.retain(|host| !host.is_empty());
             tls.push(json!({"secretName": secret, "hosts": non_empty(&hosts)}));
         }
@@ -98,10 +98,10 @@ impl Arguments {
             "ingressClassName": self.class, "defaultBackend": self.default_backend,
             "rules": non_empty(&rules), "tls": non_empty(&tls),
         });
-        named(
+        new_object(
             &INGRESSES,
             &self.name,
-            json!({"metadata": {"annotations": map(&self.annotation)}, "spec": spec}),
+            json!({"metadata": {"annotations": to_map(&self.annotation)}, "spec": spec}),
         )
     }
 }

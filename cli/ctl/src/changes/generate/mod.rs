@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 use super::{
     apply::configuration,
-    flags::{Pair, Scope, Selection, WriteFlags},
+    flags::{KeyValue, Scope, Selection, WriteFlags},
     requests,
 };
 use crate::{
@@ -43,7 +43,7 @@ pub enum Generator {
     },
     /// Create a ConfigMap from files or literal values
     #[command(alias = "cm")]
-    Configmap(data::Sources),
+    Configmap(data::DataSources),
     /// Create a Secret
     #[command(subcommand)]
     Secret(data::Secret),
@@ -61,7 +61,7 @@ impl Generator {
         let mut reporter = flags.write.reporter(session)?;
         let object = match self {
             Self::Deployment(arguments) => arguments.build()?,
-            Self::Namespace { name } => named(&NAMESPACES, name, json!({})),
+            Self::Namespace { name } => new_object(&NAMESPACES, name, json!({})),
             Self::Configmap(sources) => sources.config_map()?,
             Self::Secret(arguments) => arguments.build()?,
             Self::Job(arguments) => arguments.build(session).await?,
@@ -113,7 +113,7 @@ impl CreateFlags {
 /// The flags of the commands that create one object for each of some existing ones.
 #[derive(clap::Args, Debug)]
 #[command(about = None, long_about = None)]
-struct Derivation {
+struct SourceFlags {
     /// TYPE NAME... or TYPE/NAME...
     #[arg(value_name = "OBJECT", add = completion::objects())]
     arguments: Vec<String>,
@@ -126,7 +126,7 @@ struct Derivation {
     flags: CreateFlags,
 }
 
-impl Derivation {
+impl SourceFlags {
     /// `build` gets an existing object and the new one's name. `verb` is the command's name.
     async fn run(
         &self,
@@ -153,7 +153,7 @@ impl Derivation {
     }
 }
 
-fn named(resource: &ResourceKey, name: &str, mut fields: Value) -> Object {
+fn new_object(resource: &ResourceKey, name: &str, mut fields: Value) -> Object {
     fields["metadata"]["name"] = name.into();
     configuration::prune_nulls(&mut fields);
     Object::new(&ResourceType::builtin(resource), fields)
@@ -164,7 +164,7 @@ fn non_empty<T>(list: &[T]) -> Option<&[T]> {
 }
 
 /// The pairs as a map; `None` if there are none.
-fn map(pairs: &[Pair]) -> Option<Value> {
+fn to_map(pairs: &[KeyValue]) -> Option<Value> {
     non_empty(pairs).map(|pairs| pairs.iter().cloned().collect())
 }
 

@@ -16,11 +16,11 @@ use kontiki_api::{
 use kontiki_proto::api;
 use serde_json::{Value, json};
 
-use super::{CreateFlags, map, named, non_empty, port_parser};
+use super::{CreateFlags, new_object, non_empty, port_parser, to_map};
 use crate::{
     changes::{
         apply::{diagnosis, interrupt::Interrupts},
-        flags::{Pair, pair},
+        flags::{KeyValue, parse_key_value},
         requests,
     },
     dry_run::DryRun,
@@ -45,17 +45,23 @@ pub struct Arguments {
     #[arg(long)]
     command: bool,
     /// An environment variable; can be repeated
-    #[arg(long, value_name = "NAME=VALUE", value_parser = pair)]
-    env: Vec<Pair>,
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_key_value)]
+    env: Vec<KeyValue>,
     /// The port that the container listens on
     #[arg(long, value_parser = port_parser())]
     port: Option<u16>,
     /// Labels of the pod [default: run=NAME]
-    #[arg(short, long, value_name = "KEY=VALUE,...", value_delimiter = ',', value_parser = pair)]
-    labels: Vec<Pair>,
+    #[arg(
+        short,
+        long,
+        value_name = "KEY=VALUE,...",
+        value_delimiter = ',',
+        value_parser = parse_key_value
+    )]
+    labels: Vec<KeyValue>,
     /// An annotation; can be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
-    annotations: Vec<Pair>,
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
+    annotations: Vec<KeyValue>,
     /// Restart policy. With Never, an attached command exits with the container's exit code
     #[arg(
         long,
@@ -114,7 +120,7 @@ impl Arguments {
             "--dry-run can't be used with --attach or --stdin"
         );
         let tty = self.tty && (!attaches || io::stdin().is_terminal());
-        let mut interrupts = if attaches { Interrupts::catch()? } else { Interrupts::default() };
+        let mut interrupts = if attaches { Interrupts::install()? } else { Interrupts::default() };
         let pod = self.flags.create(session, self.build(tty)?, "kubectl-run").await?;
         if !attaches {
             reporter.report(&pod, "created");
@@ -124,7 +130,7 @@ impl Arguments {
             self.note("Unable to use a TTY - input is not a terminal or the right kind of file");
         }
         let result = tokio::select! {
-            result = Box::pin(self.follow(session, &pod, tty)) => result,
+            result = Box::pin(self.stream_container(session, &pod, tty)) => result,
             () = interrupts.next() => Ok(ExitCode::from(130)),
         };
         if self.rm {
@@ -139,8 +145,9 @@ impl Arguments {
                 _ => {}
             }
             // The name is free for the next run only when the pod is gone.
+            let deletion = requests::wait_until_deleted(session, &pod);
             tokio::select! {
-                _ = tokio::time::timeout(self.pod_running_timeout, requests::wait_until_gone(session, &pod)) => {}
+                _ = tokio::time::timeout(self.pod_running_timeout, deletion) => {}
                 () = interrupts.next() => {}
             }
         }
@@ -167,12 +174,12 @@ impl Arguments {
         ] {
             container[field] = is_set.then_some(true).into();
         }
-        let labels = map(&self.labels).unwrap_or_else(|| json!({"run": self.name}));
+        let labels = to_map(&self.labels).unwrap_or_else(|| json!({"run": self.name}));
         let fields = json!({
-            "metadata": {"labels": labels, "annotations": map(&self.annotations)},
+            "metadata": {"labels": labels, "annotations": to_map(&self.annotations)},
             "spec": {"containers": [container], "restartPolicy": self.restart},
         });
-        let mut pod = named(&PODS, &self.name, fields);
+        let mut pod = new_object(&PODS, &self.name, fields);
         if let Some(overrides) = &self.overrides {
             let patched = patch::apply_untyped(PatchType::Merge, &pod.value, overrides.as_bytes());
             pod.value = patched
@@ -185,12 +192,17 @@ impl Arguments {
 
     fn note(&self, text: &str) {
         if !self.quiet {
-            output::note(text);
+            output::stderr_line(text);
         }
     }
 
     /// Connects the container to the standard streams until it exits.
-    async fn follow(&self, session: &Session, pod: &Object, tty: bool) -> Result<ExitCode> {
+    async fn stream_container(
+        &self,
+        session: &Session,
+        pod: &Object,
+        tty: bool,
+    ) -> Result<ExitCode> {
         let is_running =
             self.wait_for(session, pod, &["running", "terminated"]).await?["exitCode"].is_null();
         let is_interactive = self.stdin && is_running;
@@ -232,7 +244,7 @@ impl Arguments {
         if code != 0 {
             let reason = text(&state["reason"]);
             let message = text(&state["message"]);
-            output::note(
+            output::stderr_line(
                 format!("pod {}/{} terminated ({reason})\n{message}", pod.namespace(), pod.name())
                     .trim_end(),
             );
@@ -267,7 +279,7 @@ impl Arguments {
         });
         tokio::time::timeout(self.pod_running_timeout, watch)
             .await
-            .map_err(|_| requests::timed_out(pod))?
+            .map_err(|_| requests::timeout_error(pod))?
     }
 }
 

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use kontiki_api::resources::{DEPLOYMENTS, JOBS};
 use serde_json::json;
 
-use super::{named, non_empty, port_parser};
+use super::{new_object, non_empty, port_parser};
 use crate::{object::Object, session::Session, targets};
 
 /// The flags of `create deployment`.
@@ -48,7 +48,11 @@ impl Deployment {
             "selector": {"matchLabels": labels},
             "template": template,
         });
-        Ok(named(&DEPLOYMENTS, &self.name, json!({"metadata": {"labels": labels}, "spec": spec})))
+        Ok(new_object(
+            &DEPLOYMENTS,
+            &self.name,
+            json!({"metadata": {"labels": labels}, "spec": spec}),
+        ))
     }
 }
 
@@ -87,7 +91,7 @@ impl Job {
                 "command": non_empty(&self.command),
             });
             let pod = json!({"containers": [container], "restartPolicy": "Never"});
-            return Ok(named(&JOBS, &self.name, json!({"spec": {"template": {"spec": pod}}})));
+            return Ok(new_object(&JOBS, &self.name, json!({"spec": {"template": {"spec": pod}}})));
         };
         let (kind, name) = targets::split(from)?;
         let resource = session.resolve(kind).await?;
@@ -106,6 +110,6 @@ impl Job {
             }],
         });
         metadata["annotations"]["cronjob.kubernetes.io/instantiate"] = "manual".into();
-        Ok(named(&JOBS, &self.name, json!({"metadata": metadata, "spec": template["spec"]})))
+        Ok(new_object(&JOBS, &self.name, json!({"metadata": metadata, "spec": template["spec"]})))
     }
 }

@@ -74,7 +74,7 @@ impl Arguments {
             .into_temp_path();
         let result = self.edit(session, &mut objects, &path, text.clone()).await;
         if result.is_err() && fs::read(&path).is_ok_and(|edited| edited != text.as_bytes()) {
-            output::note(format_args!(
+            output::stderr_line(format_args!(
                 "A copy of your changes has been stored to {:?}",
                 path.keep()?
             ));
@@ -98,7 +98,7 @@ impl Arguments {
             let body = without_header(&edited);
             if body.trim().is_empty() || body == without_header(&text) {
                 ensure!(!has_failed, "Edit cancelled, no valid changes were saved.");
-                output::note("Edit cancelled, no changes made.");
+                output::stderr_line("Edit cancelled, no changes made.");
                 return Ok(());
             }
             let Err(failure) = self.save(session, objects, body).await else { return Ok(()) };

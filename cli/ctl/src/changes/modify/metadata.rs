@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use kontiki_api::{names, object::meta};
 use serde_json::Value;
 
-use super::{Update, assignments, is_assignment, validate};
+use super::{Update, is_assignment, parse_assignments, validate};
 use crate::{
     changes::flags::{Scope, Selection, WriteFlags},
     error,
@@ -16,33 +16,33 @@ use crate::{
 };
 
 /// What distinguishes the two commands.
-pub struct Field {
+pub struct MetadataField {
     name: &'static str,
     manager: &'static str,
     check_key: fn(&str) -> Vec<String>,
     check_value: fn(&str) -> Vec<String>,
-    set: &'static str,
-    removed: &'static str,
-    unchanged: &'static str,
+    set_message: &'static str,
+    removed_message: &'static str,
+    unchanged_message: &'static str,
 }
 
-pub const LABELS: Field = Field {
+pub const LABELS: MetadataField = MetadataField {
     name: "labels",
     manager: "kubectl-label",
     check_key: names::qualified_name,
     check_value: names::label_value,
-    set: "labeled",
-    removed: "unlabeled",
-    unchanged: "not labeled",
+    set_message: "labeled",
+    removed_message: "unlabeled",
+    unchanged_message: "not labeled",
 };
-pub const ANNOTATIONS: Field = Field {
+pub const ANNOTATIONS: MetadataField = MetadataField {
     name: "annotations",
     manager: "kubectl-annotate",
     check_key: |key| names::qualified_name(&key.to_lowercase()),
     check_value: |_| Vec::new(),
-    set: "annotated",
-    removed: "annotated",
-    unchanged: "annotated",
+    set_message: "annotated",
+    removed_message: "annotated",
+    unchanged_message: "annotated",
 };
 
 /// The flags of `label` and `annotate`.
@@ -66,9 +66,9 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    pub async fn run(mut self, session: &Session, field: &Field) -> Result<ExitCode> {
+    pub async fn run(mut self, session: &Session, field: &MetadataField) -> Result<ExitCode> {
         let arguments = self.selection.take_changes(is_assignment)?;
-        let changes = assignments(&arguments)?;
+        let changes = parse_assignments(&arguments)?;
         ensure!(
             changes.is_empty() == self.list,
             "expected either --list, or at least one KEY=VALUE or KEY-"
@@ -90,7 +90,7 @@ impl Arguments {
             flags: &self.flags,
             manager: field.manager,
             change: &change,
-            unchanged: Some(field.unchanged),
+            unchanged: Some(field.unchanged_message),
         };
         update.run(session, (objects, errors)).await
     }
@@ -98,7 +98,7 @@ impl Arguments {
     fn change(
         &self,
         object: &mut Value,
-        field: &Field,
+        field: &MetadataField,
         changes: &[(&str, Option<&str>)],
     ) -> Result<&'static str> {
         let version = meta::resource_version(object);
@@ -117,11 +117,15 @@ impl Arguments {
                 entries.remove(key);
             }
         }
-        Ok(if changes.iter().any(|(_, value)| value.is_some()) { field.set } else { field.removed })
+        Ok(if changes.iter().any(|(_, value)| value.is_some()) {
+            field.set_message
+        } else {
+            field.removed_message
+        })
     }
 }
 
-fn list(objects: &[Object], field: &Field) -> Result<()> {
+fn list(objects: &[Object], field: &MetadataField) -> Result<()> {
     let indent = if objects.len() > 1 { " " } else { "" };
     for object in objects {
         if objects.len() > 1 {

@@ -16,7 +16,7 @@ use super::{flags::WriteFlags, requests, three_way};
 use crate::{dry_run::DryRun, error, object::Object, output, session::Session};
 
 /// Maximum number of retries after conflicts with other writers.
-const RETRIES: u32 = 10;
+const RETRIES_MAX: u32 = 10;
 
 /// A read-modify-write of objects. After a conflict it starts again, so it never undoes another
 /// client's write.
@@ -71,7 +71,7 @@ impl Update<'_> {
                 .await
             {
                 Err(error)
-                    if retries < RETRIES
+                    if retries < RETRIES_MAX
                         && error::status(&error).is_some_and(|status| status.code == 409) => {}
                 response => return Ok((requests::decode(&live, &response?)?, operation)),
             }
@@ -92,7 +92,7 @@ fn is_assignment(argument: &str) -> bool {
 }
 
 /// Parses `KEY=VALUE`, and `KEY-` as a key without a value.
-fn assignments(arguments: &[String]) -> Result<Vec<(&str, Option<&str>)>> {
+fn parse_assignments(arguments: &[String]) -> Result<Vec<(&str, Option<&str>)>> {
     let mut parsed: Vec<(&str, Option<&str>)> = Vec::new();
     for argument in arguments {
         let removal = (argument.strip_suffix('-').unwrap_or_default(), None);

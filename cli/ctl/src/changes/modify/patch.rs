@@ -119,7 +119,7 @@ fn apply(object: &Value, patch: &Patch) -> Result<Value> {
             apply_untyped(local::PatchType::Merge, object, patch.body.to_string().as_bytes())
         }
         PatchType::StrategicMergePatch => {
-            let schema = three_way::type_of(object)
+            let schema = three_way::schema_of(object)
                 .context("a custom resource needs --type=merge or --type=json")?;
             strategic_merge(object.clone(), patch.body.clone(), schema)
         }

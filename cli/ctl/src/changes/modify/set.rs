@@ -7,7 +7,7 @@ use clap::ArgAction;
 use regex::Regex;
 use serde_json::{Value, json};
 
-use super::{Update, assignments, is_assignment};
+use super::{Update, is_assignment, parse_assignments};
 use crate::{
     changes::flags::{Scope, Selection, WriteFlags},
     error,
@@ -17,14 +17,14 @@ use crate::{
     targets,
 };
 
-const MANAGER: &str = "kubectl-set";
+const FIELD_MANAGER: &str = "kubectl-set";
 
 /// A subcommand of `set`.
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
     /// Set the images of containers; the name * means all of them
     #[command(override_usage = "kontiki set image [OPTIONS] <OBJECT>... <CONTAINER=IMAGE>...")]
-    Image(Workloads),
+    Image(WorkloadFlags),
     /// Set, remove or list the environment variables of containers
     #[command(override_usage = "kontiki set env [OPTIONS] <OBJECT>... [NAME=VALUE|NAME-]...")]
     Env(Env),
@@ -42,7 +42,7 @@ impl Command {
 /// The flags that both subcommands have.
 #[derive(clap::Args, Debug)]
 #[command(about = None, long_about = None)]
-pub struct Workloads {
+pub struct WorkloadFlags {
     #[command(flatten)]
     selection: Selection,
     /// All objects of the given types
@@ -52,34 +52,34 @@ pub struct Workloads {
     flags: WriteFlags,
 }
 
-impl Workloads {
+impl WorkloadFlags {
     async fn objects(&self, session: &Session) -> Result<(Vec<Object>, Vec<Error>)> {
         self.selection.objects(session, &Scope { all: self.all, ..Scope::default() }).await
     }
 
     async fn set_images(mut self, session: &Session) -> Result<ExitCode> {
         let arguments = self.selection.take_changes(is_assignment)?;
-        let images = assignments(&arguments)?;
+        let images = parse_assignments(&arguments)?;
         let has_images =
             images.iter().all(|(_, image)| image.is_some_and(|image| !image.is_empty()));
         ensure!(has_images && !images.is_empty(), "expected CONTAINER=IMAGE after the objects");
         let change = |object: &mut Value| -> Result<&'static str> {
             for (name, image) in &images {
-                containers(object, name)?
+                matching_containers(object, name)?
                     .into_iter()
                     .for_each(|container| container["image"] = json!(image));
             }
             Ok("image updated")
         };
         let update =
-            Update { flags: &self.flags, manager: MANAGER, change: &change, unchanged: None };
+            Update { flags: &self.flags, manager: FIELD_MANAGER, change: &change, unchanged: None };
         update.run(session, self.objects(session).await?).await
     }
 }
 
 /// The containers and init containers whose names match `pattern`, in which `*` is a wildcard.
 /// Fails if there is none.
-fn containers<'a>(object: &'a mut Value, pattern: &str) -> Result<Vec<&'a mut Value>> {
+fn matching_containers<'a>(object: &'a mut Value, pattern: &str) -> Result<Vec<&'a mut Value>> {
     let matcher = Regex::new(&format!("^{}$", regex::escape(pattern).replace(r"\*", ".*")))?;
     let paths =
         ["/spec/jobTemplate/spec/template/spec", "/spec/template/spec", "/template/spec", "/spec"];
@@ -89,22 +89,24 @@ fn containers<'a>(object: &'a mut Value, pattern: &str) -> Result<Vec<&'a mut Va
     let path = path.with_context(|| format!("a {} has no pod template", text(&object["kind"])))?;
     let fields = object.pointer_mut(path).and_then(Value::as_object_mut).into_iter().flatten();
     let lists = fields.filter(|(name, _)| matches!(name.as_str(), "containers" | "initContainers"));
-    let mut found: Vec<_> = lists.filter_map(|(_, list)| list.as_array_mut()).flatten().collect();
+    let mut matching: Vec<_> =
+        lists.filter_map(|(_, list)| list.as_array_mut()).flatten().collect();
     let names =
-        found.iter().map(|container| text(&container["name"])).collect::<Vec<_>>().join(", ");
-    found.retain(|container| container["name"].as_str().is_some_and(|name| matcher.is_match(name)));
+        matching.iter().map(|container| text(&container["name"])).collect::<Vec<_>>().join(", ");
+    matching
+        .retain(|container| container["name"].as_str().is_some_and(|name| matcher.is_match(name)));
     ensure!(
-        !found.is_empty(),
+        !matching.is_empty(),
         "unable to find container named {pattern:?}; the containers are: {names}"
     );
-    Ok(found)
+    Ok(matching)
 }
 
 /// The flags of `set env`.
 #[derive(clap::Args, Debug)]
 pub struct Env {
     #[command(flatten)]
-    workloads: Workloads,
+    workloads: WorkloadFlags,
     /// Name of the containers, with * as a wildcard
     #[arg(short, long, value_name = "PATTERN", default_value = "*")]
     containers: String,
@@ -141,14 +143,14 @@ impl Env {
         let mut set = Vec::new();
         let mut removed = Vec::new();
         let prefix = self.prefix.as_deref().unwrap_or_default();
-        for (name, value) in assignments(&self.env)? {
+        for (name, value) in parse_assignments(&self.env)? {
             match value {
                 Some("") => set.push(json!({"name": format!("{prefix}{name}")})),
                 Some(value) => set.push(json!({"name": format!("{prefix}{name}"), "value": value})),
                 None => removed.push(name),
             }
         }
-        set.extend(self.references(session, prefix).await?);
+        set.extend(self.variables_from_source(session, prefix).await?);
         ensure!(
             (set.is_empty() && removed.is_empty()) == self.list,
             "expected either --list, or at least one variable"
@@ -163,7 +165,7 @@ impl Env {
         let change = |object: &mut Value| self.change(object, &set, &removed);
         let update = Update {
             flags: &self.workloads.flags,
-            manager: MANAGER,
+            manager: FIELD_MANAGER,
             change: &change,
             unchanged: None,
         };
@@ -171,7 +173,7 @@ impl Env {
     }
 
     /// The variables of `--from`.
-    async fn references(&self, session: &Session, prefix: &str) -> Result<Vec<Value>> {
+    async fn variables_from_source(&self, session: &Session, prefix: &str) -> Result<Vec<Value>> {
         let Some(from) = &self.from else { return Ok(Vec::new()) };
         let (kind, name) = targets::split(from)?;
         let resource = session.resolve(kind).await?;
@@ -197,7 +199,7 @@ impl Env {
     }
 
     fn change(&self, object: &mut Value, set: &[Value], removed: &[&str]) -> Result<&'static str> {
-        for container in containers(object, &self.containers)? {
+        for container in matching_containers(object, &self.containers)? {
             let mut env = items(&container["env"]).to_vec();
             env.retain(|variable| !removed.contains(&text(&variable["name"])));
             for new in set {
@@ -222,7 +224,7 @@ impl Env {
 
     fn print(&self, mut object: Object) -> Result<()> {
         let title = format!("{} {}", object.resource.kind, object.name());
-        for container in containers(&mut object.value, &self.containers)? {
+        for container in matching_containers(&mut object.value, &self.containers)? {
             output::line(format_args!("# {title}, container {}", text(&container["name"])))?;
             items(&container["env"]).iter().map(describe).try_for_each(output::line)?;
         }

@@ -22,7 +22,7 @@ use crate::{
 
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 /// Annotations that belong to a Deployment or ReplicaSet itself, and not to a revision.
-const OWN_ANNOTATIONS: [&str; 5] = [
+const UNVERSIONED_ANNOTATIONS: [&str; 5] = [
     LAST_APPLIED,
     readiness::REVISION,
     "deployment.kubernetes.io/revision-history",
@@ -34,17 +34,18 @@ const OWN_ANNOTATIONS: [&str; 5] = [
 pub type Revisions = BTreeMap<i64, Object>;
 
 /// Lists the revisions that the workload owns.
-pub async fn read(session: &Session, workload: &Object) -> Result<Revisions> {
+pub async fn list_revisions(session: &Session, workload: &Object) -> Result<Revisions> {
     let resource =
         if workload.resource.kind == "Deployment" { &REPLICA_SETS } else { &CONTROLLER_REVISIONS };
-    let selected = requests::selected(session, workload, &ResourceType::builtin(resource)).await?;
-    let numbered = |found: Object| {
-        Some((found.value["revision"].as_i64().or(readiness::revision(&found.value))?, found))
+    let selected =
+        requests::list_selected(session, workload, &ResourceType::builtin(resource)).await?;
+    let with_revision_number = |object: Object| {
+        Some((object.value["revision"].as_i64().or(readiness::revision(&object.value))?, object))
     };
     Ok(selected
         .into_iter()
-        .filter(|found| requests::is_owned_by(found, workload))
-        .filter_map(numbered)
+        .filter(|object| requests::is_owned_by(object, workload))
+        .filter_map(with_revision_number)
         .collect())
 }
 
@@ -64,8 +65,8 @@ pub fn table(revisions: &Revisions) -> String {
 
 /// The pod template of a revision.
 pub fn template(revision: &Object) -> Value {
-    let holder = revision.value.get("data").unwrap_or(&revision.value);
-    let mut template = holder["spec"]["template"].as_object().cloned().unwrap_or_default();
+    let source = revision.value.get("data").unwrap_or(&revision.value);
+    let mut template = source["spec"]["template"].as_object().cloned().unwrap_or_default();
     template.remove("$patch");
     template.into()
 }
@@ -82,7 +83,11 @@ pub fn annotated_template(revision: &Object) -> Value {
 }
 
 /// Returns revision `number`, or the previous revision if `number` is 0.
-pub fn target<'a>(revisions: &'a Revisions, number: i64, workload: &Object) -> Result<&'a Object> {
+pub fn find_revision<'a>(
+    revisions: &'a Revisions,
+    number: i64,
+    workload: &Object,
+) -> Result<&'a Object> {
     match (number, workload.resource.kind.as_str()) {
         (0, "Deployment") => revisions.values().nth_back(1).with_context(|| {
             format!("no rollout history found for deployment {:?}", workload.name())
@@ -106,14 +111,14 @@ pub fn rollback_patch(workload: &Value, revision: &Object) -> Option<Patch> {
     let mut operations =
         vec![json!({"op": "replace", "path": "/spec/template", "value": template})];
     if workload["kind"] == "Deployment" {
-        let annotations = |object: &Value, are_own: bool| -> Map<String, Value> {
+        let annotations = |object: &Value, unversioned: bool| -> Map<String, Value> {
             let mut annotations =
                 object["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
             // The Deployment controller's `kontiki.io/` settings and ReplicaSet markers are not
             // part of a revision either.
             annotations.retain(|key, _| {
-                (OWN_ANNOTATIONS.contains(&key.as_str()) || key.starts_with("kontiki.io/"))
-                    == are_own
+                (UNVERSIONED_ANNOTATIONS.contains(&key.as_str()) || key.starts_with("kontiki.io/"))
+                    == unversioned
             });
             annotations
         };

@@ -105,15 +105,18 @@ impl Command {
         let (objects, mut errors) =
             selection.objects(session, &Scope { all: true, ..Scope::default() }).await?;
         if objects.is_empty() && errors.is_empty() {
-            output::note(format_args!("No resources found in {} namespace.", session.namespace));
+            output::stderr_line(format_args!(
+                "No resources found in {} namespace.",
+                session.namespace
+            ));
         }
         for object in &objects {
-            errors.extend(self.run_one(session, object, &mut reporter).await.err());
+            errors.extend(self.run_for_workload(session, object, &mut reporter).await.err());
         }
         Ok(reporter.finish(errors))
     }
 
-    async fn run_one(
+    async fn run_for_workload(
         &self,
         session: &Session,
         object: &Object,
@@ -130,25 +133,26 @@ impl Command {
         match self {
             Self::Status { watch, revision, timeout, .. } => {
                 let timeout = if timeout.is_zero() { Duration::MAX } else { *timeout };
-                let followed = tokio::time::timeout(
+                let result = tokio::time::timeout(
                     timeout,
-                    follow(session, object, *watch, (*revision).into()),
+                    watch_status(session, object, *watch, (*revision).into()),
                 )
                 .await;
-                followed.ok().context("timed out waiting for the condition")?
+                result.ok().context("timed out waiting for the condition")?
             }
             Self::History { revision, output, .. } => {
-                let mut revisions = history::read(session, object).await?;
+                let mut revisions = history::list_revisions(session, object).await?;
                 if *revision > 0 {
                     revisions.retain(|number, _| *number == i64::from(*revision));
                     ensure!(!revisions.is_empty(), "unable to find the specified revision");
                 }
                 match revisions.values().next().filter(|_| *revision > 0) {
-                    _ if output.output.is_some() => {
-                        revisions.values().for_each(|found| reporter.report(found, ""))
-                    }
-                    Some(found) => {
-                        let template = describe::pod_template(&history::annotated_template(found));
+                    _ if output.output.is_some() => revisions
+                        .values()
+                        .for_each(|revision_object| reporter.report(revision_object, "")),
+                    Some(revision_object) => {
+                        let template =
+                            describe::pod_template(&history::annotated_template(revision_object));
                         reporter.report(object, &format!("with revision #{revision}\n{template}"));
                     }
                     None => reporter.report(object, &format!("\n{}", history::table(&revisions))),
@@ -166,21 +170,26 @@ impl Command {
     }
 }
 
-async fn follow(session: &Session, workload: &Object, watch: bool, revision: i64) -> Result<()> {
-    let mut last = String::new();
+async fn watch_status(
+    session: &Session,
+    workload: &Object,
+    watch: bool,
+    revision: i64,
+) -> Result<()> {
+    let mut previous = String::new();
     let check = |live: Option<Value>| {
         let status::RolloutStatus { message, is_complete } =
             status::describe(&live.context("object has been deleted")?, revision)?;
-        if message != last {
+        if message != previous {
             // A closed output pipe must not turn a failed rollout into a success.
             output::line(&message).or_else(|failure| {
                 if output::is_closed(&failure) { Ok(()) } else { Err(failure) }
             })?;
-            last = message;
+            previous = message;
         }
         Ok((is_complete || !watch).then_some(()))
     };
-    super::delays::reporting(
+    super::wait_progress::with_progress(
         session,
         workload,
         Box::pin(requests::watch_until(session, workload, check)),
@@ -195,8 +204,8 @@ async fn undo(
     dry_run: DryRun,
     reporter: &mut Reporter,
 ) -> Result<()> {
-    let revisions = history::read(session, workload).await?;
-    let target = history::target(&revisions, to_revision, workload)?;
+    let revisions = history::list_revisions(session, workload).await?;
+    let target = history::find_revision(&revisions, to_revision, workload)?;
     if dry_run == DryRun::Client {
         reporter.report(
             workload,
@@ -230,13 +239,13 @@ async fn restart(session: &Session, workload: &Object, field_manager: &str) -> R
         workload.reference()
     );
     let now = Zoned::now();
-    let last =
+    let previous =
         text(&workload.value["spec"]["template"]["metadata"]["annotations"][RESTARTED_AT], "");
     // Use sub-second precision if the last restart was in the same second, so that the annotation
     // still changes.
-    let is_recent = last
+    let is_recent = previous
         .parse::<jiff::Timestamp>()
-        .is_ok_and(|last| last.as_second() == now.timestamp().as_second());
+        .is_ok_and(|previous| previous.as_second() == now.timestamp().as_second());
     let time = if is_recent {
         now.timestamp().to_string()
     } else {

@@ -26,15 +26,19 @@ impl RolloutStatus {
 pub fn describe(workload: &Value, revision: i64) -> Result<RolloutStatus> {
     let kind = text(workload, "/kind");
     if kind == "Deployment" {
-        return deployment(workload, revision);
+        return deployment_status(workload, revision);
     }
     ensure!(revision == 0, "--revision is only available for Deployments");
     let is_rolling = field(workload, "spec.updateStrategy.type") == "RollingUpdate";
     ensure!(is_rolling, "rollout status is only available for RollingUpdate strategy type");
-    Ok(if kind == "DaemonSet" { daemon_set(workload) } else { stateful_set(workload) })
+    Ok(if kind == "DaemonSet" {
+        daemon_set_status(workload)
+    } else {
+        stateful_set_status(workload)
+    })
 }
 
-fn deployment(deployment: &Value, revision: i64) -> Result<RolloutStatus> {
+fn deployment_status(deployment: &Value, revision: i64) -> Result<RolloutStatus> {
     let name = meta::name(deployment);
     if !is_observed(deployment) {
         return Ok(RolloutStatus::waiting("Waiting for deployment spec update to be observed..."));
@@ -51,13 +55,13 @@ fn deployment(deployment: &Value, revision: i64) -> Result<RolloutStatus> {
         !readiness::exceeded_deadline(deployment),
         "deployment {name:?} exceeded its progress deadline"
     );
-    let [desired, all, updated, available] =
+    let [desired, total, updated, available] =
         ["spec.replicas", "status.replicas", "status.updatedReplicas", "status.availableReplicas"]
             .map(|path| count(deployment, path));
     let state = if updated < desired {
         format!("{updated} out of {desired} new replicas have been updated")
-    } else if all > updated {
-        format!("{} old replicas are pending termination", all - updated)
+    } else if total > updated {
+        format!("{} old replicas are pending termination", total - updated)
     } else if available < updated {
         format!("{available} of {updated} updated replicas are available")
     } else {
@@ -68,7 +72,7 @@ fn deployment(deployment: &Value, revision: i64) -> Result<RolloutStatus> {
     )))
 }
 
-fn daemon_set(set: &Value) -> RolloutStatus {
+fn daemon_set_status(set: &Value) -> RolloutStatus {
     let name = meta::name(set);
     let [desired, updated, available] = [
         "status.desiredNumberScheduled",
@@ -88,7 +92,7 @@ fn daemon_set(set: &Value) -> RolloutStatus {
     RolloutStatus::waiting(format!("Waiting for daemon set {name:?} rollout to finish: {state}..."))
 }
 
-fn stateful_set(set: &Value) -> RolloutStatus {
+fn stateful_set_status(set: &Value) -> RolloutStatus {
     let [desired, ready, updated, current] = [
         "spec.replicas",
         "status.readyReplicas",

@@ -62,15 +62,15 @@ impl Condition {
             Self::Delete => Ok(false),
             Self::Status { type_, status } => {
                 let conditions = items(&object["status"]["conditions"]);
-                let found = conditions
+                let matched = conditions
                     .iter()
                     .find(|condition| text(&condition["type"]).eq_ignore_ascii_case(type_));
-                Ok(found.is_some_and(|found| {
-                    let observed = found["observedGeneration"]
+                Ok(matched.is_some_and(|matched| {
+                    let observed = matched["observedGeneration"]
                         .as_i64()
                         .or(object["status"]["observedGeneration"].as_i64());
                     observed.is_none_or(|observed| observed >= meta::generation(object))
-                        && text(&found["status"]).eq_ignore_ascii_case(status)
+                        && text(&matched["status"]).eq_ignore_ascii_case(status)
                 }))
             }
             Self::Field { path, value } => match (path.find(object)?.as_slice(), value) {
@@ -79,7 +79,7 @@ impl Condition {
                 ([Value::Object(_) | Value::Array(_)], _) => {
                     bail!("jsonpath leads to a nested object or list which is not supported")
                 }
-                ([found], Some(value)) => Ok(jsonpath::display(found).trim() == value),
+                ([matched], Some(value)) => Ok(jsonpath::display(matched).trim() == value),
                 _ => bail!("given jsonpath expression matches more than one value"),
             },
         }

@@ -25,7 +25,7 @@ pub const EXAMPLES: &str = "Examples:
   kontiki wait --for=condition=Ready pod -l app=web
   kontiki wait --for=jsonpath='{.status.phase}'=Running pod/web-0
   kontiki wait --for=delete pod/web-0 --timeout=1m";
-const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
+const TIMEOUT_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 const CREATE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The flags of `wait`.
@@ -53,8 +53,10 @@ pub struct Arguments {
 }
 
 fn parse_timeout(text: &str) -> Result<Duration> {
-    text.strip_prefix('-')
-        .map_or_else(|| duration::parse(text), |positive| duration::parse(positive).map(|_| WEEK))
+    text.strip_prefix('-').map_or_else(
+        || duration::parse(text),
+        |positive| duration::parse(positive).map(|_| TIMEOUT_MAX),
+    )
 }
 
 impl Arguments {
@@ -118,7 +120,7 @@ async fn wait(
         }
         let watch = async {
             if matches!(condition, Condition::Delete) {
-                return requests::wait_until_gone(session, &object)
+                return requests::wait_until_deleted(session, &object)
                     .await
                     .map(|()| object.value.clone());
             }
@@ -127,7 +129,7 @@ async fn wait(
                 Some(live) => Ok(condition.is_met(&live)?.then_some(live)),
                 None => Ok(None),
             };
-            super::delays::reporting(
+            super::wait_progress::with_progress(
                 session,
                 &object,
                 Box::pin(requests::watch_until(session, &object, check)),
@@ -137,7 +139,7 @@ async fn wait(
         let met = timeout_at(deadline, watch)
             .await
             .ok()
-            .with_context(|| requests::timed_out(&object))??;
+            .with_context(|| requests::timeout_error(&object))??;
         object.value = met;
     }
     Ok(object)

@@ -70,7 +70,7 @@ pub fn unpack(input: impl Read, name: &str, destination: &Path) -> Result<usize>
     let mut extracted = 0;
     for entry in archive.entries()? {
         let mut entry = entry?;
-        let mut path = locate(&entry.path()?, name, destination)?;
+        let mut path = local_path(&entry.path()?, name, destination)?;
         let kind = entry.header().entry_type();
         let mode = entry.header().mode()?;
         let size = entry.size();
@@ -81,7 +81,7 @@ pub fn unpack(input: impl Read, name: &str, destination: &Path) -> Result<usize>
             EntryType::Directory => create_directory(&path),
             EntryType::Regular => write(&mut entry, size, &path, mode),
             EntryType::Link => {
-                let mut original = File::open(locate(
+                let mut original = File::open(local_path(
                     &entry.link_name()?.unwrap_or_default(),
                     name,
                     destination,
@@ -90,7 +90,7 @@ pub fn unpack(input: impl Read, name: &str, destination: &Path) -> Result<usize>
                 write(&mut original, size, &path, mode)
             }
             _ => {
-                output::note(format_args!(
+                output::stderr_line(format_args!(
                     "warning: skipping {}: it is a symlink or a special file",
                     path.display()
                 ));
@@ -106,7 +106,7 @@ pub fn unpack(input: impl Read, name: &str, destination: &Path) -> Result<usize>
 }
 
 /// The local path of an entry.
-fn locate(entry: &Path, name: &str, destination: &Path) -> Result<PathBuf> {
+fn local_path(entry: &Path, name: &str, destination: &Path) -> Result<PathBuf> {
     let mut parts = entry.components().filter(|part| *part != Component::CurDir);
     let is_requested = name == "." || parts.next().is_some_and(|first| first.as_os_str() == name);
     let is_inside = parts.clone().all(|part| matches!(part, Component::Normal(_)));
@@ -185,17 +185,17 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("elsewhere", directory.path().join("link")).unwrap();
         assert_eq!(
-            locate(Path::new("./a/b"), "a", directory.path()).unwrap(),
+            local_path(Path::new("./a/b"), "a", directory.path()).unwrap(),
             directory.path().join("b")
         );
         for (entry, name) in
             [("a/../b", "a"), ("ab", "a"), ("/a", "a"), ("/a", "."), ("..", "."), ("a/link/b", "a")]
         {
-            assert!(locate(Path::new(entry), name, directory.path()).is_err(), "{entry}");
+            assert!(local_path(Path::new(entry), name, directory.path()).is_err(), "{entry}");
         }
     }
 
-    fn packed(source: &Path, name: &str) -> Vec<u8> {
+    fn pack_to_vec(source: &Path, name: &str) -> Vec<u8> {
         let mut archive = Vec::new();
         pack(source, name, &mut archive).unwrap();
         archive
@@ -212,7 +212,7 @@ mod tests {
         std::os::unix::fs::symlink("full", site.join("link")).unwrap();
         nix::unistd::mkfifo(&site.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
         let names = |source: &Path, name: &str| -> Vec<PathBuf> {
-            let mut archive = Archive::new(io::Cursor::new(packed(source, name)));
+            let mut archive = Archive::new(io::Cursor::new(pack_to_vec(source, name)));
             archive
                 .entries()
                 .unwrap()
@@ -235,7 +235,7 @@ mod tests {
         // Any usual umask would clear a bit of this mode.
         fs::set_permissions(&path, Permissions::from_mode(0o666)).unwrap();
         fs::hard_link(&path, &link).unwrap();
-        unpack(&packed(&source, "a")[..], "a", &path).unwrap();
+        unpack(&pack_to_vec(&source, "a")[..], "a", &path).unwrap();
         assert_eq!(fs::read(&link).unwrap(), b"new");
         assert_eq!(path.metadata().unwrap().mode() & 0o7777, 0o666);
     }

@@ -47,9 +47,9 @@ impl Arguments {
         let (namespace, pod) = pod.split_once('/').unwrap_or((session.namespace.as_str(), pod));
         ensure!(!session.blank_namespace, "--namespace is blank");
         ensure!(!pod.is_empty(), "resource name may not be empty");
-        let found = session.get(&ResourceType::builtin(&PODS), namespace, pod).await?;
-        let (container, notes) = select::container(&found.value, self.container.as_deref())?;
-        notes.into_iter().for_each(output::note);
+        let pod_object = session.get(&ResourceType::builtin(&PODS), namespace, pod).await?;
+        let (container, notes) = select::container(&pod_object.value, self.container.as_deref())?;
+        notes.into_iter().for_each(output::stderr_line);
         let start = ExecStart {
             namespace: namespace.into(),
             pod: pod.into(),
@@ -104,10 +104,10 @@ impl Container<'_> {
         }
         let (reader, writer) = io::pipe()?;
         let name = name.to_owned();
-        let packing = spawn_blocking(move || archive::pack(&path, &name, writer));
+        let pack_task = spawn_blocking(move || archive::pack(&path, &name, writer));
         let result =
             self.execute(&command, pipe::Receiver::from_owned_fd(reader.into())?, None).await;
-        match packing.await? {
+        match pack_task.await? {
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
                 Err(error).with_context(|| format!("read {source}"))
             }
@@ -116,7 +116,7 @@ impl Container<'_> {
     }
 
     async fn is_directory(&self, path: &str) -> Result<bool> {
-        directory_test(self.execute(&["test", "-d", path], empty(), None).await)
+        interpret_directory_test(self.execute(&["test", "-d", path], empty(), None).await)
     }
 
     async fn download(&self, source: &str, destination: PathBuf) -> Result<()> {
@@ -124,12 +124,12 @@ impl Container<'_> {
         let member = format!("./{name}");
         let name = name.to_owned();
         let (reader, writer) = io::pipe()?;
-        let unpacking = spawn_blocking(move || archive::unpack(reader, &name, &destination));
+        let unpack_task = spawn_blocking(move || archive::unpack(reader, &name, &destination));
         let writer = pipe::Sender::from_owned_fd(writer.into())?;
         let result = self
             .execute(&["tar", "-cf", "-", "-C", directory, &member], empty(), Some(writer))
             .await;
-        let extracted = unpacking.await??;
+        let extracted = unpack_task.await??;
         check_tar(result)?;
         ensure!(extracted > 0, "nothing was copied");
         Ok(())
@@ -143,10 +143,10 @@ impl Container<'_> {
         mut stdout: Option<pipe::Sender>,
     ) -> Result<i32> {
         let start = ExecStart {
-            command: command.iter().map(|&word| word.to_owned()).collect(),
+            command: command.iter().map(|&argument| argument.to_owned()).collect(),
             ..self.start.clone()
         };
-        let (sender, receiver) = mpsc::channel(exec::QUEUE);
+        let (sender, receiver) = mpsc::channel(exec::QUEUE_CAPACITY);
         let mut responses =
             Box::pin(self.session.client.exec(start, ReceiverStream::new(receiver))).await?;
         let receive = async {
@@ -174,7 +174,7 @@ impl Container<'_> {
 
 /// Interprets the result of `test -d`. In an image without `test`, only a trailing slash marks a
 /// directory.
-fn directory_test(result: Result<i32>) -> Result<bool> {
+fn interpret_directory_test(result: Result<i32>) -> Result<bool> {
     match result {
         Ok(0) => Ok(true),
         Ok(1 | 126 | 127) => Ok(false),
@@ -202,11 +202,12 @@ mod tests {
 
     #[test]
     fn interrupted_directory_test_fails_the_copy() {
-        let failed = |message: &'static str| directory_test(Err(anyhow::anyhow!(message))).ok();
+        let failed =
+            |message: &'static str| interpret_directory_test(Err(anyhow::anyhow!(message))).ok();
         assert_eq!(failed("exec: \"test\": executable file not found in $PATH"), Some(false));
         assert_eq!(failed("the connection ended before the command did"), None);
         assert_eq!(
-            [0, 1, 137].map(|code| directory_test(Ok(code)).ok()),
+            [0, 1, 137].map(|code| interpret_directory_test(Ok(code)).ok()),
             [Some(true), Some(false), None]
         );
     }

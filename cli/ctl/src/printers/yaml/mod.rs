@@ -13,13 +13,13 @@ use super::json;
 /// A scalar is folded at the first space after this column.
 const WIDTH: usize = 80;
 /// Maximum length of a simple key, in bytes. Longer keys need the explicit `? key` form.
-const SIMPLE_KEY_MAX: usize = 128;
+const SIMPLE_KEY_BYTES_MAX: usize = 128;
 
 /// One document, with a final newline.
 #[must_use]
 pub fn to_string(value: &Value) -> String {
     let mut emitter = Emitter::default();
-    emitter.node(value, 0);
+    emitter.write_node(value, 0);
     emitter.start_line(0);
     emitter.text
 }
@@ -52,19 +52,19 @@ impl Emitter {
     }
 
     /// Writes `value` from the current position; its further lines are indented by `indent`.
-    fn node(&mut self, value: &Value, indent: usize) {
+    fn write_node(&mut self, value: &Value, indent: usize) {
         match value {
-            Value::Object(fields) if !fields.is_empty() => self.mapping(fields, indent),
+            Value::Object(fields) if !fields.is_empty() => self.write_mapping(fields, indent),
             Value::Array(items) if !items.is_empty() => {
                 for (index, item) in items.iter().enumerate() {
                     if index > 0 {
                         self.start_line(indent);
                     }
                     self.push("- ");
-                    self.node(item, indent + 2);
+                    self.write_node(item, indent + 2);
                 }
             }
-            Value::String(text) => self.string(text, indent.max(2), WIDTH),
+            Value::String(text) => self.write_string(text, indent.max(2), WIDTH),
             Value::Number(number) => match number.as_f64() {
                 // kubectl converts through JSON, where a whole number has no fraction.
                 Some(float) if number.is_f64() && float.fract() == 0.0 && float.abs() < 9e18 => {
@@ -76,22 +76,22 @@ impl Emitter {
         }
     }
 
-    fn mapping(&mut self, fields: &Map<String, Value>, indent: usize) {
+    fn write_mapping(&mut self, fields: &Map<String, Value>, indent: usize) {
         let mut entries: Vec<_> = fields.iter().collect();
         entries.sort_by(|left, right| compare_keys(left.0, right.0));
         for (index, (key, value)) in entries.into_iter().enumerate() {
             if index > 0 {
                 self.start_line(indent);
             }
-            if key.len() > SIMPLE_KEY_MAX || key.contains(style::is_line_break) {
+            if key.len() > SIMPLE_KEY_BYTES_MAX || key.contains(style::is_line_break) {
                 self.push("? ");
-                self.string(key, indent + 2, WIDTH);
+                self.write_string(key, indent + 2, WIDTH);
                 self.start_line(indent);
                 self.push(": ");
-                self.node(value, indent + 2);
+                self.write_node(value, indent + 2);
                 continue;
             }
-            self.string(key, indent, usize::MAX);
+            self.write_string(key, indent, usize::MAX);
             self.push(":");
             let inner = if value.is_array() { indent } else { indent + 2 };
             match value {
@@ -99,26 +99,26 @@ impl Emitter {
                 Value::Array(items) if !items.is_empty() => self.start_line(inner),
                 _ => self.push(" "),
             }
-            self.node(value, inner);
+            self.write_node(value, inner);
         }
     }
 
-    fn string(&mut self, text: &str, indent: usize, width: usize) {
+    fn write_string(&mut self, text: &str, indent: usize, width: usize) {
         match style::select(text) {
-            Style::Plain => self.folded(text, indent, width),
+            Style::Plain => self.write_folded(text, indent, width),
             Style::SingleQuoted => {
                 self.push("'");
-                self.folded(&text.replace('\'', "''"), indent, width);
+                self.write_folded(&text.replace('\'', "''"), indent, width);
                 self.push("'");
             }
-            Style::DoubleQuoted => self.double_quoted(text, indent, width),
-            Style::Literal => self.literal(text, indent),
+            Style::DoubleQuoted => self.write_double_quoted(text, indent, width),
+            Style::Literal => self.write_literal(text, indent),
         }
     }
 
     /// Replaces a single inner space after `width` with a line break, which a parser reads as a
     /// space.
-    fn folded(&mut self, text: &str, indent: usize, width: usize) {
+    fn write_folded(&mut self, text: &str, indent: usize, width: usize) {
         for (index, character) in text.char_indices() {
             let is_single = || {
                 let before = &text[..index];
@@ -136,7 +136,7 @@ impl Emitter {
         }
     }
 
-    fn double_quoted(&mut self, text: &str, indent: usize, width: usize) {
+    fn write_double_quoted(&mut self, text: &str, indent: usize, width: usize) {
         self.push("\"");
         for (index, character) in text.char_indices() {
             let is_inner = index > 0 && index + 1 < text.len();
@@ -155,7 +155,7 @@ impl Emitter {
         self.push("\"");
     }
 
-    fn literal(&mut self, text: &str, indent: usize) {
+    fn write_literal(&mut self, text: &str, indent: usize) {
         self.push(if text.starts_with([' ', '\n']) { "|2" } else { "|" });
         match text.strip_suffix('\n') {
             None => self.push("-"),

@@ -48,9 +48,9 @@ fn is_printable(character: char) -> bool {
 
 /// The escape sequence for `character` in a double-quoted scalar, if it needs one.
 pub fn escape(character: char) -> Option<String> {
-    const NAMED: &str = "\0\x07\x08\t\n\x0b\x0c\r\x1b\"\\\u{85}\u{2028}\u{2029}";
+    const NAMED_ESCAPES: &str = "\0\x07\x08\t\n\x0b\x0c\r\x1b\"\\\u{85}\u{2028}\u{2029}";
     if let Some((_, name)) =
-        NAMED.chars().zip("0abtnvfre\"\\NLP".chars()).find(|(named, _)| *named == character)
+        NAMED_ESCAPES.chars().zip("0abtnvfre\"\\NLP".chars()).find(|(named, _)| *named == character)
     {
         return Some(format!("\\{name}"));
     }

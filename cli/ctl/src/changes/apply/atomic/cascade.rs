@@ -11,7 +11,7 @@ use kontiki_api::{
 use serde_json::{Value, json};
 
 use super::{
-    inventory::{Baseline, CLAIM, Inventory},
+    inventory::{Baseline, CLAIM_KIND, Inventory},
     ownership,
 };
 use crate::{
@@ -34,11 +34,11 @@ pub struct Cascade<'a> {
 pub struct Deletion {
     /// Whether to use the `Orphan` propagation policy. The caller then deletes the `generated`
     /// dependents itself.
-    pub orphans: bool,
+    pub orphans_dependents: bool,
     /// The direct and indirect dependents that controllers created for the object.
     pub generated: Vec<Object>,
     /// The `kind/name` of a dependent that must not be deleted, if any.
-    pub foreign: Option<String>,
+    pub foreign_dependent: Option<String>,
 }
 
 /// The kinds that the built-in controllers delete together with an object of `kind`.
@@ -60,15 +60,16 @@ fn controller(object: &Object) -> Option<&Value> {
 }
 
 fn is_custom(object: &Value) -> bool {
-    three_way::type_of(object).is_none()
+    three_way::schema_of(object).is_none()
         && !["CustomResourceDefinition", "APIService"].contains(&text(object, "/kind"))
 }
 
 /// Parses the pod ordinal from the name of a StatefulSet's PVC; `None` if the name matches none of
 /// the set's claim templates.
 pub fn claim_ordinal(set: &Value, claim: &Object) -> Option<i64> {
-    let mut templates =
-        items(&set["spec"]["volumeClaimTemplates"]).iter().filter(|_| claim.resource.kind == CLAIM);
+    let mut templates = items(&set["spec"]["volumeClaimTemplates"])
+        .iter()
+        .filter(|_| claim.resource.kind == CLAIM_KIND);
     templates.find_map(|template| {
         claim
             .name()
@@ -95,7 +96,7 @@ pub fn is_dependent(object: &Object, owner: &Object) -> bool {
         ("ReplicationController", "Pod") => {
             is_selected(&json!({ "matchLabels": spec["selector"] }))
         }
-        ("StatefulSet", CLAIM) => {
+        ("StatefulSet", CLAIM_KIND) => {
             spec["persistentVolumeClaimRetentionPolicy"]["whenDeleted"] == "Delete"
                 && claim_ordinal(&owner.value, object).is_some()
         }
@@ -122,7 +123,7 @@ pub fn mentions(value: &Value, name: &str) -> bool {
 /// ServiceAccount.
 pub fn refers_to(value: &Value, object: &Object) -> bool {
     let fields: &[&str] = match object.resource.kind.as_str() {
-        CLAIM => &["claimName"],
+        CLAIM_KIND => &["claimName"],
         "ConfigMap" => &["configMap", "configMapRef", "configMapKeyRef"],
         "Secret" => &["secret", "secretName", "secretRef", "secretKeyRef", "imagePullSecrets"],
         _ => &["serviceAccountName"],
@@ -130,7 +131,7 @@ pub fn refers_to(value: &Value, object: &Object) -> bool {
     match value {
         Value::Object(members) => {
             fields.iter().any(|field| mentions(&value[field], object.name()))
-                || members.values().any(|one| refers_to(one, object))
+                || members.values().any(|member| refers_to(member, object))
         }
         Value::Array(list) => list.iter().any(|item| refers_to(item, object)),
         _ => false,
@@ -142,21 +143,26 @@ impl Cascade<'_> {
     pub fn plan(&self, object: &Object) -> Result<Deletion> {
         let inventory = self.inventory;
         let kind = object.resource.kind.as_str();
-        let needs_all =
+        let needs_all_kinds =
             is_custom(&object.value) || matches!(kind, "Namespace" | "CustomResourceDefinition");
-        inventory.require(|other| needs_all || dependent_kinds(kind).contains(&other))?;
+        inventory
+            .require_listed(|other| needs_all_kinds || dependent_kinds(kind).contains(&other))?;
         match kind {
             "Namespace" | "CustomResourceDefinition" => {
                 self.check_empty(object)?;
-                return Ok(Deletion { orphans: true, generated: Vec::new(), foreign: None });
+                return Ok(Deletion {
+                    orphans_dependents: true,
+                    generated: Vec::new(),
+                    foreign_dependent: None,
+                });
             }
             "Node" => bail!("a machine may be using it"),
             "PersistentVolume" => self.check_volume(&object.value)?,
-            CLAIM => self.check_claim(object, object)?,
+            CLAIM_KIND => self.check_claim(object, object)?,
             _ => {}
         }
         let mut generated = Vec::<Object>::new();
-        let mut foreign = None;
+        let mut foreign_dependent = None;
         let mut pending = vec![object];
         while let Some(owner) = pending.pop() {
             for dependent in inventory
@@ -165,8 +171,8 @@ impl Cascade<'_> {
                 .filter(|other| is_dependent(other, owner) && !self.undone.contains(other.uid()))
             {
                 if !self.is_disposable(dependent, object) {
-                    foreign.get_or_insert_with(|| dependent.reference());
-                } else if generated.iter().all(|known| known.uid() != dependent.uid()) {
+                    foreign_dependent.get_or_insert_with(|| dependent.reference());
+                } else if generated.iter().all(|recorded| recorded.uid() != dependent.uid()) {
                     generated.push(dependent.clone());
                     pending.push(dependent);
                 }
@@ -174,15 +180,17 @@ impl Cascade<'_> {
         }
         // These kinds' dependents are deleted regardless of the propagation policy. An operator's
         // finalizer may do the same.
-        if let Some(dependent) =
-            foreign.as_ref().filter(|_| needs_all || matches!(kind, "Service" | "ServiceAccount"))
+        if let Some(dependent) = foreign_dependent
+            .as_ref()
+            .filter(|_| needs_all_kinds || matches!(kind, "Service" | "ServiceAccount"))
         {
             bail!("deleting it would delete {dependent}");
         }
         // Do not orphan a Service's dependents, because few users have permission to delete the
         // leftover EndpointSlices.
-        let orphans = foreign.is_some() || !inventory.unlisted.is_empty() && kind != "Service";
-        Ok(Deletion { orphans, generated, foreign })
+        let orphans_dependents =
+            foreign_dependent.is_some() || !inventory.unlisted.is_empty() && kind != "Service";
+        Ok(Deletion { orphans_dependents, generated, foreign_dependent })
     }
 
     /// Whether `object` was created by a controller no earlier than `root`, and has not been
@@ -190,40 +198,41 @@ impl Cascade<'_> {
     fn is_generated(&self, object: &Object, root: &Object) -> bool {
         let is_older = meta::text(&object.value, "creationTimestamp")
             < meta::text(&root.value, "creationTimestamp");
-        let is_automatic = match (ownership::clients(&object.value).count(), controller(object)) {
-            (0, Some(_)) => true,
-            // Objects created without content, such as the default ServiceAccount, have no
-            // `managedFields`.
-            (0, None) => {
-                !ownership::entries(&object.value).is_empty()
-                    || object.reference() == "serviceaccount/default"
-                    || object.resource.is("", "Endpoints")
-            }
-            // The only client is assumed to be the custom resource's operator.
-            (1, Some(owner)) => is_custom(owner),
-            _ => false,
-        };
-        is_automatic && !is_older && !self.baseline.may_include(object)
+        let is_controller_managed =
+            match (ownership::client_entries(&object.value).count(), controller(object)) {
+                (0, Some(_)) => true,
+                // Objects created without content, such as the default ServiceAccount, have no
+                // `managedFields`.
+                (0, None) => {
+                    !ownership::entries(&object.value).is_empty()
+                        || object.reference() == "serviceaccount/default"
+                        || object.resource.is("", "Endpoints")
+                }
+                // The only client is assumed to be the custom resource's operator.
+                (1, Some(owner)) => is_custom(owner),
+                _ => false,
+            };
+        is_controller_managed && !is_older && !self.baseline.may_include(object)
     }
 
     /// Whether a dependent may be deleted along with `root`.
     pub fn is_disposable(&self, object: &Object, root: &Object) -> bool {
         self.is_generated(object, root)
-            && (object.resource.kind != CLAIM || self.check_claim(object, root).is_ok())
+            && (object.resource.kind != CLAIM_KIND || self.check_claim(object, root).is_ok())
     }
 
-    fn check_empty(&self, container: &Object) -> Result<()> {
+    fn check_empty(&self, parent: &Object) -> Result<()> {
         // Generated objects can be ignored: their owners are in the same namespace and are checked
         // separately.
-        let is_incidental = |object: &Object| {
-            container.resource.kind == "Namespace"
-                && object.resource.kind != CLAIM
-                && self.is_generated(object, container)
+        let is_ignorable = |object: &Object| {
+            parent.resource.kind == "Namespace"
+                && object.resource.kind != CLAIM_KIND
+                && self.is_generated(object, parent)
         };
         let mut remaining =
             self.inventory.objects.iter().filter(|object| !self.undone.contains(object.uid()));
         let content =
-            remaining.find(|object| !meta::is_deleting(&object.value) && !is_incidental(object));
+            remaining.find(|object| !meta::is_deleting(&object.value) && !is_ignorable(object));
         content.map_or(Ok(()), |object| Err(anyhow!("it holds {}", object.reference())))
     }
 
@@ -243,14 +252,17 @@ impl Cascade<'_> {
     /// A claim may be deleted if only the apply's own pods have used it, and its volume is new and
     /// is deleted too.
     fn check_claim(&self, claim: &Object, root: &Object) -> Result<()> {
-        self.inventory.require(|kind| kind == "Pod")?;
-        let mounts = |pod: &&Object| {
+        self.inventory.require_listed(|kind| kind == "Pod")?;
+        let mounts_claim = |pod: &&Object| {
             items(&pod.value["spec"]["volumes"])
                 .iter()
                 .any(|volume| volume["persistentVolumeClaim"]["claimName"] == claim.name())
         };
-        if let Some(pod) =
-            self.inventory.of_kind("Pod").filter(mounts).find(|pod| !self.is_own_pod(pod, root))
+        if let Some(pod) = self
+            .inventory
+            .objects_of_kind("Pod")
+            .filter(mounts_claim)
+            .find(|pod| !self.is_pod_created_by_apply(pod, root))
         {
             bail!("{} uses it", pod.reference());
         }
@@ -265,7 +277,7 @@ impl Cascade<'_> {
         };
         // Also consider volumes that could still be bound. The binder reserves a volume before it
         // updates the claim, so a precondition on the claim cannot rule out a concurrent binding.
-        let is_at_stake = |volume: &&Object| {
+        let may_be_bound = |volume: &&Object| {
             let reserved = &volume.value["spec"]["claimRef"];
             let class = "/spec/storageClassName";
             let is_reserved = reserved["name"] == claim.name()
@@ -275,27 +287,27 @@ impl Cascade<'_> {
                 reserved.is_null() && text(&volume.value, class) == text(&claim.value, class);
             volume.name() == bound || bound.is_empty() && (is_reserved || is_available)
         };
-        let goes_too = |volume: &Object| {
+        let is_also_deleted = |volume: &Object| {
             if is_retained(&volume.value) {
                 self.new_volumes.contains(volume.name())
             } else {
                 volume.name() == provisioned
             }
         };
-        let volume = volumes.iter().filter(is_at_stake).find(|volume| !goes_too(volume));
+        let volume = volumes.iter().filter(may_be_bound).find(|volume| !is_also_deleted(volume));
         volume.map_or(Ok(()), |volume| {
             Err(anyhow!("deleting it would release {}", volume.reference()))
         })
     }
 
     /// Whether the pod is new and descends from `root` or from an object that was undone.
-    fn is_own_pod(&self, pod: &Object, root: &Object) -> bool {
-        let owner_of = |uid: &&str| {
+    fn is_pod_created_by_apply(&self, pod: &Object, root: &Object) -> bool {
+        let controller_uid = |uid: &&str| {
             controller(self.inventory.objects.iter().find(|object| object.uid() == *uid)?)?["uid"]
                 .as_str()
         };
         // Owner references may form a cycle.
-        let mut chain = std::iter::successors(Some(pod.uid()), owner_of).take(8);
+        let mut chain = std::iter::successors(Some(pod.uid()), controller_uid).take(8);
         !self.baseline.may_include(pod)
             && (is_dependent(pod, root)
                 || chain.any(|uid| uid == root.uid() || self.undone.contains(uid)))
@@ -305,7 +317,7 @@ impl Cascade<'_> {
     /// PVC that must be kept.
     pub fn check_scale(&self, set: &Object, target: &Value) -> Result<()> {
         self.inventory
-            .require(|kind| kind == CLAIM)
+            .require_listed(|kind| kind == CLAIM_KIND)
             .map_err(|_| anyhow!("its claims cannot be listed"))?;
         let start = count(target, "spec.ordinals.start");
         let remaining = start..start + count(target, "spec.replicas");

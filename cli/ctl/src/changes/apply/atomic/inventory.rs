@@ -21,7 +21,7 @@ use crate::{
     targets::Target,
 };
 
-pub const CLAIM: &str = "PersistentVolumeClaim";
+pub const CLAIM_KIND: &str = "PersistentVolumeClaim";
 
 /// The pre-existing objects that a workload could adopt, recorded before the apply. Creation
 /// timestamps are too coarse to identify them later.
@@ -29,7 +29,7 @@ pub const CLAIM: &str = "PersistentVolumeClaim";
 pub struct Baseline {
     uids: HashSet<String>,
     /// The namespaces and kinds that could not be listed.
-    unknown: HashSet<(String, String)>,
+    unlisted: HashSet<(String, String)>,
 }
 
 impl Baseline {
@@ -48,7 +48,7 @@ impl Baseline {
                         .uids
                         .extend(list.items.iter().map(|object| object.uid().to_owned())),
                     Err(_) => {
-                        baseline.unknown.insert((namespace.to_owned(), key.kind.to_owned()));
+                        baseline.unlisted.insert((namespace.to_owned(), key.kind.to_owned()));
                     }
                 }
             }
@@ -58,7 +58,9 @@ impl Baseline {
 
     pub fn may_include(&self, object: &Object) -> bool {
         self.uids.contains(object.uid())
-            || self.unknown.contains(&(object.namespace().to_owned(), object.resource.kind.clone()))
+            || self
+                .unlisted
+                .contains(&(object.namespace().to_owned(), object.resource.kind.clone()))
     }
 }
 
@@ -80,7 +82,7 @@ impl Scope {
             _ if object.resource.namespaced => Self::Namespace(object.namespace().to_owned()),
             "Namespace" => Self::Namespace(object.name().to_owned()),
             "CustomResourceDefinition" => Self::Instances(object.name().to_owned()),
-            _ if three_way::type_of(&object.value).is_none() => Self::Namespace(String::new()),
+            _ if three_way::schema_of(&object.value).is_none() => Self::Namespace(String::new()),
             _ => Self::Unlisted,
         }
     }
@@ -100,14 +102,14 @@ impl Inventory {
     /// Lists the objects in `scope`. Fails if the API server is unavailable.
     pub async fn read(session: &Session, scope: &Scope) -> Result<Self> {
         let discovery = Discovery::fetch(&session.client).await?;
-        let stored = discovery
+        let deletable = discovery
             .preferred()
             .filter(|resource| resource.supports("list") && resource.supports("delete"));
         let targets: Vec<Target> = match scope {
             Scope::Unlisted => {
                 return Ok(Self { unlisted: vec!["dependent".to_owned()], ..Self::default() });
             }
-            Scope::Instances(name) => stored
+            Scope::Instances(name) => deletable
                 .filter(|resource| resource.qualified_resource() == *name)
                 .map(|resource| Target::all(resource, ""))
                 .collect(),
@@ -115,10 +117,10 @@ impl Inventory {
                 let is_event = |resource: &ResourceType| {
                     resource.is("", "Event") || resource.is("events.k8s.io", "Event")
                 };
-                let inside = stored.filter(|resource| {
+                let in_scope = deletable.filter(|resource| {
                     (resource.namespaced || name.is_empty()) && !is_event(resource)
                 });
-                inside.map(|resource| Target::all(resource, name)).collect()
+                in_scope.map(|resource| Target::all(resource, name)).collect()
             }
         };
         let mut inventory = Self::default();
@@ -135,20 +137,20 @@ impl Inventory {
                 Err(_) => inventory.unlisted.push(target.resource.kind.clone()),
             }
         }
-        if inventory.of_kind(CLAIM).next().is_some() {
-            let all = Target::all(&ResourceType::builtin(&PERSISTENT_VOLUMES), "");
-            inventory.volumes = session.list(&all).await.ok().map(|list| list.items);
+        if inventory.objects_of_kind(CLAIM_KIND).next().is_some() {
+            let all_volumes = Target::all(&ResourceType::builtin(&PERSISTENT_VOLUMES), "");
+            inventory.volumes = session.list(&all_volumes).await.ok().map(|list| list.items);
         }
         Ok(inventory)
     }
 
-    pub fn of_kind<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = &'a Object> {
+    pub fn objects_of_kind<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = &'a Object> {
         self.objects.iter().filter(move |object| object.resource.kind == kind)
     }
 
     /// Fails if a kind selected by `is_needed` could not be listed. The error explains why the
     /// object must be kept.
-    pub fn require(&self, is_needed: impl Fn(&str) -> bool) -> Result<()> {
+    pub fn require_listed(&self, is_needed: impl Fn(&str) -> bool) -> Result<()> {
         let missing = self.unlisted.iter().find(|kind| is_needed(kind));
         missing.map_or(Ok(()), |kind| {
             Err(anyhow!("cannot list the {kind} objects that its deletion may affect"))

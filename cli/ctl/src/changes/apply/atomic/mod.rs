@@ -19,28 +19,28 @@ use kontiki_proto::api::Outcome;
 use serde_json::Value;
 
 use self::{inventory::Baseline, undo::Undo};
-use super::{interrupt::Interrupts, writer::Entry};
+use super::{interrupt::Interrupts, writer::ApplyResult};
 use crate::{manifest::Manifest, object::Object, output, session::Session};
 
 /// The state of an object before the apply.
-enum Before {
+enum PreviousState {
     Absent,
     Present(Value),
     /// Another client wrote the object between two of the apply's requests.
     Unknown,
 }
 
-struct Write {
-    before: Before,
+struct RecordedWrite {
+    before: PreviousState,
     /// The object after the apply's last write, or the manifest if the result of that write is
     /// uncertain.
     after: Object,
-    is_certain: bool,
+    is_confirmed: bool,
 }
 
 /// The objects that an apply has or may have changed, in the order of their first write.
 pub struct Journal {
-    writes: Vec<Write>,
+    writes: Vec<RecordedWrite>,
     /// The index into `writes`, by namespace and `kind/name`.
     indexes: HashMap<(String, String), usize>,
     baseline: Baseline,
@@ -50,7 +50,7 @@ pub struct Journal {
 
 impl Journal {
     /// Must be called before the first write.
-    pub async fn begin(session: &Session, manifests: &[Manifest], manager: String) -> Self {
+    pub async fn start(session: &Session, manifests: &[Manifest], manager: String) -> Self {
         Self {
             writes: Vec::new(),
             indexes: HashMap::new(),
@@ -60,22 +60,22 @@ impl Journal {
     }
 
     /// Records the result of one manifest.
-    pub fn record(&mut self, entry: &Entry) {
-        let (before, after, outcome) = match entry {
-            Entry::Done(done) if done.is_changed() => {
-                (&done.before, &done.after, Some(done.outcome))
+    pub fn record(&mut self, result: &ApplyResult) {
+        let (before, after, outcome) = match result {
+            ApplyResult::Applied(applied) if applied.is_changed() => {
+                (&applied.before, &applied.after, Some(applied.outcome))
             }
-            Entry::Failed { uncertain: Some(uncertain), .. } => {
+            ApplyResult::Failed { uncertain: Some(uncertain), .. } => {
                 (&uncertain.before, &uncertain.desired, None)
             }
-            Entry::Done(_) | Entry::Failed { .. } => return,
+            ApplyResult::Applied(_) | ApplyResult::Failed { .. } => return,
         };
         let before = match (before, outcome) {
-            (_, Some(Outcome::Created)) | (None, None) => Before::Absent,
-            (Some(before), _) => Before::Present(before.value.clone()),
-            (None, _) => Before::Unknown,
+            (_, Some(Outcome::Created)) | (None, None) => PreviousState::Absent,
+            (Some(before), _) => PreviousState::Present(before.value.clone()),
+            (None, _) => PreviousState::Unknown,
         };
-        let write = Write { before, after: after.clone(), is_certain: outcome.is_some() };
+        let write = RecordedWrite { before, after: after.clone(), is_confirmed: outcome.is_some() };
         let index = *self
             .indexes
             .entry((after.namespace().to_owned(), after.reference()))
@@ -83,28 +83,28 @@ impl Journal {
         let Some(first) = self.writes.get_mut(index) else { return self.writes.push(write) };
         if !matches!(
             &write.before,
-            Before::Present(between) if !ownership::is_changed_by_client(
+            PreviousState::Present(intermediate) if !ownership::is_changed_by_client(
                 &first.after.value,
-                between,
+                intermediate,
             ),
         ) {
-            first.before = Before::Unknown;
+            first.before = PreviousState::Unknown;
         }
         first.after = write.after;
-        first.is_certain = write.is_certain;
+        first.is_confirmed = write.is_confirmed;
     }
 
     /// Undoes the writes and reports each on standard error. A second SIGINT or SIGTERM aborts the
     /// undo.
     pub async fn restore(self, session: &Session, interrupts: &mut Interrupts) {
         if self.writes.is_empty() {
-            return output::note("Nothing was changed.");
+            return output::stderr_line("Nothing was changed.");
         }
-        output::note("Restoring the previous state (--atomic):");
+        output::stderr_line("Restoring the previous state (--atomic):");
         let mut undo = Undo::new(session, &self);
         tokio::select! {
             () = Box::pin(undo.run()) => {}
-            () = interrupts.abort() => output::note("error: interrupted again"),
+            () = interrupts.wait_for_abort() => output::stderr_line("error: interrupted again"),
         }
         undo.finish();
     }

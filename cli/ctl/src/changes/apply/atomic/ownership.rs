@@ -7,43 +7,43 @@ use serde_json::Value;
 use crate::object::{items, text};
 
 /// The field managers of the built-in components.
-const SYSTEM: [&str; 4] =
+const SYSTEM_MANAGERS: [&str; 4] =
     ["kube-controller-manager", "kube-scheduler", "kubelet", "kube-apiserver"];
 
 pub fn entries(object: &Value) -> &[Value] {
     items(&object["metadata"]["managedFields"])
 }
 
-fn fields(entry: &Value) -> FieldSet {
+fn decode_fields(entry: &Value) -> FieldSet {
     FieldSet::decode(&entry["fieldsV1"]).unwrap_or_default()
 }
 
-fn is_same_manager(one: &Value, other: &Value) -> bool {
-    ["manager", "operation", "subresource"].iter().all(|key| one[key] == other[key])
-        && (one["operation"] == "Apply" || one["apiVersion"] == other["apiVersion"])
+fn is_same_manager(left: &Value, right: &Value) -> bool {
+    ["manager", "operation", "subresource"].iter().all(|key| left[key] == right[key])
+        && (left["operation"] == "Apply" || left["apiVersion"] == right["apiVersion"])
 }
 
 /// The fields that the field manager of `entry` owns in `object`.
-fn owned(object: &Value, entry: &Value) -> FieldSet {
+fn owned_fields(object: &Value, entry: &Value) -> FieldSet {
     entries(object)
         .iter()
         .find(|other| is_same_manager(entry, other))
-        .map(fields)
+        .map(decode_fields)
         .unwrap_or_default()
 }
 
 fn is_system(entry: &Value) -> bool {
-    SYSTEM.contains(&text(&entry["manager"]))
+    SYSTEM_MANAGERS.contains(&text(&entry["manager"]))
 }
 
 /// The `managedFields` entries of users and operators, excluding built-in components and the status
 /// subresource.
-pub fn clients(object: &Value) -> impl Iterator<Item = &Value> {
+pub fn client_entries(object: &Value) -> impl Iterator<Item = &Value> {
     entries(object).iter().filter(|entry| !is_system(entry) && entry["subresource"] != "status")
 }
 
 /// The object without the fields that the server maintains.
-pub fn content(object: &Value) -> Value {
+pub fn without_server_fields(object: &Value) -> Value {
     let mut content = object.clone();
     for field in ["resourceVersion", "generation", "managedFields"] {
         meta::remove(&mut content, field);
@@ -52,23 +52,28 @@ pub fn content(object: &Value) -> Value {
     content
 }
 
-/// Whether `whole` has every value of `part`.
-pub fn contains(whole: &Value, part: &Value) -> bool {
-    match part {
+/// Whether `superset` has every value of `subset`.
+pub fn contains(superset: &Value, subset: &Value) -> bool {
+    match subset {
         Value::Null => true,
-        Value::Object(members) => members.iter().all(|(key, member)| contains(&whole[key], member)),
-        Value::Array(list) => {
-            list.len() == items(whole).len()
-                && items(whole).iter().zip(list).all(|(whole, part)| contains(whole, part))
+        Value::Object(members) => {
+            members.iter().all(|(key, member)| contains(&superset[key], member))
         }
-        _ => whole == part,
+        Value::Array(list) => {
+            list.len() == items(superset).len()
+                && items(superset)
+                    .iter()
+                    .zip(list)
+                    .all(|(superset, subset)| contains(superset, subset))
+        }
+        _ => superset == subset,
     }
 }
 
 /// Whether a client has changed the object since `earlier`. Ignores finalizers, and fields added or
 /// replicas scaled by controllers.
 pub fn is_changed_by_client(earlier: &Value, live: &Value) -> bool {
-    let mut expected = content(earlier);
+    let mut expected = without_server_fields(earlier);
     meta::remove(&mut expected, "finalizers");
     if entries(live).iter().any(|entry| is_system(entry) && entry["subresource"] == "scale") {
         expected["spec"]["replicas"] = Value::Null;
@@ -79,8 +84,11 @@ pub fn is_changed_by_client(earlier: &Value, live: &Value) -> bool {
 /// Whether a client owns a field, other than a finalizer, that it did not own `earlier`.
 pub fn has_client_gained_fields(earlier: &Value, live: &Value) -> bool {
     let finalizers = FieldSet::of(&[&["metadata", "finalizers"]]);
-    clients(live).any(|entry| {
-        !fields(entry).difference(&owned(earlier, entry)).without(&finalizers).is_empty()
+    client_entries(live).any(|entry| {
+        !decode_fields(entry)
+            .difference(&owned_fields(earlier, entry))
+            .without(&finalizers)
+            .is_empty()
     })
 }
 
@@ -88,10 +96,10 @@ pub fn has_client_gained_fields(earlier: &Value, live: &Value) -> bool {
 /// `earlier`. This happens when it applies the same value, which leaves the object's content
 /// unchanged.
 pub fn is_shared_since(earlier: &Value, live: &Value, manager: &str) -> bool {
-    let own = || clients(live).filter(|entry| entry["manager"] == manager);
-    clients(live).filter(|entry| entry["manager"] != manager).any(|entry| {
-        let gained = fields(entry).difference(&owned(earlier, entry));
-        own().any(|own| fields(own).intersects(&gained))
+    let manager_entries = || client_entries(live).filter(|entry| entry["manager"] == manager);
+    client_entries(live).filter(|entry| entry["manager"] != manager).any(|entry| {
+        let gained = decode_fields(entry).difference(&owned_fields(earlier, entry));
+        manager_entries().any(|manager_entry| decode_fields(manager_entry).intersects(&gained))
     })
 }
 
@@ -100,11 +108,11 @@ pub fn is_shared_since(earlier: &Value, live: &Value, manager: &str) -> bool {
 pub fn rebase(base: &Value, from: &Value, to: &Value) -> Vec<Value> {
     let added = entries(to)
         .iter()
-        .filter(|entry| !entries(base).iter().any(|known| is_same_manager(entry, known)));
+        .filter(|entry| !entries(base).iter().any(|existing| is_same_manager(entry, existing)));
     let rebase = |entry: &Value| {
-        let from = owned(from, entry);
-        let to = owned(to, entry);
-        let fields = owned(base, entry)
+        let from = owned_fields(from, entry);
+        let to = owned_fields(to, entry);
+        let fields = owned_fields(base, entry)
             .difference(&from.clone().difference(&to))
             .union(&to.difference(&from));
         let mut entry = entry.clone();

@@ -17,7 +17,7 @@ pub struct Reverted {
     /// The object, without server-maintained fields.
     pub object: Value,
     /// A description of each change that was not reverted.
-    pub kept: Vec<String>,
+    pub not_reverted: Vec<String>,
 }
 
 /// Reverts the change from `before` to `after` in `live`, or fails with the reason to leave the
@@ -28,26 +28,30 @@ pub fn revert(before: &Value, after: &Value, live: &Value, manager: &str) -> Res
     }
     // Do not revert if another client has applied the object since: that apply also claims the
     // values that it left unchanged.
-    let is_reapplied = [before, after]
-        .iter()
-        .all(|known| meta::annotation(known, LAST_APPLIED) != meta::annotation(live, LAST_APPLIED));
+    let is_reapplied = [before, after].iter().all(|version| {
+        meta::annotation(version, LAST_APPLIED) != meta::annotation(live, LAST_APPLIED)
+    });
     if is_reapplied || ownership::is_shared_since(after, live, manager) {
         bail!("another client has applied it since");
     }
-    let mut kept = Vec::new();
-    let object = merge([before, after, live].map(ownership::content).each_ref(), "", &mut kept);
-    let mut reverted = Reverted { object, kept };
+    let mut not_reverted = Vec::new();
+    let object = merge(
+        [before, after, live].map(ownership::without_server_fields).each_ref(),
+        "",
+        &mut not_reverted,
+    );
+    let mut reverted = Reverted { object, not_reverted };
     let owners = items(&live["metadata"]["ownerReferences"]);
     if items(&reverted.object["metadata"]["ownerReferences"])
         .iter()
         .any(|owner| !owners.contains(owner))
     {
-        reverted.keep(live, "metadata", "ownerReferences", "a former owner may be gone");
+        reverted.keep_live_value(live, "metadata", "ownerReferences", "a former owner may be gone");
     }
     if field(&reverted.object, "spec.persistentVolumeReclaimPolicy") != "Retain"
         && live["status"]["phase"] != "Bound"
     {
-        reverted.keep(
+        reverted.keep_live_value(
             live,
             "spec",
             "persistentVolumeReclaimPolicy",
@@ -57,7 +61,7 @@ pub fn revert(before: &Value, after: &Value, live: &Value, manager: &str) -> Res
     if deletes_scaled_claims(after)
         && count(after, "spec.replicas") < count(before, "spec.replicas")
     {
-        reverted.kept.push(
+        reverted.not_reverted.push(
             "the claims of the removed replicas, which whenScaled: Delete discards".to_owned(),
         );
     }
@@ -71,10 +75,10 @@ pub fn deletes_scaled_claims(set: &Value) -> bool {
 
 impl Reverted {
     /// Leaves a field as it is in `live`.
-    pub fn keep(&mut self, live: &Value, parent: &str, name: &str, reason: &str) {
+    pub fn keep_live_value(&mut self, live: &Value, parent: &str, name: &str, reason: &str) {
         if self.object[parent][name] != live[parent][name] {
             self.object[parent][name] = live[parent][name].clone();
-            self.kept.push(format!("{parent}.{name}, because {reason}"));
+            self.not_reverted.push(format!("{parent}.{name}, because {reason}"));
         }
     }
 }
@@ -87,9 +91,9 @@ fn by_name(list: &Value) -> Option<Value> {
     (list.is_null() || list.is_array() && named.len() == items(list).len()).then_some(named.into())
 }
 
-/// Three-way merge of `[before, after, live]` that records conflicts in `kept`. Null represents an
-/// absent field.
-fn merge(versions: [&Value; 3], path: &str, kept: &mut Vec<String>) -> Value {
+/// Three-way merge of `[before, after, live]` that records conflicts in `not_reverted`. Null
+/// represents an absent field.
+fn merge(versions: [&Value; 3], path: &str, not_reverted: &mut Vec<String>) -> Value {
     let [before, after, live] = versions;
     if before == after || before == live {
         return live.clone();
@@ -105,20 +109,20 @@ fn merge(versions: [&Value; 3], path: &str, kept: &mut Vec<String>) -> Value {
             versions.iter().filter_map(|version| version.as_object()).flat_map(Map::keys).collect();
         let member = |key: &String| {
             let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
-            let merged = merge(versions.map(|version| &version[key]), &path, kept);
+            let merged = merge(versions.map(|version| &version[key]), &path, not_reverted);
             (!merged.is_null() || live.get(key).is_some_and(Value::is_null))
                 .then(|| (key.clone(), merged))
         };
         return keys.into_iter().filter_map(member).collect();
     }
     if let [Some(named_before), Some(named_after), Some(named_live)] = versions.map(by_name) {
-        let mut merged = merge([&named_before, &named_after, &named_live], path, kept);
+        let mut merged = merge([&named_before, &named_after, &named_live], path, not_reverted);
         let in_order = items(before).iter().chain(items(live));
         return in_order
             .filter_map(|item| merged.as_object_mut()?.remove(item["name"].as_str()?))
             .collect();
     }
-    kept.push(format!("{path}, which another client has changed since"));
+    not_reverted.push(format!("{path}, which another client has changed since"));
     live.clone()
 }
 
@@ -144,7 +148,7 @@ mod tests {
             reverted.object,
             object(json!({"changed": 1, "removed": 1, "both": 3, "later": 3}), "old", 3)
         );
-        assert_eq!(reverted.kept, ["data.both, which another client has changed since"]);
+        assert_eq!(reverted.not_reverted, ["data.both, which another client has changed since"]);
     }
 
     #[test]

@@ -17,9 +17,9 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use super::{
-    Before, Journal, Write,
+    Journal, PreviousState, RecordedWrite,
     cascade::{self, Cascade},
-    inventory::{CLAIM, Inventory, Scope},
+    inventory::{CLAIM_KIND, Inventory, Scope},
     ownership, revert,
 };
 use crate::{
@@ -39,7 +39,7 @@ use crate::{
 
 /// How long the undo waits for a controller, for deletions to complete, or for an unavailable API
 /// server.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const CONFIGURATION_KINDS: [&str; 3] = ["ConfigMap", "Secret", "ServiceAccount"];
 
 pub struct Undo<'a> {
@@ -57,15 +57,15 @@ pub struct Undo<'a> {
     /// Descriptions of the objects that controllers created for the apply and that were not
     /// deleted.
     leftovers: BTreeSet<String>,
-    last_response: Instant,
+    last_response_at: Instant,
 }
 
 /// Undo order: changed objects first, in apply order, then created objects in reverse, consumers
 /// before their dependencies.
-fn phase(write: &Write) -> usize {
+fn phase(write: &RecordedWrite) -> usize {
     match (&write.before, write.after.resource.kind.as_str()) {
-        (Before::Present(_) | Before::Unknown, _) => 0,
-        (_, kind) if CONFIGURATION_KINDS.contains(&kind) || kind == CLAIM => 2,
+        (PreviousState::Present(_) | PreviousState::Unknown, _) => 0,
+        (_, kind) if CONFIGURATION_KINDS.contains(&kind) || kind == CLAIM_KIND => 2,
         (_, "PersistentVolume" | "CustomResourceDefinition") => 3,
         (_, "Namespace") => 4,
         _ => 1,
@@ -82,8 +82,8 @@ fn is_transient(error: &Error) -> bool {
 
 impl<'a> Undo<'a> {
     pub fn new(session: &'a Session, journal: &'a Journal) -> Self {
-        let is_new_volume = |write: &&Write| {
-            matches!(write.before, Before::Absent)
+        let is_new_volume = |write: &&RecordedWrite| {
+            matches!(write.before, PreviousState::Absent)
                 && write.after.resource.is("", "PersistentVolume")
         };
         Self {
@@ -103,7 +103,7 @@ impl<'a> Undo<'a> {
                 .map(|index| (index, "interrupted".to_owned()))
                 .collect(),
             leftovers: BTreeSet::new(),
-            last_response: Instant::now(),
+            last_response_at: Instant::now(),
         }
     }
 
@@ -118,43 +118,43 @@ impl<'a> Undo<'a> {
         });
         // A new quota or webhook may reject a restore until it is deleted, so failed undos get a
         // second attempt.
-        for is_last in [false, true] {
+        for is_last_pass in [false, true] {
             order.retain(|index| self.remaining.contains_key(index));
             for indexes in
-                order.chunk_by(|one, other| phase(&writes[*one]) == phase(&writes[*other]))
+                order.chunk_by(|left, right| phase(&writes[*left]) == phase(&writes[*right]))
             {
                 self.inventories.clear();
                 for index in indexes {
-                    self.undo(*index, is_last).await;
+                    self.undo(*index, is_last_pass).await;
                 }
             }
         }
         let wait = async {
             for object in &self.terminating {
-                drop(wait_until_gone(self.session, object).await);
+                drop(wait_until_deleted(self.session, object).await);
             }
         };
-        if timeout(TIMEOUT, wait).await.is_err() {
-            output::note("Some of the deleted objects are still terminating.");
+        if timeout(WAIT_TIMEOUT, wait).await.is_err() {
+            output::stderr_line("Some of the deleted objects are still terminating.");
         }
-        drop(timeout(TIMEOUT, self.find_retained_claims()).await);
+        drop(timeout(WAIT_TIMEOUT, self.find_retained_claims()).await);
     }
 
     /// Prints the changes that were not undone, and a summary.
     pub fn finish(&self) {
         for (index, reason) in &self.remaining {
-            output::note(format_args!(
+            output::stderr_line(format_args!(
                 "  {} not undone: {reason}",
                 self.name(&self.journal.writes[*index].after)
             ));
         }
-        self.leftovers.iter().for_each(|line| output::note(format_args!("  {line}")));
+        self.leftovers.iter().for_each(|line| output::stderr_line(format_args!("  {line}")));
         let total = self.journal.writes.len() + self.leftovers.len();
         match self.remaining.len() + self.leftovers.len() {
-            0 => output::note("All changes were undone."),
-            remaining => {
-                output::note(format_args!("error: {remaining} of {total} changes were not undone"))
-            }
+            0 => output::stderr_line("All changes were undone."),
+            remaining => output::stderr_line(format_args!(
+                "error: {remaining} of {total} changes were not undone"
+            )),
         }
     }
 
@@ -162,21 +162,21 @@ impl<'a> Undo<'a> {
         display_name(object, &self.session.namespace)
     }
 
-    async fn undo(&mut self, index: usize, is_last: bool) {
+    async fn undo(&mut self, index: usize, is_last_pass: bool) {
         let write = &self.journal.writes[index];
         let mut attempts = 0;
         let result = loop {
-            let error = match Box::pin(self.attempt(write)).await {
+            let error = match Box::pin(self.try_undo(write)).await {
                 Err(error) if is_transient(&error) => error,
                 result => {
-                    self.last_response = Instant::now();
+                    self.last_response_at = Instant::now();
                     break result;
                 }
             };
             // A webhook that the apply has registered fails with 500 until a later step deletes it.
             let is_webhook =
-                !is_last && error::status(&error).is_some_and(|status| status.code == 500);
-            if is_webhook || self.last_response.elapsed() > TIMEOUT {
+                !is_last_pass && error::status(&error).is_some_and(|status| status.code == 500);
+            if is_webhook || self.last_response_at.elapsed() > WAIT_TIMEOUT {
                 break Err(error);
             }
             self.inventories.clear();
@@ -184,38 +184,41 @@ impl<'a> Undo<'a> {
         };
         match result {
             Ok(operation) => {
-                output::note(format_args!("  {} {operation}", self.name(&write.after)));
+                output::stderr_line(format_args!("  {} {operation}", self.name(&write.after)));
                 self.remaining.remove(&index);
             }
             Err(error) => drop(self.remaining.insert(index, format!("{error:#}"))),
         }
     }
 
-    async fn attempt(&mut self, write: &Write) -> Result<String> {
+    async fn try_undo(&mut self, write: &RecordedWrite) -> Result<String> {
         match (&write.before, requests::read(self.session, &write.after).await?) {
-            (Before::Absent, None) => {
-                Ok(if write.is_certain { "deleted" } else { "unchanged" }.to_owned())
+            (PreviousState::Absent, None) => {
+                Ok(if write.is_confirmed { "deleted" } else { "unchanged" }.to_owned())
             }
-            (Before::Absent, Some(live)) => self.delete(write, live).await,
-            (Before::Present(before), Some(live)) => self.revert(before, write, &live).await,
-            (Before::Present(_), None) => bail!("another client has deleted it"),
-            (Before::Unknown, _) => bail!("another client wrote it during the apply"),
+            (PreviousState::Absent, Some(live)) => self.delete(write, live).await,
+            (PreviousState::Present(before), Some(live)) => self.revert(before, write, &live).await,
+            (PreviousState::Present(_), None) => bail!("another client has deleted it"),
+            (PreviousState::Unknown, _) => bail!("another client wrote it during the apply"),
         }
     }
 
-    async fn cascade(&mut self, object: &Object) -> Result<Cascade<'_>> {
+    async fn load_cascade(&mut self, object: &Object) -> Result<Cascade<'_>> {
         let scope = Scope::for_object(object);
         if !self.inventories.contains_key(&scope) {
             let inventory = Inventory::read(self.session, &scope).await?;
             let is_scheduled = |pod: &&Object| pod.value["spec"]["nodeName"].is_string();
             let is_used = |claim: &&Object| {
                 inventory
-                    .of_kind("Pod")
+                    .objects_of_kind("Pod")
                     .filter(is_scheduled)
                     .any(|pod| cascade::refers_to(&pod.value["spec"]["volumes"], claim))
             };
             self.used_claims.extend(
-                inventory.of_kind(CLAIM).filter(is_used).map(|claim| claim.uid().to_owned()),
+                inventory
+                    .objects_of_kind(CLAIM_KIND)
+                    .filter(is_used)
+                    .map(|claim| claim.uid().to_owned()),
             );
             self.inventories.insert(scope.clone(), inventory);
         }
@@ -224,9 +227,14 @@ impl<'a> Undo<'a> {
         Ok(Cascade { inventory, baseline, undone: &self.undone, new_volumes: &self.new_volumes })
     }
 
-    async fn revert(&mut self, before: &Value, write: &Write, live: &Object) -> Result<String> {
+    async fn revert(
+        &mut self,
+        before: &Value,
+        write: &RecordedWrite,
+        live: &Object,
+    ) -> Result<String> {
         let mut after = write.after.clone();
-        if !write.is_certain {
+        if !write.is_confirmed {
             // The write's outcome is unknown, so compute its result locally. Only fields that still
             // hold the written values are reverted.
             after = patch_locally(
@@ -238,19 +246,19 @@ impl<'a> Undo<'a> {
         let mut reverted =
             revert::revert(before, &after.value, &live.value, &self.journal.manager)?;
         if revert::deletes_scaled_claims(&reverted.object)
-            && let Err(reason) = self.cascade(live).await?.check_scale(live, &reverted.object)
+            && let Err(reason) = self.load_cascade(live).await?.check_scale(live, &reverted.object)
         {
             for field in ["replicas", "ordinals", "persistentVolumeClaimRetentionPolicy"] {
-                reverted.keep(&live.value, "spec", field, &format!("{reason:#}"));
+                reverted.keep_live_value(&live.value, "spec", field, &format!("{reason:#}"));
             }
         }
-        let current = ownership::content(&live.value);
+        let current = ownership::without_server_fields(&live.value);
         let mut restored = live.clone();
         if reverted.object != current {
             restored =
                 self.patch(live, three_way::patch(&current, &reverted.object, &current)).await?;
         }
-        if reverted.object != current || reverted.kept.is_empty() && write.is_certain {
+        if reverted.object != current || reverted.not_reverted.is_empty() && write.is_confirmed {
             self.restore_ownership(ownership::rebase(before, &after.value, &live.value), &restored)
                 .await?;
         }
@@ -258,14 +266,20 @@ impl<'a> Undo<'a> {
             && reverted.object["spec"]["template"] == before["spec"]["template"]
         {
             let replaced =
-                timeout(TIMEOUT, replace_broken_pods(self.session, before, &after)).await;
+                timeout(WAIT_TIMEOUT, replace_broken_pods(self.session, before, &after)).await;
             if let Err(error) = replaced.context("timed out").flatten() {
-                reverted.kept.push(format!("any pod of the failed revision ({error:#})"));
+                reverted.not_reverted.push(format!("any pod of the failed revision ({error:#})"));
             }
         }
-        ensure!(reverted.kept.is_empty(), "restored except for {}", reverted.kept.join("; "));
+        ensure!(
+            reverted.not_reverted.is_empty(),
+            "restored except for {}",
+            reverted.not_reverted.join("; ")
+        );
         self.undone.insert(live.uid().to_owned());
-        Ok(if ownership::content(before) == ownership::content(&after.value) {
+        Ok(if ownership::without_server_fields(before)
+            == ownership::without_server_fields(&after.value)
+        {
             "unchanged"
         } else {
             "restored"
@@ -294,7 +308,7 @@ impl<'a> Undo<'a> {
         let base = json!({"metadata": {"managedFields": entries}});
         let mut live = restored.clone();
         let mut attempts = 0;
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let mut entries = ownership::rebase(&base, &restored.value, &live.value);
             if entries == ownership::entries(&live.value) {
@@ -321,48 +335,46 @@ impl<'a> Undo<'a> {
         }
     }
 
-    async fn delete(&mut self, write: &Write, live: Object) -> Result<String> {
-        if write.is_certain {
+    async fn delete(&mut self, write: &RecordedWrite, live: Object) -> Result<String> {
+        if write.is_confirmed {
             ensure!(live.uid() == write.after.uid(), "another client has replaced it");
             ensure!(
                 !ownership::is_changed_by_client(&write.after.value, &live.value),
                 "another client has changed it since"
             );
         } else {
-            let is_own = ownership::contains(&live.value, &write.after.value)
-                && ownership::clients(&live.value).count() <= 1;
+            let is_created_by_apply = ownership::contains(&live.value, &write.after.value)
+                && ownership::client_entries(&live.value).count() <= 1;
             ensure!(
-                is_own,
+                is_created_by_apply,
                 "the response to its creation was lost, and it may be another client's"
             );
         }
         if phase(write) == 2 {
             self.check_unused(&live).await?;
         }
-        let deletion = self.cascade(&live).await?.plan(&live)?;
+        let deletion = self.load_cascade(&live).await?.plan(&live)?;
         if phase(write) == 2 {
             self.check_no_other_user(&live).await?;
         }
         // First check with a dry run that the dependents can be deleted. Otherwise orphaned pods
         // would keep running without a controller.
-        for dependent in deletion
-            .generated
-            .iter()
-            .filter(|one| deletion.orphans && readiness::is_workload(&one.resource))
-        {
+        for dependent in deletion.generated.iter().filter(|dependent| {
+            deletion.orphans_dependents && readiness::is_workload(&dependent.resource)
+        }) {
             self.send_delete(dependent, api::DeleteOptions { dry_run: true, ..Default::default() })
                 .await?;
         }
-        let mut pending = self.remove(&live, live.resource_version()).await?;
+        let mut pending = self.delete_and_find_orphans(&live, live.resource_version()).await?;
         while let Some(dependent) = pending.pop() {
-            match self.remove(&dependent, "").await {
-                Ok(further) => pending.extend(further),
+            match self.delete_and_find_orphans(&dependent, "").await {
+                Ok(orphans) => pending.extend(orphans),
                 Err(error) => drop(
                     self.leftovers.insert(format!("{} stays: {error:#}", self.name(&dependent))),
                 ),
             }
         }
-        Ok(deletion.foreign.map_or_else(
+        Ok(deletion.foreign_dependent.map_or_else(
             || "deleted".to_owned(),
             |dependent| format!("deleted; what it had adopted stays, such as {dependent}"),
         ))
@@ -388,9 +400,10 @@ impl<'a> Undo<'a> {
     /// Fails if another client's object refers to `object`, or if `object` is a provisioned PVC
     /// that no observed pod has used, which suggests that another client used it.
     async fn check_no_other_user(&mut self, object: &Object) -> Result<()> {
-        let Cascade { inventory, undone, .. } = self.cascade(object).await?;
+        let Cascade { inventory, undone, .. } = self.load_cascade(object).await?;
         let is_foreign = |other: &&Object| {
-            !undone.contains(other.uid()) && ownership::clients(&other.value).next().is_some()
+            !undone.contains(other.uid())
+                && ownership::client_entries(&other.value).next().is_some()
         };
         if let Some(user) = inventory
             .objects
@@ -410,9 +423,14 @@ impl<'a> Undo<'a> {
     }
 
     /// Deletes one object, and returns the orphans that are to be deleted next.
-    async fn remove(&mut self, object: &Object, resource_version: &str) -> Result<Vec<Object>> {
-        let deletion = self.cascade(object).await?.plan(object)?;
-        let propagation_policy = if deletion.orphans { "Orphan" } else { "Background" }.to_owned();
+    async fn delete_and_find_orphans(
+        &mut self,
+        object: &Object,
+        resource_version: &str,
+    ) -> Result<Vec<Object>> {
+        let deletion = self.load_cascade(object).await?.plan(object)?;
+        let propagation_policy =
+            if deletion.orphans_dependents { "Orphan" } else { "Background" }.to_owned();
         let options = api::DeleteOptions {
             resource_version: resource_version.to_owned(),
             propagation_policy,
@@ -421,27 +439,26 @@ impl<'a> Undo<'a> {
         self.send_delete(object, options).await?;
         self.undone.insert(object.uid().to_owned());
         self.terminating.push(object.clone());
-        if !deletion.orphans {
+        if !deletion.orphans_dependents {
             self.undone
                 .extend(deletion.generated.iter().map(|dependent| dependent.uid().to_owned()));
         }
-        if !deletion.orphans
+        if !deletion.orphans_dependents
             || deletion.generated.is_empty() && !object.value["spec"]["template"].is_object()
         {
             return Ok(Vec::new());
         }
         // The controller may create more dependents until it observes the deletion.
-        timeout(TIMEOUT, wait_until_gone(self.session, object))
+        timeout(WAIT_TIMEOUT, wait_until_deleted(self.session, object))
             .await
             .context("it is still terminating, and its dependents stay")??;
         self.inventories.clear();
         let was_owned = |other: &Object| {
-            deletion
-                .generated
-                .iter()
-                .any(|one| one.uid() == other.uid() && requests::is_owned_by(one, object))
+            deletion.generated.iter().any(|dependent| {
+                dependent.uid() == other.uid() && requests::is_owned_by(dependent, object)
+            })
         };
-        let cascade = self.cascade(object).await?;
+        let cascade = self.load_cascade(object).await?;
         let orphans = cascade
             .inventory
             .objects
@@ -450,7 +467,7 @@ impl<'a> Undo<'a> {
         let mut orphans: Vec<Object> =
             orphans.filter(|orphan| cascade.is_disposable(orphan, object)).cloned().collect();
         // The caller pops from the end, and a claim must be deleted after its pod.
-        orphans.sort_by_key(|orphan| orphan.resource.kind != CLAIM);
+        orphans.sort_by_key(|orphan| orphan.resource.kind != CLAIM_KIND);
         Ok(orphans)
     }
 
@@ -471,9 +488,9 @@ impl<'a> Undo<'a> {
     async fn find_retained_claims(&mut self) {
         let sets = self.journal.writes.iter().map(|write| &write.after);
         for set in sets.filter(|set| set.value["spec"]["volumeClaimTemplates"].is_array()) {
-            let all =
+            let all_claims =
                 Target::all(&ResourceType::builtin(&PERSISTENT_VOLUME_CLAIMS), set.namespace());
-            let Ok(claims) = self.session.list(&all).await else {
+            let Ok(claims) = self.session.list(&all_claims).await else {
                 self.leftovers.insert(format!(
                     "any new claims of {} stay: they cannot be listed",
                     self.name(set)
@@ -501,7 +518,7 @@ impl<'a> Undo<'a> {
 }
 
 /// Waits until the object is deleted. Polls, because the user may not have permission to watch.
-async fn wait_until_gone(session: &Session, object: &Object) -> Result<()> {
+async fn wait_until_deleted(session: &Session, object: &Object) -> Result<()> {
     let mut attempts = 0;
     loop {
         match requests::read(session, object).await {
@@ -526,14 +543,14 @@ async fn replace_broken_pods(session: &Session, before: &Value, after: &Object) 
         Ok(Some(live.context("it was deleted")?).filter(readiness::is_observed))
     };
     let restored = requests::watch_until(session, after, observed).await?;
-    let known = [
+    let known_revisions = [
         text(before, "/status/currentRevision"),
         text(before, "/status/updateRevision"),
         text(&restored, "/status/updateRevision"),
     ];
-    for pod in requests::selected(session, after, &ResourceType::builtin(&PODS)).await? {
+    for pod in requests::list_selected(session, after, &ResourceType::builtin(&PODS)).await? {
         let is_new = meta::label(&pod.value, "controller-revision-hash")
-            .is_some_and(|revision| !known.contains(&revision));
+            .is_some_and(|revision| !known_revisions.contains(&revision));
         if is_new
             && requests::is_owned_by(&pod, after)
             && readiness::true_condition(&pod.value, "Ready").is_none()
