@@ -15,9 +15,9 @@ static TARGET: LazyLock<&Target> = LazyLock::new(|| {
 });
 
 fn write_seeds() {
-    for (number, seed) in (TARGET.seeds)().expect("generate the seeds").iter().enumerate() {
+    for (index, seed) in (TARGET.seeds)().expect("generate the seeds").iter().enumerate() {
         // The directory exists only in the sandbox, so no target runs outside it.
-        fs::write(format!("/kontiki-fuzz/seeds/{number}"), seed)
+        fs::write(format!("/kontiki-fuzz/seeds/{index}"), seed)
             .expect("run this program with `make fuzz`");
     }
 }

@@ -79,8 +79,8 @@ fn oci_layout(documents: &str) -> Result<Vec<u8>> {
     add(&format!("blobs/sha256/{}", digests[0]), &EMPTY_LAYER)?;
     for line in documents.lines().take(9) {
         document = line.to_owned();
-        for (number, digest) in digests.iter().enumerate() {
-            document = document.replace(&format!("@{number}"), &format!("sha256:{digest}"));
+        for (index, digest) in digests.iter().enumerate() {
+            document = document.replace(&format!("@{index}"), &format!("sha256:{digest}"));
         }
         let digest = sha256(document.as_bytes());
         add(&format!("blobs/sha256/{digest}"), document.as_bytes())?;

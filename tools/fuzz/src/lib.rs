@@ -79,11 +79,11 @@ mod tests {
         for target in TARGETS {
             let seeds = (target.seeds)().unwrap();
             assert!(!seeds.is_empty(), "{}", target.name);
-            for (number, seed) in seeds.iter().enumerate() {
+            for (index, seed) in seeds.iter().enumerate() {
                 rejected.extend(
                     (target.run)(seed)
                         .err()
-                        .map(|error| format!("{} seed {number}: {error:#}", target.name)),
+                        .map(|error| format!("{} seed {index}: {error:#}", target.name)),
                 );
             }
         }

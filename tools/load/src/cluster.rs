@@ -8,21 +8,22 @@ use kontiki_client::https::{HttpsConfig, identity};
 use serde_json::Value;
 
 /// Prints a workload's result: the rate per second, and the median and 99th percentile latency.
-pub fn print(name: &str, times: &mut [Duration], elapsed: Duration) {
-    times.sort_unstable();
-    let at =
-        |share: f64| times.get((times.len() as f64 * share) as usize).copied().unwrap_or_default();
-    let rate = times.len() as f64 / elapsed.as_secs_f64();
+pub fn print(name: &str, latencies: &mut [Duration], elapsed: Duration) {
+    latencies.sort_unstable();
+    let quantile = |fraction: f64| {
+        latencies.get((latencies.len() as f64 * fraction) as usize).copied().unwrap_or_default()
+    };
+    let rate = latencies.len() as f64 / elapsed.as_secs_f64();
     println!(
         "{name}: {rate:.0}/s, p50 {:?}, p99 {:?}, {} in {elapsed:?}",
-        at(0.5),
-        at(0.99),
-        times.len()
+        quantile(0.5),
+        quantile(0.99),
+        latencies.len()
     );
 }
 
 /// Loads the server, CA and client certificate of a kubeconfig's current context.
-pub fn configuration(path: &str) -> Result<HttpsConfig> {
+pub fn load_kubeconfig(path: &str) -> Result<HttpsConfig> {
     let text = std::fs::read_to_string(path).with_context(|| format!("read {path}"))?;
     let config: Value = serde_norway::from_str(&text).context("the kubeconfig is not YAML")?;
     let entry = |list: &str, name: &Value| -> Result<Value> {

@@ -1,7 +1,7 @@
 //! A minimal HTTP/2 client. Clients share the CPUs with the server, so every microsecond spent here
 //! distorts the measurement.
 //!
-//! One call is in flight at a time. Response headers are not decoded: callers determine success
+//! One request is in flight at a time. Response headers are not decoded: callers determine success
 //! from the body.
 
 use std::io::{Error, ErrorKind};
@@ -10,7 +10,7 @@ use std::ops::Range;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const FRAME_HEAD: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 /// HTTP/2's default maximum frame size, which every server supports.
 const FRAME_BYTES_MAX: usize = 16 * 1024;
 /// Size of the receive buffer; large enough to always complete a partially received frame.
@@ -18,14 +18,14 @@ const BUFFER_BYTES: usize = 4 * FRAME_BYTES_MAX;
 /// The largest flow control window that HTTP/2 allows.
 const WINDOW_MAX: u32 = (1 << 31) - 1;
 /// Number of bytes consumed between WINDOW_UPDATE frames.
-const READ_BYTES: u32 = 1 << 24;
+const WINDOW_UPDATE_BYTES: u32 = 1 << 24;
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
-const RESET: u8 = 3;
+const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
-const GO_AWAY: u8 = 7;
+const GOAWAY: u8 = 7;
 const WINDOW_UPDATE: u8 = 8;
 const ACK: u8 = 1;
 const END_STREAM: u8 = 1;
@@ -33,22 +33,22 @@ const END_HEADERS: u8 = 4;
 
 /// The name of a header.
 #[derive(Clone, Copy)]
-pub enum Name<'a> {
+pub enum HeaderName<'a> {
     /// An index into the HPACK static table (RFC 7541, appendix A).
-    Number(u8),
+    Indexed(u8),
     /// A literal name.
-    Text(&'a str),
+    Literal(&'a str),
 }
 
 /// The static table index of `content-type`.
-pub const CONTENT_TYPE: Name<'static> = Name::Number(31);
+pub const CONTENT_TYPE: HeaderName<'static> = HeaderName::Indexed(31);
 /// The static table index of `accept`.
-pub const ACCEPT: Name<'static> = Name::Number(19);
+pub const ACCEPT: HeaderName<'static> = HeaderName::Indexed(19);
 /// The static table index of `accept-encoding`.
-pub const ACCEPT_ENCODING: Name<'static> = Name::Number(16);
-const AUTHORITY: Name<'static> = Name::Number(1);
-const METHOD: Name<'static> = Name::Number(2);
-const PATH: Name<'static> = Name::Number(4);
+pub const ACCEPT_ENCODING: HeaderName<'static> = HeaderName::Indexed(16);
+const AUTHORITY: HeaderName<'static> = HeaderName::Indexed(1);
+const METHOD: HeaderName<'static> = HeaderName::Indexed(2);
+const PATH: HeaderName<'static> = HeaderName::Indexed(4);
 /// Fully indexed header fields (name and value) from the static table.
 const GET: u8 = 0x82;
 const POST: u8 = 0x83;
@@ -56,127 +56,130 @@ const HTTP: u8 = 0x86;
 const HTTPS: u8 = 0x87;
 
 /// An HTTP request.
-pub struct Call<'a> {
+pub struct Http2Request<'a> {
     /// The HTTP method, such as `GET`.
     pub method: &'a str,
     /// The path, including the query string.
     pub path: &'a str,
     /// Headers other than the pseudo-headers.
-    pub headers: &'a [(Name<'a>, &'a str)],
+    pub headers: &'a [(HeaderName<'a>, &'a str)],
     /// The request body, sent together with the headers.
     pub body: &'a [u8],
     /// Omits END_STREAM, for streaming calls in which closing the request stream is significant.
-    pub is_open: bool,
+    pub keep_stream_open: bool,
 }
 
 /// An HTTP/2 client connection.
-pub struct Http2<S> {
+pub struct Http2Connection<S> {
     stream: S,
-    is_secure: bool,
+    is_tls: bool,
     authority: String,
-    /// The receive buffer; `room[received]` holds the unprocessed bytes.
+    /// The receive buffer; `buffer[received]` holds the unprocessed bytes.
     buffer: Vec<u8>,
     received: Range<usize>,
-    call: u32,
+    /// The stream of the current request.
+    stream_id: u32,
     is_ended: bool,
     /// Bytes consumed since the last WINDOW_UPDATE.
-    unread: u32,
+    consumed_bytes: u32,
 }
 
-fn gone(why: &str) -> Error {
-    Error::new(ErrorKind::ConnectionAborted, why)
+fn connection_aborted(message: &str) -> Error {
+    Error::new(ErrorKind::ConnectionAborted, message)
 }
 
-fn put_frame(into: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
-    into.extend_from_slice(&(payload.len() as u32).to_be_bytes()[1..]);
-    into.extend_from_slice(&[kind, flags]);
-    into.extend_from_slice(&stream.to_be_bytes());
-    into.extend_from_slice(payload);
+fn put_frame(output: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
+    output.extend_from_slice(&(payload.len() as u32).to_be_bytes()[1..]);
+    output.extend_from_slice(&[kind, flags]);
+    output.extend_from_slice(&stream.to_be_bytes());
+    output.extend_from_slice(payload);
 }
 
 /// Encodes an HPACK integer with a prefix of `bits` bits (RFC 7541, 5.1).
-fn put_number(into: &mut Vec<u8>, bits: u32, number: usize) {
-    let most = (1 << bits) - 1;
-    if number < most {
-        return into.push(number as u8);
+fn put_integer(output: &mut Vec<u8>, bits: u32, value: usize) {
+    let prefix_max = (1 << bits) - 1;
+    if value < prefix_max {
+        return output.push(value as u8);
     }
-    into.push(most as u8);
-    let mut rest = number - most;
+    output.push(prefix_max as u8);
+    let mut rest = value - prefix_max;
     while rest >= 128 {
-        into.push(rest as u8 | 128);
+        output.push(rest as u8 | 128);
         rest >>= 7;
     }
-    into.push(rest as u8);
+    output.push(rest as u8);
 }
 
 /// Encodes a literal header field without indexing.
-fn put_header(into: &mut Vec<u8>, name: Name<'_>, value: &str) {
-    let put_text = |into: &mut Vec<u8>, text: &str| {
-        put_number(into, 7, text.len());
-        into.extend_from_slice(text.as_bytes());
+fn put_header(output: &mut Vec<u8>, name: HeaderName<'_>, value: &str) {
+    let put_string = |output: &mut Vec<u8>, text: &str| {
+        put_integer(output, 7, text.len());
+        output.extend_from_slice(text.as_bytes());
     };
     match name {
-        Name::Number(number) => put_number(into, 4, number.into()),
-        Name::Text(name) => {
-            into.push(0);
-            put_text(into, name);
+        HeaderName::Indexed(index) => put_integer(output, 4, index.into()),
+        HeaderName::Literal(name) => {
+            output.push(0);
+            put_string(output, name);
         }
     }
-    put_text(into, value);
+    put_string(output, value);
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> Http2Connection<S> {
     /// Starts HTTP/2 on `stream` by sending the connection preface.
-    pub async fn begin(mut stream: S, is_secure: bool, authority: String) -> Result<Self, Error> {
-        let mut hello = PREFACE.to_vec();
+    pub async fn handshake(mut stream: S, is_tls: bool, authority: String) -> Result<Self, Error> {
+        let mut preface = PREFACE.to_vec();
         // Raise the stream and connection windows to the maximum; the latter starts at 65,535.
-        put_frame(&mut hello, SETTINGS, 0, 0, &[&[0, 4][..], &WINDOW_MAX.to_be_bytes()].concat());
-        put_frame(&mut hello, WINDOW_UPDATE, 0, 0, &(WINDOW_MAX - 65_535).to_be_bytes());
-        stream.write_all(&hello).await?;
+        put_frame(&mut preface, SETTINGS, 0, 0, &[&[0, 4][..], &WINDOW_MAX.to_be_bytes()].concat());
+        put_frame(&mut preface, WINDOW_UPDATE, 0, 0, &(WINDOW_MAX - 65_535).to_be_bytes());
+        stream.write_all(&preface).await?;
         stream.flush().await?;
         // Wraps around so that the first stream ID is 1.
-        let room = vec![0; BUFFER_BYTES];
-        let call = u32::MAX;
+
+        let stream_id = u32::MAX;
         Ok(Self {
             stream,
-            is_secure,
+            is_tls,
             authority,
-            buffer: room,
+            buffer: vec![0; BUFFER_BYTES],
             received: 0..0,
-            call,
+            stream_id,
             is_ended: true,
-            unread: 0,
+            consumed_bytes: 0,
         })
     }
 
-    /// Starts a call. Any remaining response data of the previous call is ignored.
-    pub async fn call(&mut self, call: &Call<'_>) -> Result<(), Error> {
-        self.call = self.call.wrapping_add(2);
+    /// Sends a request. Any remaining data of the previous response is ignored.
+    pub async fn send_request(&mut self, request: &Http2Request<'_>) -> Result<(), Error> {
+        self.stream_id = self.stream_id.wrapping_add(2);
         self.is_ended = false;
         let mut headers = Vec::with_capacity(256);
-        match call.method {
+        match request.method {
             "GET" => headers.push(GET),
             "POST" => headers.push(POST),
             other => put_header(&mut headers, METHOD, other),
         }
-        headers.push(if self.is_secure { HTTPS } else { HTTP });
-        put_header(&mut headers, PATH, call.path);
+        headers.push(if self.is_tls { HTTPS } else { HTTP });
+        put_header(&mut headers, PATH, request.path);
         put_header(&mut headers, AUTHORITY, &self.authority);
-        for (name, value) in call.headers {
+        for (name, value) in request.headers {
             put_header(&mut headers, *name, value);
         }
-        let mut bytes = Vec::with_capacity(headers.len() + call.body.len() + 4 * FRAME_HEAD);
-        let ends = |is_last: bool| if is_last && !call.is_open { END_STREAM } else { 0 };
+        let mut bytes =
+            Vec::with_capacity(headers.len() + request.body.len() + 4 * FRAME_HEADER_BYTES);
+        let end_stream_flag =
+            |is_last: bool| if is_last && !request.keep_stream_open { END_STREAM } else { 0 };
         put_frame(
             &mut bytes,
             HEADERS,
-            END_HEADERS | ends(call.body.is_empty()),
-            self.call,
+            END_HEADERS | end_stream_flag(request.body.is_empty()),
+            self.stream_id,
             &headers,
         );
-        let frames = call.body.len().div_ceil(FRAME_BYTES_MAX);
-        for (number, frame) in (1..).zip(call.body.chunks(FRAME_BYTES_MAX)) {
-            put_frame(&mut bytes, DATA, ends(number == frames), self.call, frame);
+        let frames = request.body.len().div_ceil(FRAME_BYTES_MAX);
+        for (index, frame) in (1..).zip(request.body.chunks(FRAME_BYTES_MAX)) {
+            put_frame(&mut bytes, DATA, end_stream_flag(index == frames), self.stream_id, frame);
         }
         self.stream.write_all(&bytes).await?;
         self.stream.flush().await
@@ -184,7 +187,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
 
     /// The next chunk of the current response, or `None` at its end. An empty chunk represents a
     /// HEADERS frame.
-    pub async fn next(&mut self) -> Result<Option<&[u8]>, Error> {
+    pub async fn next_chunk(&mut self) -> Result<Option<&[u8]>, Error> {
         let chunk = loop {
             if self.is_ended {
                 return Ok(None);
@@ -201,9 +204,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
         self.buffer.copy_within(self.received.clone(), 0);
         self.received = 0..self.received.len();
         match self.stream.read(&mut self.buffer[self.received.end..]).await? {
-            0 => Err(gone("the server closed the connection")),
-            more => {
-                self.received.end += more;
+            0 => Err(connection_aborted("the server closed the connection")),
+            read_bytes => {
+                self.received.end += read_bytes;
                 Ok(())
             }
         }
@@ -213,58 +216,63 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
     /// of that frame's payload. Returns `None` if more data is needed.
     async fn take_frame(&mut self) -> Result<Option<Range<usize>>, Error> {
         loop {
-            let Some((head, rest)) =
-                self.buffer[self.received.clone()].split_first_chunk::<FRAME_HEAD>()
+            let Some((header, rest)) =
+                self.buffer[self.received.clone()].split_first_chunk::<FRAME_HEADER_BYTES>()
             else {
                 return Ok(None);
             };
-            let [long, longer, length, kind, flags, stream @ ..] = *head;
-            let length = u32::from_be_bytes([0, long, longer, length]) as usize;
+            let [high, middle, low, kind, flags, stream @ ..] = *header;
+            let length = u32::from_be_bytes([0, high, middle, low]) as usize;
             let stream = u32::from_be_bytes(stream);
             if length > FRAME_BYTES_MAX {
-                return Err(gone("the server exceeded the maximum frame size"));
+                return Err(connection_aborted("the server exceeded the maximum frame size"));
             }
             if rest.len() < length {
                 return Ok(None);
             }
-            let begin = self.received.start + FRAME_HEAD;
-            let payload = begin..begin + length;
+            let start = self.received.start + FRAME_HEADER_BYTES;
+            let payload = start..start + length;
             self.received.start = payload.end;
-            let is_answer = matches!(kind, DATA | HEADERS) && stream == self.call;
-            self.is_ended |= is_answer && flags & END_STREAM != 0;
-            self.reply(kind, flags, payload.clone()).await?;
-            if is_answer {
-                return Ok(Some(if kind == DATA { payload } else { begin..begin }));
+            let is_response = matches!(kind, DATA | HEADERS) && stream == self.stream_id;
+            self.is_ended |= is_response && flags & END_STREAM != 0;
+            self.acknowledge(kind, flags, payload.clone()).await?;
+            if is_response {
+                return Ok(Some(if kind == DATA { payload } else { start..start }));
             }
         }
     }
 
     /// Sends any acknowledgement or window update that a frame requires. Fails on RST_STREAM or
     /// GOAWAY.
-    async fn reply(&mut self, kind: u8, flags: u8, payload: Range<usize>) -> Result<(), Error> {
-        let mut answer = Vec::new();
+    async fn acknowledge(
+        &mut self,
+        kind: u8,
+        flags: u8,
+        payload: Range<usize>,
+    ) -> Result<(), Error> {
+        let mut frames = Vec::new();
         match kind {
             DATA => {
-                self.unread += payload.len() as u32;
-                if self.unread >= READ_BYTES {
+                self.consumed_bytes += payload.len() as u32;
+                if self.consumed_bytes >= WINDOW_UPDATE_BYTES {
                     put_frame(
-                        &mut answer,
+                        &mut frames,
                         WINDOW_UPDATE,
                         0,
                         0,
-                        &std::mem::take(&mut self.unread).to_be_bytes(),
+                        &std::mem::take(&mut self.consumed_bytes).to_be_bytes(),
                     );
                 }
             }
-            SETTINGS if flags & ACK == 0 => put_frame(&mut answer, SETTINGS, ACK, 0, &[]),
-            PING if flags & ACK == 0 => put_frame(&mut answer, PING, ACK, 0, &self.buffer[payload]),
-            RESET | GO_AWAY => return Err(gone("the server ended the call")),
+            SETTINGS if flags & ACK == 0 => put_frame(&mut frames, SETTINGS, ACK, 0, &[]),
+            PING if flags & ACK == 0 => put_frame(&mut frames, PING, ACK, 0, &self.buffer[payload]),
+            RST_STREAM | GOAWAY => return Err(connection_aborted("the server ended the call")),
             _ => {}
         }
-        if answer.is_empty() {
+        if frames.is_empty() {
             return Ok(());
         }
-        self.stream.write_all(&answer).await?;
+        self.stream.write_all(&frames).await?;
         self.stream.flush().await
     }
 }
@@ -277,39 +285,46 @@ mod tests {
     #[test]
     fn hpack_integers_match_rfc_7541_examples() {
         // RFC 7541, C.1.
-        let written = |bits, number| {
+        let encode = |bits, value| {
             let mut bytes = Vec::new();
-            put_number(&mut bytes, bits, number);
+            put_integer(&mut bytes, bits, value);
             bytes
         };
-        assert_eq!(written(5, 10), [10]);
-        assert_eq!(written(5, 1337), [31, 154, 10]);
-        assert_eq!(written(8, 42), [42]);
+        assert_eq!(encode(5, 10), [10]);
+        assert_eq!(encode(5, 1337), [31, 154, 10]);
+        assert_eq!(encode(8, 42), [42]);
     }
 
     #[tokio::test]
     async fn response_is_streamed_in_chunks_between_control_frames() {
-        let (ours, mut theirs) = tokio::io::duplex(1 << 20);
-        let mut observed = Vec::new();
-        put_frame(&mut observed, SETTINGS, 0, 0, &[]);
-        put_frame(&mut observed, HEADERS, END_HEADERS, 1, &[0x88]);
-        put_frame(&mut observed, DATA, 0, 1, &[7; FRAME_BYTES_MAX]);
-        put_frame(&mut observed, PING, 0, 0, b"are you?");
-        put_frame(&mut observed, DATA, END_STREAM, 1, b"end");
-        theirs.write_all(&observed).await.unwrap();
-        let mut connection = Http2::begin(ours, false, "server".to_owned()).await.unwrap();
+        let (client_stream, mut server_stream) = tokio::io::duplex(1 << 20);
+        let mut server_frames = Vec::new();
+        put_frame(&mut server_frames, SETTINGS, 0, 0, &[]);
+        put_frame(&mut server_frames, HEADERS, END_HEADERS, 1, &[0x88]);
+        put_frame(&mut server_frames, DATA, 0, 1, &[7; FRAME_BYTES_MAX]);
+        put_frame(&mut server_frames, PING, 0, 0, b"are you?");
+        put_frame(&mut server_frames, DATA, END_STREAM, 1, b"end");
+        server_stream.write_all(&server_frames).await.unwrap();
+        let mut connection =
+            Http2Connection::handshake(client_stream, false, "server".to_owned()).await.unwrap();
         connection
-            .call(&Call { method: "GET", path: "/", headers: &[], body: b"", is_open: false })
+            .send_request(&Http2Request {
+                method: "GET",
+                path: "/",
+                headers: &[],
+                body: b"",
+                keep_stream_open: false,
+            })
             .await
             .unwrap();
         let mut chunks = Vec::new();
-        while let Some(chunk) = connection.next().await.unwrap() {
+        while let Some(chunk) = connection.next_chunk().await.unwrap() {
             chunks.push(chunk.to_vec());
         }
         assert_eq!(chunks, [vec![], vec![7; FRAME_BYTES_MAX], b"end".to_vec()]);
         drop(connection);
         let mut received = Vec::new();
-        theirs.read_to_end(&mut received).await.unwrap();
+        server_stream.read_to_end(&mut received).await.unwrap();
         assert!(
             received.windows(8).any(|window| window == b"are you?"),
             "the client acknowledges the server's PING"

@@ -10,13 +10,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use http::Method;
+use kontiki_api::object::Metadata;
 use kontiki_api::resources::{NODES, PODS, SERVICE_ACCOUNTS};
 use kontiki_client::{
     Client, Patch,
     watch::{WatchEvent, WatchParams},
 };
 use kontiki_load::{
-    cluster::{configuration, print},
+    cluster::{load_kubeconfig, print},
     settings::ServerCpu,
 };
 use parking_lot::Mutex;
@@ -28,18 +29,11 @@ const CONCURRENCY: usize = 64;
 /// The longest wait for the next pod to be bound.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Lets the scheduler and the controllers process the new nodes before the measurement.
-const SETTLE: Duration = Duration::from_secs(2);
+const SETTLE_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Deserialize)]
 struct Pod {
     metadata: Metadata,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Metadata {
-    name: String,
-    resource_version: String,
 }
 
 #[tokio::main]
@@ -50,7 +44,7 @@ async fn main() -> Result<()> {
     };
     let nodes: usize = nodes.parse().context("NODES")?;
     let pods: usize = pods.parse().context("PODS")?;
-    let client = Client::https(configuration(kubeconfig)?, "load")?;
+    let client = Client::https(load_kubeconfig(kubeconfig)?, "load")?;
     // A server without controllers does not create the default ServiceAccount.
     match client
         .create::<Value>(SERVICE_ACCOUNTS, NAMESPACE, &json!({"metadata": {"name": "default"}}))
@@ -61,14 +55,14 @@ async fn main() -> Result<()> {
         }
         _ => {}
     }
-    let created = stream::iter(0..nodes).map(|number| create_node(&client, number));
+    let created = stream::iter(0..nodes).map(|index| create_node(&client, index));
     created.buffer_unordered(CONCURRENCY).try_collect::<()>().await.context("create the nodes")?;
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(SETTLE_DELAY).await;
     measure(&client, pods).await
 }
 
-async fn create_node(client: &Client, number: usize) -> Result<()> {
-    let name = format!("node-{number}");
+async fn create_node(client: &Client, index: usize) -> Result<()> {
+    let name = format!("node-{index}");
     client
         .create::<Value>(
             NODES,
@@ -93,11 +87,11 @@ async fn measure(client: &Client, pods: usize) -> Result<()> {
         WatchParams { field_selector: "spec.nodeName!=".into(), ..WatchParams::default() };
     let mut watch = client.watch(PODS, NAMESPACE, &params).await?;
     let cpu = ServerCpu::sample()?;
-    let began = Instant::now();
-    let sent = Mutex::new(vec![began; pods]);
-    let create = async |number: usize| {
-        sent.lock()[number] = Instant::now();
-        let body = pod(number).to_string().into();
+    let started_at = Instant::now();
+    let sent_at = Mutex::new(vec![started_at; pods]);
+    let create = async |index: usize| {
+        sent_at.lock()[index] = Instant::now();
+        let body = pod(index).to_string().into();
         client
             .request(Method::POST, PODS.path(NAMESPACE, ""), "application/json", body)
             .await
@@ -107,11 +101,11 @@ async fn measure(client: &Client, pods: usize) -> Result<()> {
     let created =
         stream::iter(0..pods).map(create).buffer_unordered(CONCURRENCY).try_collect::<()>();
     let bound = async {
-        let mut times = Vec::new();
-        while times.len() < pods {
+        let mut latencies = Vec::new();
+        while latencies.len() < pods {
             let event = tokio::time::timeout(STALL_TIMEOUT, watch.next()).await;
             let event = event.with_context(|| {
-                format!("scheduling stalled at {} of {pods} pods", times.len())
+                format!("scheduling stalled at {} of {pods} pods", latencies.len())
             })??;
             // kube-apiserver ends a watch that falls behind.
             let Some(event) = event else {
@@ -119,30 +113,30 @@ async fn measure(client: &Client, pods: usize) -> Result<()> {
                 continue;
             };
             if let WatchEvent::Added(object) = event {
-                let Metadata { name, resource_version } =
+                let Metadata { name, resource_version, .. } =
                     serde_json::from_slice::<Pod>(&object)?.metadata;
                 params.resource_version = resource_version;
-                let number =
-                    name.strip_prefix("pod-").and_then(|number| number.parse::<usize>().ok());
-                let time = number.and_then(|number| sent.lock().get(number).map(Instant::elapsed));
-                times.push(time.with_context(|| format!("the pod {name} is not from this run"))?);
+                let index = name.strip_prefix("pod-").and_then(|index| index.parse::<usize>().ok());
+                let time = index.and_then(|index| sent_at.lock().get(index).map(Instant::elapsed));
+                latencies
+                    .push(time.with_context(|| format!("the pod {name} is not from this run"))?);
             }
         }
-        anyhow::Ok(times)
+        anyhow::Ok(latencies)
     };
-    let ((), mut times) = futures::try_join!(created, bound)?;
-    print("bind", &mut times, began.elapsed());
+    let ((), mut latencies) = futures::try_join!(created, bound)?;
+    print("bind", &mut latencies, started_at.elapsed());
     cpu.print("bind", pods)
 }
 
 /// A pod that tolerates every taint, because the nodes send no heartbeats and the comparison
 /// cluster has no controller to remove the `not-ready` taint.
-fn pod(number: usize) -> Value {
+fn pod(index: usize) -> Value {
     let resources = json!({"requests": {"cpu": "100m", "memory": "128Mi"}});
     json!({
         "apiVersion": "v1",
         "kind": "Pod",
-        "metadata": {"name": format!("pod-{number}")},
+        "metadata": {"name": format!("pod-{index}")},
         "spec": {
             "tolerations": [{"operator": "Exists"}],
             "containers": [{

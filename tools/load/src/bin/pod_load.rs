@@ -19,15 +19,15 @@ use kontiki_client::{
     Client, DeleteOptions,
     watch::{WatchEvent, WatchParams, WatchStream},
 };
-use kontiki_load::cluster::{configuration, print};
+use kontiki_load::cluster::{load_kubeconfig, print};
 use serde_json::{Value, json};
 
 /// Number of pods created sequentially.
-const ALONE: usize = 20;
+const SEQUENTIAL_PODS: usize = 20;
 /// Timeout for one batch of pods to become ready.
-const DEADLINE: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for the namespace's default ServiceAccount to appear.
-const ACCOUNT_DEADLINE: Duration = Duration::from_secs(10);
+const SERVICE_ACCOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -36,48 +36,50 @@ async fn main() -> Result<()> {
         anyhow::bail!("usage: pod_load KUBECONFIG IMAGE COUNT");
     };
     let count = count.parse().context("COUNT")?;
-    let client = Client::https(configuration(kubeconfig)?, "load")?;
-    let space = format!("pods-{}", std::process::id());
+    let client = Client::https(load_kubeconfig(kubeconfig)?, "load")?;
+    let namespace = format!("pods-{}", std::process::id());
     let _: Value = client
-        .create(NAMESPACES, "", &json!({"metadata": {"name": space}}))
+        .create(NAMESPACES, "", &json!({"metadata": {"name": namespace}}))
         .await
         .context("create a namespace")?;
-    let outcome = all(&client, &space, image, count).await;
+    let outcome = measure(&client, &namespace, image, count).await;
     client
-        .delete(NAMESPACES, "", &space, &DeleteOptions::default())
+        .delete(NAMESPACES, "", &namespace, &DeleteOptions::default())
         .await
         .context("delete the namespace")?;
     outcome
 }
 
-async fn all(client: &Client, space: &str, image: &str, count: usize) -> Result<()> {
-    let account = async {
-        while client.get::<Value>(SERVICE_ACCOUNTS, space, "default").await.is_err() {
+async fn measure(client: &Client, namespace: &str, image: &str, count: usize) -> Result<()> {
+    let service_account = async {
+        while client.get::<Value>(SERVICE_ACCOUNTS, namespace, "default").await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(ACCOUNT_DEADLINE, account)
+    tokio::time::timeout(SERVICE_ACCOUNT_TIMEOUT, service_account)
         .await
         .context("timed out waiting for the namespace's ServiceAccount")?;
-    let mut stream = client.watch(PODS, space, &WatchParams::default()).await?;
-    let began = Instant::now();
-    let mut times = Vec::new();
-    for number in 0..ALONE {
-        times.extend(run(client, space, image, &mut stream, &[format!("alone-{number}")]).await?);
+    let mut stream = client.watch(PODS, namespace, &WatchParams::default()).await?;
+    let started_at = Instant::now();
+    let mut latencies = Vec::new();
+    for index in 0..SEQUENTIAL_PODS {
+        latencies.extend(
+            start_pods(client, namespace, image, &mut stream, &[format!("alone-{index}")]).await?,
+        );
     }
-    print("alone", &mut times, began.elapsed());
-    let names: Vec<String> = (0..count).map(|number| format!("together-{number}")).collect();
-    let began = Instant::now();
-    let mut times = run(client, space, image, &mut stream, &names).await?;
-    print("together", &mut times, began.elapsed());
+    print("alone", &mut latencies, started_at.elapsed());
+    let names: Vec<String> = (0..count).map(|index| format!("together-{index}")).collect();
+    let started_at = Instant::now();
+    let mut latencies = start_pods(client, namespace, image, &mut stream, &names).await?;
+    print("together", &mut latencies, started_at.elapsed());
     Ok(())
 }
 
 /// Creates pods concurrently, waits until the watch shows each of them ready, and returns their
 /// startup latencies.
-async fn run(
+async fn start_pods(
     client: &Client,
-    space: &str,
+    namespace: &str,
     image: &str,
     stream: &mut WatchStream,
     names: &[String],
@@ -86,12 +88,12 @@ async fn run(
         names.iter().map(|name| (name.as_str(), Instant::now())).collect();
     let requests = names.iter().map(|name| {
         let body: Bytes = pod(name, image).to_string().into();
-        client.request(Method::POST, PODS.path(space, ""), "application/json", body)
+        client.request(Method::POST, PODS.path(namespace, ""), "application/json", body)
     });
-    let made =
+    let created =
         async { futures::future::try_join_all(requests).await.map(drop).context("create pods") };
-    let seen = async {
-        let mut times = Vec::new();
+    let ready = async {
+        let mut latencies = Vec::new();
         while !waiting.is_empty() {
             let event = stream.next().await?.context("the server ended the watch")?;
             let (WatchEvent::Added(object) | WatchEvent::Modified(object)) = event else {
@@ -99,19 +101,19 @@ async fn run(
             };
             let object: Value = serde_json::from_slice(&object)?;
             if object["status"]["containerStatuses"][0]["ready"] == true
-                && let Some(began) =
+                && let Some(started_at) =
                     object["metadata"]["name"].as_str().and_then(|name| waiting.remove(name))
             {
-                times.push(began.elapsed());
+                latencies.push(started_at.elapsed());
             }
         }
-        Ok::<_, anyhow::Error>(times)
+        Ok::<_, anyhow::Error>(latencies)
     };
-    let both = async { futures::try_join!(made, seen) };
-    let ((), times) = tokio::time::timeout(DEADLINE, both)
+    let both = async { futures::try_join!(created, ready) };
+    let ((), latencies) = tokio::time::timeout(READY_TIMEOUT, both)
         .await
         .context("timed out waiting for the pods to run")??;
-    Ok(times)
+    Ok(latencies)
 }
 
 fn pod(name: &str, image: &str) -> Value {

@@ -7,23 +7,23 @@ use anyhow::{Context, Result, ensure};
 use http::Uri;
 use kontiki_client::https::HttpsConfig;
 use kontiki_load::{
-    http2::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, Call, Http2, Name},
+    http2::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, HeaderName, Http2Connection, Http2Request},
     settings::is_stock_client,
 };
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use crate::{grpc, stock::Stock};
+use crate::{grpc, stock::StockClient};
 
 /// Maximum bytes of an error response to display.
-const SHOWN_MAX: usize = 500;
+const ERROR_BYTES_MAX: usize = 500;
 
 /// The gzip magic bytes.
-const GZIP: &[u8] = &[0x1f, 0x8b];
+const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 /// Prefixes of uncompressed bodies: JSON, protobuf, and the first byte of a protobuf watch event's
 /// length or of a gRPC message.
-const BEGINNINGS: [&[u8]; 3] = [b"{", b"k8s\0", b"\0"];
+const BODY_PREFIXES: [&[u8]; 3] = [b"{", b"k8s\0", b"\0"];
 /// Prefixes of a Status object in JSON and in protobuf.
 const STATUS_PREFIXES: [&[u8]; 2] =
     [br#"{"kind":"Status""#, b"k8s\0\x0a\x0c\x0a\x02v1\x12\x06Status"];
@@ -34,7 +34,7 @@ pub struct Request {
     /// The path, including the query string.
     pub path: String,
     /// The body's `Content-Type`.
-    pub media: &'static str,
+    pub media_type: &'static str,
     /// Empty for a read.
     pub body: Vec<u8>,
     /// The `Accept` header.
@@ -45,13 +45,13 @@ pub struct Request {
 
 impl Request {
     /// Infers success from the first bytes of the body, because response headers are not decoded.
-    fn is_answered_by(&self, first: &[u8]) -> bool {
-        let begins =
-            |beginnings: &[&[u8]]| beginnings.iter().any(|beginning| first.starts_with(beginning));
+    fn is_success(&self, first_chunk: &[u8]) -> bool {
+        let starts_with_any =
+            |prefixes: &[&[u8]]| prefixes.iter().any(|prefix| first_chunk.starts_with(prefix));
         if self.is_compressed {
-            begins(&[GZIP])
+            starts_with_any(&[GZIP_MAGIC])
         } else {
-            begins(&BEGINNINGS) && !begins(&STATUS_PREFIXES)
+            starts_with_any(&BODY_PREFIXES) && !starts_with_any(&STATUS_PREFIXES)
         }
     }
 }
@@ -59,9 +59,9 @@ impl Request {
 /// A connection to the first of a cluster's servers.
 pub enum Connection {
     /// The minimal client from `kontiki_load::http2`.
-    Minimal(Box<Http2<TlsStream<TcpStream>>>),
+    Minimal(Box<Http2Connection<TlsStream<TcpStream>>>),
     /// The stock client, based on reqwest.
-    Stock(Stock),
+    Stock(StockClient),
 }
 
 impl Connection {
@@ -69,7 +69,7 @@ impl Connection {
     pub async fn open(config: &HttpsConfig) -> Result<Self> {
         let server: Uri = config.servers.first().context("no server is configured")?.parse()?;
         if is_stock_client()? {
-            return Ok(Self::Stock(Stock::connect(&server, tls(config)?).await?));
+            return Ok(Self::Stock(StockClient::connect(&server, tls(config)?).await?));
         }
         let host = server.host().context("the server URL has no host")?.trim_matches(['[', ']']);
         let stream = TcpStream::connect((host, server.port_u16().unwrap_or(443))).await?;
@@ -78,48 +78,56 @@ impl Connection {
             .connect(ServerName::try_from(host.to_owned())?, stream)
             .await?;
         let authority = server.authority().map(ToString::to_string).unwrap_or_default();
-        Ok(Self::Minimal(Box::new(Http2::begin(stream, true, authority).await?)))
+        Ok(Self::Minimal(Box::new(Http2Connection::handshake(stream, true, authority).await?)))
     }
 
     /// Sends a request and reads the whole response. Fails on an error response.
-    pub async fn ask(&mut self, request: &Request) -> Result<()> {
+    pub async fn send(&mut self, request: &Request) -> Result<()> {
         self.read(request, |_| true).await
     }
 
-    /// Sends a request and passes each response chunk to `look`, until the body ends or `look`
+    /// Sends a request and passes each response chunk to `visit`, until the body ends or `visit`
     /// returns false. An empty chunk represents the response headers.
     pub async fn read(
         &mut self,
         request: &Request,
-        mut look: impl FnMut(&[u8]) -> bool,
+        mut visit: impl FnMut(&[u8]) -> bool,
     ) -> Result<()> {
         let http2 = match self {
             Self::Minimal(http2) => http2,
-            Self::Stock(stock) => return stock.read(request, look).await,
+            Self::Stock(stock) => return stock.read(request, visit).await,
         };
-        let Request { method, path, media, body, accept, is_compressed } = request;
-        let mut headers = vec![if *media == grpc::MEDIA_TYPE {
-            (Name::Text("te"), "trailers")
+        let Request { method, path, media_type, body, accept, is_compressed } = request;
+        let mut headers = vec![if *media_type == grpc::MEDIA_TYPE {
+            (HeaderName::Literal("te"), "trailers")
         } else {
             (ACCEPT, *accept)
         }];
-        headers.extend((!body.is_empty()).then_some((CONTENT_TYPE, *media)));
+        headers.extend((!body.is_empty()).then_some((CONTENT_TYPE, *media_type)));
         headers.extend(is_compressed.then_some((ACCEPT_ENCODING, "gzip")));
-        http2.call(&Call { method, path, headers: &headers, body, is_open: false }).await?;
-        let mut has_begun = false;
-        while let Some(chunk) = http2.next().await? {
-            let is_refused = !has_begun && !chunk.is_empty() && !request.is_answered_by(chunk);
+        http2
+            .send_request(&Http2Request {
+                method,
+                path,
+                headers: &headers,
+                body,
+                keep_stream_open: false,
+            })
+            .await?;
+        let mut has_body = false;
+        while let Some(chunk) = http2.next_chunk().await? {
+            let is_error = !has_body && !chunk.is_empty() && !request.is_success(chunk);
             ensure!(
-                !is_refused,
+                !is_error,
                 "{}",
-                String::from_utf8_lossy(&chunk[..chunk.len().min(SHOWN_MAX)])
+                String::from_utf8_lossy(&chunk[..chunk.len().min(ERROR_BYTES_MAX)])
             );
-            has_begun |= !chunk.is_empty();
-            if !look(chunk) {
+            has_body |= !chunk.is_empty();
+            if !visit(chunk) {
                 return Ok(());
             }
         }
-        ensure!(has_begun, "the response body is empty");
+        ensure!(has_body, "the response body is empty");
         Ok(())
     }
 }

@@ -18,7 +18,7 @@ use kontiki_api::{
 use kontiki_client::Client;
 use serde_json::{Map, Value, json};
 
-use crate::{connection::Request, subject::JSON, workloads::Run};
+use crate::{connection::Request, kinds::JSON, workloads::Run};
 
 /// The prefix of the workloads' names, and the namespace of their objects.
 pub const CROWD: &str = "crowd";
@@ -27,37 +27,38 @@ pub const WORKLOADS: [&str; 7] =
     ["named", "labelled", "node", "page", "discovery", "openapi-v3", "openapi-v2"];
 
 const GROUPS: usize = 50;
-const DEFINITIONS: usize = 500;
+const CRDS: usize = 500;
 /// Number of objects of each of these kinds: mutating webhook configuration, validating webhook
 /// configuration and admission policy.
-const EXTENSIONS: usize = 10;
-const NODES_COUNT: usize = 200;
+const ADMISSION_OBJECTS: usize = 10;
+const NODE_COUNT: usize = 200;
 /// Number of distinct values of the pods' `app` label.
 const APPLICATIONS: usize = 2000;
 /// Number of pods, and of ConfigMaps.
 const OBJECTS: usize = 20_000;
 /// Number of concurrent create requests.
-const AT_ONCE: usize = 32;
+const CONCURRENCY: usize = 32;
 /// The media type of aggregated discovery, which kubectl requests from `/apis`.
-const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+const AGGREGATED_DISCOVERY: &str =
+    "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
 /// Creates all objects, unless the final marker ConfigMap already exists.
-pub async fn gather(admin: &Client) -> Result<()> {
+pub async fn populate(admin: &Client) -> Result<()> {
     if admin.get::<Value>(CONFIG_MAPS, CROWD, "last").await.is_ok() {
         return Ok(());
     }
-    let named = |name: String| json!({"metadata": {"name": name}});
-    create(admin, NAMESPACES, 1, |_| named(CROWD.into())).await?;
-    create(admin, SERVICE_ACCOUNTS, 1, |_| named("default".into())).await?;
-    create(admin, NODES, NODES_COUNT, |number| named(name(number))).await?;
+    let named_object = |name: String| json!({"metadata": {"name": name}});
+    create(admin, NAMESPACES, 1, |_| named_object(CROWD.into())).await?;
+    create(admin, SERVICE_ACCOUNTS, 1, |_| named_object("default".into())).await?;
+    create(admin, NODES, NODE_COUNT, |index| named_object(name(index))).await?;
     create(admin, PODS, OBJECTS, pod).await?;
-    create(admin, CONFIG_MAPS, OBJECTS, |number| named(name(number))).await?;
-    create(admin, CUSTOM_RESOURCE_DEFINITIONS, DEFINITIONS, definition).await?;
-    create(admin, MUTATING_WEBHOOK_CONFIGURATIONS, EXTENSIONS, webhooks).await?;
-    create(admin, VALIDATING_WEBHOOK_CONFIGURATIONS, EXTENSIONS, webhooks).await?;
-    create(admin, VALIDATING_ADMISSION_POLICIES, EXTENSIONS, policy).await?;
-    create(admin, VALIDATING_ADMISSION_POLICY_BINDINGS, EXTENSIONS, binding).await?;
-    create(admin, CONFIG_MAPS, 1, |_| named("last".into())).await
+    create(admin, CONFIG_MAPS, OBJECTS, |index| named_object(name(index))).await?;
+    create(admin, CUSTOM_RESOURCE_DEFINITIONS, CRDS, crd).await?;
+    create(admin, MUTATING_WEBHOOK_CONFIGURATIONS, ADMISSION_OBJECTS, webhooks).await?;
+    create(admin, VALIDATING_WEBHOOK_CONFIGURATIONS, ADMISSION_OBJECTS, webhooks).await?;
+    create(admin, VALIDATING_ADMISSION_POLICIES, ADMISSION_OBJECTS, policy).await?;
+    create(admin, VALIDATING_ADMISSION_POLICY_BINDINGS, ADMISSION_OBJECTS, binding).await?;
+    create(admin, CONFIG_MAPS, 1, |_| named_object("last".into())).await
 }
 
 async fn create(
@@ -67,77 +68,77 @@ async fn create(
     object: impl Fn(usize) -> Value,
 ) -> Result<()> {
     let namespace = if key.namespaced { CROWD } else { "" };
-    let one =
-        async |number: usize| match admin.create::<Value>(key, namespace, &object(number)).await {
+    let create_one =
+        async |index: usize| match admin.create::<Value>(key, namespace, &object(index)).await {
             Err(error) if !error.is_already_exists() => Err(error),
             _ => Ok(()),
         };
     stream::iter(0..count)
-        .map(one)
-        .buffer_unordered(AT_ONCE)
+        .map(create_one)
+        .buffer_unordered(CONCURRENCY)
         .try_collect()
         .await
         .with_context(|| format!("create {}", key.plural))
 }
 
 /// Runs one of [`WORKLOADS`] and prints its result.
-pub async fn measure(run: &Arc<Run>, work: &'static str) -> Result<()> {
-    let request = move |_: &Run, worker: usize, number: usize| {
-        let some = |count: usize| name((worker * 31 + number) % count);
-        let (path, accept) = match work {
+pub async fn measure(run: &Arc<Run>, workload: &'static str) -> Result<()> {
+    let request = move |_: &Run, worker: usize, index: usize| {
+        let pick_name = |count: usize| name((worker * 31 + index) % count);
+        let (path, accept) = match workload {
             "named" => (
                 format!(
                     "{}?fieldSelector=metadata.name%3D{}",
                     CONFIG_MAPS.path(CROWD, ""),
-                    some(OBJECTS)
+                    pick_name(OBJECTS)
                 ),
                 JSON,
             ),
             "labelled" => (
-                format!("{}?labelSelector=app%3D{}", PODS.path(CROWD, ""), some(APPLICATIONS)),
+                format!("{}?labelSelector=app%3D{}", PODS.path(CROWD, ""), pick_name(APPLICATIONS)),
                 JSON,
             ),
             "node" => (
                 format!(
                     "{}?fieldSelector=spec.nodeName%3D{}",
                     PODS.path("", ""),
-                    some(NODES_COUNT)
+                    pick_name(NODE_COUNT)
                 ),
                 JSON,
             ),
             "page" => (format!("{}?limit=10", PODS.path("", "")), JSON),
-            "discovery" => ("/apis".into(), AGGREGATED),
+            "discovery" => ("/apis".into(), AGGREGATED_DISCOVERY),
             "openapi-v3" => ("/openapi/v3".into(), JSON),
             _ => ("/openapi/v2".into(), openapi::protobuf::MEDIA_TYPE),
         };
         Request {
             method: "GET",
             path,
-            media: JSON,
+            media_type: JSON,
             body: Vec::new(),
             accept,
-            is_compressed: work == "openapi-v2",
+            is_compressed: workload == "openapi-v2",
         }
     };
     // Warm up: the server may build a document on the first request.
-    run.ask_once(&request(run, 0, 0)).await?;
-    run.measure(&format!("{CROWD}-{work}"), request).await
+    run.send_once(&request(run, 0, 0)).await?;
+    run.measure(&format!("{CROWD}-{workload}"), request).await
 }
 
-fn name(number: usize) -> String {
-    format!("{CROWD}-{number}")
+fn name(index: usize) -> String {
+    format!("{CROWD}-{index}")
 }
 
-fn group(number: usize) -> String {
-    format!("{}.load.kontiki.io", name(number % GROUPS))
+fn group(index: usize) -> String {
+    format!("{}.load.kontiki.io", name(index % GROUPS))
 }
 
 /// A pod that tolerates every taint, because its node sends no heartbeats.
-fn pod(number: usize) -> Value {
+fn pod(index: usize) -> Value {
     json!({
-        "metadata": {"name": name(number), "labels": {"app": name(number % APPLICATIONS)}},
+        "metadata": {"name": name(index), "labels": {"app": name(index % APPLICATIONS)}},
         "spec": {
-            "nodeName": name(number % NODES_COUNT),
+            "nodeName": name(index % NODE_COUNT),
             "tolerations": [{"operator": "Exists"}],
             "containers": [{"name": "main", "image": "registry.invalid/shop/checkout:1.4.2"}],
         },
@@ -145,11 +146,11 @@ fn pod(number: usize) -> Value {
 }
 
 /// A CRD with a schema of about 12 KB, which is small compared with cloud providers' CRDs.
-fn definition(number: usize) -> Value {
-    let field = |index: usize| {
+fn crd(index: usize) -> Value {
+    let field = |field_index: usize| {
         (
-            format!("field{index}"),
-            json!({"type": "string", "description": format!("{number}.{index} ").repeat(30)}),
+            format!("field{field_index}"),
+            json!({"type": "string", "description": format!("{index}.{field_index} ").repeat(30)}),
         )
     };
     let spec = json!({"type": "object", "properties": (0..50).map(field).collect::<Map<_, _>>()});
@@ -159,14 +160,14 @@ fn definition(number: usize) -> Value {
             "properties": {"spec": spec, "status": {"type": "object"}},
         },
     });
-    let plural = format!("things{number}");
-    let group = group(number);
+    let plural = format!("things{index}");
+    let group = group(index);
     json!({
         "metadata": {"name": format!("{plural}.{group}")},
         "spec": {
             "group": group,
             "scope": "Namespaced",
-            "names": {"plural": plural, "kind": format!("Thing{number}")},
+            "names": {"plural": plural, "kind": format!("Thing{index}")},
             "versions": [{
                 "name": "v1",
                 "served": true,
@@ -178,7 +179,7 @@ fn definition(number: usize) -> Value {
     })
 }
 
-fn rules(number: usize) -> Value {
+fn rules(index: usize) -> Value {
     let rule = |group: String| {
         json!({
             "apiGroups": [group],
@@ -187,10 +188,10 @@ fn rules(number: usize) -> Value {
             "resources": ["*"],
         })
     };
-    json!([rule(group(number)), rule(group(number + EXTENSIONS))])
+    json!([rule(group(index)), rule(group(index + ADMISSION_OBJECTS))])
 }
 
-fn outside_of_the_system() -> Value {
+fn exclude_kube_system() -> Value {
     json!({
         "matchExpressions": [{
             "key": "kubernetes.io/metadata.name",
@@ -200,36 +201,36 @@ fn outside_of_the_system() -> Value {
     })
 }
 
-fn webhooks(number: usize) -> Value {
-    let webhook = |word: &str| {
+fn webhooks(index: usize) -> Value {
+    let webhook = |prefix: &str| {
         json!({
-            "name": format!("{word}.{}", group(number)),
+            "name": format!("{prefix}.{}", group(index)),
             "clientConfig": {"url": "https://webhook.invalid/"},
             "admissionReviewVersions": ["v1"],
             "sideEffects": "None",
-            "namespaceSelector": outside_of_the_system(),
-            "rules": rules(number),
+            "namespaceSelector": exclude_kube_system(),
+            "rules": rules(index),
         })
     };
-    json!({"metadata": {"name": name(number)}, "webhooks": [webhook("first"), webhook("second")]})
+    json!({"metadata": {"name": name(index)}, "webhooks": [webhook("first"), webhook("second")]})
 }
 
-fn policy(number: usize) -> Value {
+fn policy(index: usize) -> Value {
     json!({
-        "metadata": {"name": name(number)},
+        "metadata": {"name": name(index)},
         "spec": {
             "matchConstraints": {
-                "namespaceSelector": outside_of_the_system(),
-                "resourceRules": rules(number),
+                "namespaceSelector": exclude_kube_system(),
+                "resourceRules": rules(index),
             },
             "validations": [{"expression": "has(object.spec)"}],
         },
     })
 }
 
-fn binding(number: usize) -> Value {
+fn binding(index: usize) -> Value {
     json!({
-        "metadata": {"name": name(number)},
-        "spec": {"policyName": name(number), "validationActions": ["Deny"]},
+        "metadata": {"name": name(index)},
+        "spec": {"policyName": name(index), "validationActions": ["Deny"]},
     })
 }

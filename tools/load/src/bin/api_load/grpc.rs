@@ -4,7 +4,7 @@ use bytes::BufMut;
 use kontiki_proto::api::{CreateRequest, Encoding, GetRequest, Object, Resource, WatchRequest};
 use prost::Message;
 
-use crate::{connection::Request, subject::JSON, workloads::Run};
+use crate::{connection::Request, kinds::JSON, workloads::Run};
 
 /// The name prefix of the gRPC workloads.
 pub const PREFIX: &str = "grpc-";
@@ -49,7 +49,7 @@ pub fn watch(run: &Run, selector: &str) -> Request {
 }
 
 fn resource(run: &Run) -> Option<Resource> {
-    let key = run.subject.key();
+    let key = run.kind.key();
     let group = key.group.to_owned();
     let version = key.version.to_owned();
     let resource = key.plural.to_owned();
@@ -63,7 +63,7 @@ fn resource(run: &Run) -> Option<Resource> {
 }
 
 fn encoding(run: &Run) -> Encoding {
-    if run.subject.media() == JSON { Encoding::Json } else { Encoding::Protobuf }
+    if run.kind.media_type() == JSON { Encoding::Json } else { Encoding::Protobuf }
 }
 
 /// Frames a message as a gRPC request. A failed call has no response body, which the connection
@@ -78,7 +78,7 @@ fn call(method: &str, message: &impl Message) -> Request {
     Request {
         method: "POST",
         path,
-        media: MEDIA_TYPE,
+        media_type: MEDIA_TYPE,
         body,
         accept: MEDIA_TYPE,
         is_compressed: false,

@@ -10,13 +10,13 @@ use http::{
 use crate::{connection::Request, grpc};
 
 /// A client with a connection of its own.
-pub struct Stock {
+pub struct StockClient {
     client: reqwest::Client,
     /// The server's URL without a trailing slash.
     server: String,
 }
 
-impl Stock {
+impl StockClient {
     /// Sends one request, so that the TLS handshake is not part of the measurement.
     pub async fn connect(server: &Uri, tls: rustls::ClientConfig) -> Result<Self> {
         let client = reqwest::Client::builder()
@@ -36,14 +36,14 @@ impl Stock {
         request: &Request,
         mut visit: impl FnMut(&[u8]) -> bool,
     ) -> Result<()> {
-        let Request { method, path, media, body, accept, is_compressed } = request;
-        ensure!(*media != grpc::MEDIA_TYPE, "the gRPC workloads need LOAD_CLIENT=minimal");
+        let Request { method, path, media_type, body, accept, is_compressed } = request;
+        ensure!(*media_type != grpc::MEDIA_TYPE, "the gRPC workloads need LOAD_CLIENT=minimal");
         let mut builder = self
             .client
             .request(method.parse()?, format!("{}{path}", self.server))
             .header(ACCEPT, *accept);
         if !body.is_empty() {
-            builder = builder.header(CONTENT_TYPE, *media).body(body.clone());
+            builder = builder.header(CONTENT_TYPE, *media_type).body(body.clone());
         }
         if *is_compressed {
             builder = builder.header(ACCEPT_ENCODING, "gzip");

@@ -12,9 +12,9 @@ use tokio::sync::Semaphore;
 
 use crate::{
     connection::{Connection, Request},
-    event_ages::EventAges,
+    event_latency::EventLatencies,
     grpc,
-    subject::{self, JSON, Subject, Template},
+    kinds::{self, JSON, Patch, ResourceKind, Template},
 };
 
 /// Number of objects created beforehand for reads and patches.
@@ -22,7 +22,7 @@ const OBJECTS: usize = 500;
 /// Number of watches open while [`OBJECTS`] objects are written.
 const WATCHERS: usize = 200;
 /// How long events may take to reach every watcher.
-const WATCH_DEADLINE: Duration = Duration::from_secs(60);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The `Accept` header of `kubectl get`.
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 /// The `Accept` header of the garbage collector and other metadata-only controllers.
@@ -34,8 +34,8 @@ pub const WORKLOADS: [&str; 9] =
     ["create", "get", "patch", "apply", "list", "gzip", "table", "metadata", "watch"];
 
 /// Picks one of the pre-created objects, offset per worker so that clients rarely collide.
-fn name_of_some(worker: usize, number: usize) -> String {
-    subject::name("present", 0, (worker * 31 + number) % OBJECTS)
+fn pick_name(worker: usize, index: usize) -> String {
+    kinds::name("present", 0, (worker * 31 + index) % OBJECTS)
 }
 
 /// Settings for the workloads on one kind of object in one namespace.
@@ -44,7 +44,7 @@ pub struct Run {
     pub config: HttpsConfig,
     pub namespace: String,
     /// The kind of object under test.
-    pub subject: Subject,
+    pub kind: ResourceKind,
     /// Whether the requests of [`grpc::WORKLOADS`] use gRPC instead of REST.
     pub is_grpc: bool,
     /// Number of concurrent clients, each with its own connection.
@@ -55,18 +55,20 @@ pub struct Run {
 
 impl Run {
     /// Runs the selected [`WORKLOADS`] and prints the result of each.
-    pub async fn all(self: &Arc<Self>, works: &[&str]) -> Result<()> {
+    pub async fn run_workloads(self: &Arc<Self>, workloads: &[&str]) -> Result<()> {
         let mut has_objects = false;
-        for work in works {
-            let name = &format!("{}{work}", self.prefix());
-            if !matches!(*work, "create" | "watch") && !std::mem::replace(&mut has_objects, true) {
+        for workload in workloads {
+            let name = &format!("{}{workload}", self.prefix());
+            if !matches!(*workload, "create" | "watch")
+                && !std::mem::replace(&mut has_objects, true)
+            {
                 self.create_in_sequence("present").await?;
             }
-            match *work {
+            match *workload {
                 "create" => {
-                    let template = self.subject.template("created")?;
-                    let create = move |run: &Self, worker, number| {
-                        run.creation(&template, &subject::name("created", worker, number))
+                    let template = self.kind.template("created")?;
+                    let create = move |run: &Self, worker, index| {
+                        run.create_request(&template, &kinds::name("created", worker, index))
                     };
                     self.measure(name, create).await?;
                 }
@@ -93,87 +95,87 @@ impl Run {
 
     /// The name prefix of this run's workloads, such as `grpc-pod-`.
     pub fn prefix(&self) -> String {
-        format!("{}{}", if self.is_grpc { grpc::PREFIX } else { "" }, self.subject.prefix())
+        format!("{}{}", if self.is_grpc { grpc::PREFIX } else { "" }, self.kind.prefix())
     }
 
     fn path(&self, name: &str) -> String {
-        self.subject.key().path(&self.namespace, name)
+        self.kind.key().path(&self.namespace, name)
     }
 
-    fn path_of_some(&self, worker: usize, number: usize) -> String {
-        self.path(&name_of_some(worker, number))
+    fn pick_path(&self, worker: usize, index: usize) -> String {
+        self.path(&pick_name(worker, index))
     }
 
-    fn read(&self, path: String) -> Request {
+    fn get_request(&self, path: String) -> Request {
         Request {
             method: "GET",
             path,
-            media: JSON,
+            media_type: JSON,
             body: Vec::new(),
-            accept: self.subject.media(),
+            accept: self.kind.media_type(),
             is_compressed: false,
         }
     }
 
-    fn get(&self, worker: usize, number: usize) -> Request {
+    fn get(&self, worker: usize, index: usize) -> Request {
         if self.is_grpc {
-            grpc::get(self, name_of_some(worker, number))
+            grpc::get(self, pick_name(worker, index))
         } else {
-            self.read(self.path_of_some(worker, number))
+            self.get_request(self.pick_path(worker, index))
         }
     }
 
     fn list(&self) -> Request {
-        self.read(format!("{}?labelSelector=load%3Dpresent", self.path("")))
+        self.get_request(format!("{}?labelSelector=load%3Dpresent", self.path("")))
     }
 
-    fn creation(&self, template: &Template, name: &str) -> Request {
+    fn create_request(&self, template: &Template, name: &str) -> Request {
         if self.is_grpc {
             return grpc::create(self, template.object(name));
         }
         Request {
             method: "POST",
-            media: self.subject.media(),
+            media_type: self.kind.media_type(),
             body: template.object(name),
-            ..self.read(self.path(""))
+            ..self.get_request(self.path(""))
         }
     }
 
-    fn patch(&self, worker: usize, number: usize) -> Request {
-        let (part, media, patch) = self.subject.patch(&format!("{worker}-{number}"));
+    fn patch(&self, worker: usize, index: usize) -> Request {
+        let Patch { subresource, media_type, body } = self.kind.patch(&format!("{worker}-{index}"));
         Request {
             method: "PATCH",
-            media,
-            body: patch.into(),
-            ..self.read(self.path_of_some(worker, number) + part)
+            media_type,
+            body: body.into(),
+            ..self.get_request(self.pick_path(worker, index) + subresource)
         }
     }
 
-    fn apply(&self, worker: usize, number: usize) -> Request {
-        let key = self.subject.key();
-        let name = name_of_some(worker, number);
+    fn apply(&self, worker: usize, index: usize) -> Request {
+        let key = self.kind.key();
+        let name = pick_name(worker, index);
         let version = key.api_version();
         let kind = key.kind;
-        let annotations = format!(r#"{{"applied":"{worker}-{number}"}}"#);
+        let annotations = format!(r#"{{"applied":"{worker}-{index}"}}"#);
         let body = format!(
             r#"{{"apiVersion":"{version}","kind":"{kind}","metadata":{{"name":"{name}","annotations":{annotations}}}}}"#
         );
         let path = self.path(&name) + "?fieldManager=load&force=true";
         Request {
             method: "PATCH",
-            media: "application/apply-patch+yaml",
+            media_type: "application/apply-patch+yaml",
             body: body.into(),
-            ..self.read(path)
+            ..self.get_request(path)
         }
     }
 
     /// Creates [`OBJECTS`] labelled objects sequentially.
     async fn create_in_sequence(&self, label: &str) -> Result<()> {
         let mut connection = Connection::open(&self.config).await?;
-        let template = self.subject.template(label)?;
-        for number in 0..OBJECTS {
+        let template = self.kind.template(label)?;
+        for index in 0..OBJECTS {
             connection
-                .ask(&self.creation(&template, &subject::name(label, 0, number)))
+                .send(&self.create_request(&template, &kinds::name(label, 0, index)))
                 .await
                 .context("create an object")?;
         }
@@ -181,8 +183,8 @@ impl Run {
     }
 
     /// Sends one unmeasured request.
-    pub async fn ask_once(&self, request: &Request) -> Result<()> {
-        Connection::open(&self.config).await?.ask(request).await
+    pub async fn send_once(&self, request: &Request) -> Result<()> {
+        Connection::open(&self.config).await?.send(request).await
     }
 
     /// Has every client send requests in a loop, then prints throughput and latency. Any error
@@ -197,70 +199,73 @@ impl Run {
             connections.push(Connection::open(&self.config).await?);
         }
         let cpu = ServerCpu::sample()?;
-        let began = Instant::now();
-        let until = began + self.duration;
+        let started_at = Instant::now();
+        let deadline = started_at + self.duration;
         let mut workers = Vec::new();
         for (worker, mut connection) in connections.into_iter().enumerate() {
             let run = Arc::clone(self);
             let request = Arc::clone(&request);
             workers.push(tokio::spawn(async move {
-                let mut times = Vec::new();
-                while Instant::now() < until {
-                    let began = Instant::now();
-                    connection.ask(&request(&run, worker, times.len())).await?;
-                    times.push(began.elapsed());
+                let mut latencies = Vec::new();
+                while Instant::now() < deadline {
+                    let started_at = Instant::now();
+                    connection.send(&request(&run, worker, latencies.len())).await?;
+                    latencies.push(started_at.elapsed());
                 }
-                anyhow::Ok(times)
+                anyhow::Ok(latencies)
             }));
         }
-        let mut times = Vec::new();
+        let mut latencies = Vec::new();
         for worker in workers {
-            times.extend(worker.await??);
+            latencies.extend(worker.await??);
         }
-        print(name, &mut times, began.elapsed());
-        cpu.print(name, times.len())
+        print(name, &mut latencies, started_at.elapsed());
+        cpu.print(name, latencies.len())
     }
 
     async fn watch(&self) -> Result<()> {
-        let begun = Arc::new(Semaphore::new(0));
+        let started = Arc::new(Semaphore::new(0));
         let mut watchers = Vec::new();
         for _ in 0..WATCHERS {
             let mut connection = Connection::open(&self.config).await?;
             let request = if self.is_grpc {
                 grpc::watch(self, "load=watched")
             } else {
-                self.read(format!("{}?watch=true&labelSelector=load%3Dwatched", self.path("")))
+                self.get_request(format!(
+                    "{}?watch=true&labelSelector=load%3Dwatched",
+                    self.path("")
+                ))
             };
-            let begun = Arc::clone(&begun);
+            let started = Arc::clone(&started);
             watchers.push(tokio::spawn(async move {
-                let mut seen = EventAges::of(OBJECTS);
-                let look = |part: &[u8]| {
-                    begun.add_permits(usize::from(part.is_empty()));
-                    seen.feed(part)
+                let mut collector = EventLatencies::new(OBJECTS);
+                let visit = |chunk: &[u8]| {
+                    started.add_permits(usize::from(chunk.is_empty()));
+                    collector.feed(chunk)
                 };
-                connection.read(&request, look).await.map(|()| seen.times())
+                connection.read(&request, visit).await.map(|()| collector.into_latencies())
             }));
         }
-        let all_begun = begun.acquire_many(WATCHERS as u32);
+        let all_started = started.acquire_many(WATCHERS as u32);
         drop(
-            tokio::time::timeout(WATCH_DEADLINE, all_begun)
+            tokio::time::timeout(WATCH_TIMEOUT, all_started)
                 .await
                 .context("timed out starting the watches")??,
         );
         let cpu = ServerCpu::sample()?;
-        let epoch = Instant::now();
+        let started_at = Instant::now();
         self.create_in_sequence("watched").await?;
-        let mut times = Vec::new();
+        let mut latencies = Vec::new();
         for watcher in watchers {
-            times.extend(
-                tokio::time::timeout(WATCH_DEADLINE, watcher)
+            latencies.extend(
+                tokio::time::timeout(WATCH_TIMEOUT, watcher)
                     .await
                     .context("a watcher missed events")???,
             );
         }
-        ensure!(times.len() == WATCHERS * OBJECTS, "not every watcher received every object");
+        ensure!(latencies.len() == WATCHERS * OBJECTS, "not every watcher received every object");
         let name = format!("{}watch", self.prefix());
-        print(&name, &mut times, epoch.elapsed());
-        cpu.print(&name, times.len())
+        print(&name, &mut latencies, started_at.elapsed());
+        cpu.print(&name, latencies.len())
     }
 }

@@ -14,6 +14,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use h2::{Ping, PingPong, RecvStream, client::SendRequest};
 use http::{Method, Request, Uri, header};
+use kontiki_backoff::{Backoff, Exponential};
 use kontiki_client::grpc::Config;
 use rustls::{
     ClientConfig, RootCertStore,
@@ -28,7 +29,7 @@ use tokio_util::io::InspectReader;
 use crate::stats::{SharedStats, Verb};
 
 /// The agent's HTTP/2 keep-alive interval.
-const KEEP_ALIVE: Duration = Duration::from_secs(5);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The API server's default `--request-timeout`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,7 +50,7 @@ struct Server {
     port: u16,
     name: ServerName<'static>,
     /// The URL without a trailing slash.
-    base: String,
+    base_url: String,
 }
 
 pub struct Client {
@@ -91,26 +92,15 @@ pub enum Error {
     Timeout,
 }
 
-/// Exponential backoff in which each delay is stretched by a random factor from 1 to 2, as in
-/// client-go.
-pub struct Backoff {
-    next: Duration,
-    max: Duration,
+/// Starts an exponential backoff with the given bounds.
+pub const fn backoff_millis(initial: u64, max: u64) -> Backoff {
+    Exponential::new(Duration::from_millis(initial), Duration::from_millis(max)).start()
 }
 
-impl Backoff {
-    pub fn new(first_milliseconds: u64, max_milliseconds: u64) -> Self {
-        Self {
-            next: Duration::from_millis(first_milliseconds),
-            max: Duration::from_millis(max_milliseconds),
-        }
-    }
-
-    pub async fn wait(&mut self) {
-        let delay = self.next.mul_f64(rand::random_range(1.0..2.0));
-        self.next = self.max.min(2 * self.next);
-        tokio::time::sleep(delay).await;
-    }
+/// Sleeps for the backoff's next delay, stretched by a random factor from 1 to 2 as in client-go.
+pub async fn sleep_with_jitter(backoff: &mut Backoff) {
+    let delay = backoff.next_delay().mul_f64(rand::random_range(1.0..2.0));
+    tokio::time::sleep(delay).await;
 }
 
 impl Call {
@@ -165,7 +155,7 @@ impl Server {
             host,
             port: uri.port_u16().unwrap_or(443),
             name,
-            base: url.trim_end_matches('/').to_owned(),
+            base_url: url.trim_end_matches('/').to_owned(),
         })
     }
 }
@@ -272,9 +262,9 @@ impl Client {
     /// Sends a request until it succeeds or fails permanently. Creating an existing object and
     /// deleting a missing one succeed with an empty body, because an earlier attempt may have been
     /// applied.
-    pub async fn retry(&self, call: &Call, deadline: Duration) -> Result<Vec<u8>> {
-        let began = Instant::now();
-        let mut backoff = Backoff::new(100, 2000);
+    pub async fn retry(&self, call: &Call, retry_timeout: Duration) -> Result<Vec<u8>> {
+        let started_at = Instant::now();
+        let mut backoff = backoff_millis(100, 2000);
         loop {
             let error = match (self.send(call).await, call.verb) {
                 (Ok(body), _) => return Ok(body),
@@ -284,10 +274,10 @@ impl Client {
             };
             let is_permanent =
                 matches!(error, Error::Status(code, _) if code < 500 && code != 409 && code != 429);
-            if is_permanent || began.elapsed() >= deadline {
+            if is_permanent || started_at.elapsed() >= retry_timeout {
                 return Err(anyhow!("{:?} {}: {error}", call.verb, call.path));
             }
-            backoff.wait().await;
+            sleep_with_jitter(&mut backoff).await;
         }
     }
 
@@ -298,7 +288,7 @@ impl Client {
         call: &Call,
         request: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let result = timeout(call.timeout, request).await.unwrap_or(Err(Error::Timeout));
         // Drop the connection after a timeout, as the kubelet does after a failed heartbeat: the
         // server may have died without closing it.
@@ -314,7 +304,7 @@ impl Client {
                 .entry((call.resource, call.verb))
                 .or_default()
                 .latency
-                .record(began.elapsed());
+                .record(started_at.elapsed());
         }
         if let Err(error) = &result {
             stats.record_error(call.resource, call.verb, error);
@@ -331,7 +321,7 @@ impl Client {
             Verb::Delete => Method::DELETE,
         };
         let mut request =
-            Request::builder().method(method).uri(format!("{}{}", server.base, call.path));
+            Request::builder().method(method).uri(format!("{}{}", server.base_url, call.path));
         request = request
             .header(header::USER_AGENT, "scale-load")
             .header(header::ACCEPT, "application/json");
@@ -378,8 +368,9 @@ impl Client {
         state.server = self.cluster.other_server(index);
         let connected = timeout(CONNECT_TIMEOUT, Box::pin(self.connect(server))).await;
         let connection = connected.unwrap_or_else(|_| Err(anyhow!("timed out")));
-        let connection = connection
-            .map_err(|error| Error::Transport(format!("connect to {}: {error}", server.base)))?;
+        let connection = connection.map_err(|error| {
+            Error::Transport(format!("connect to {}: {error}", server.base_url))
+        })?;
         let sender = connection.sender.clone();
         *state = State { server: index, connection: Some(connection) };
         Ok((sender, server))
@@ -418,15 +409,15 @@ impl Client {
     }
 }
 
-/// Pings the server whenever it has been silent for [`KEEP_ALIVE`].
+/// Pings the server whenever it has been silent for [`KEEP_ALIVE_INTERVAL`].
 async fn keep_alive(
     mut pings: PingPong,
     last_read: &parking_lot::Mutex<Instant>,
 ) -> Result<(), h2::Error> {
     loop {
-        let silence = last_read.lock().elapsed();
-        match KEEP_ALIVE.checked_sub(silence) {
-            Some(rest) => tokio::time::sleep(rest).await,
+        let idle = last_read.lock().elapsed();
+        match KEEP_ALIVE_INTERVAL.checked_sub(idle) {
+            Some(remaining) => tokio::time::sleep(remaining).await,
             None => _ = pings.ping(Ping::opaque()).await?,
         }
     }

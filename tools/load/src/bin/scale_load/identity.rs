@@ -13,7 +13,7 @@ use rustls::client::ResolvesClientCert;
 use serde_json::{Value, json};
 
 use crate::{
-    client::{Backoff, Call, Client},
+    client::{Call, Client, backoff_millis, sleep_with_jitter},
     manifests::RUN_LABEL,
     stats::Verb,
 };
@@ -26,7 +26,7 @@ pub async fn issue(
     admin: &Client,
     run: &str,
     node: &str,
-    deadline: Duration,
+    retry_timeout: Duration,
 ) -> Result<Arc<dyn ResolvesClientCert>> {
     let key = KeyPair::generate()?;
     let mut parameters = CertificateParams::default();
@@ -44,7 +44,7 @@ pub async fn issue(
             "expirationSeconds": 86_400,
         },
     });
-    admin.retry(&Call::new(Verb::Post, RESOURCE, PATH).body(&request), deadline).await?;
+    admin.retry(&Call::new(Verb::Post, RESOURCE, PATH).body(&request), retry_timeout).await?;
     let path = format!("{PATH}/{node}");
     let approval = json!({
         "status": {"conditions": [{"type": "Approved", "status": "True", "reason": "ScaleTest"}]},
@@ -52,28 +52,28 @@ pub async fn issue(
     let approve =
         Call::new(Verb::Patch, "certificatesigningrequests/approval", format!("{path}/approval"))
             .body(&approval);
-    admin.retry(&approve, deadline).await?;
+    admin.retry(&approve, retry_timeout).await?;
 
-    let began = Instant::now();
-    let mut backoff = Backoff::new(20, 1000);
+    let started_at = Instant::now();
+    let mut backoff = backoff_millis(20, 1000);
     let certificate = loop {
-        backoff.wait().await;
+        sleep_with_jitter(&mut backoff).await;
         let object: Value = serde_json::from_slice(
-            &admin.retry(&Call::new(Verb::Get, RESOURCE, &path), deadline).await?,
+            &admin.retry(&Call::new(Verb::Get, RESOURCE, &path), retry_timeout).await?,
         )?;
         if let Some(certificate) = object["status"]["certificate"].as_str() {
             break String::from_utf8(BASE64_STANDARD.decode(certificate)?)?;
         }
         let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
         let is_pending = conditions.all(|condition| condition["type"] == "Approved")
-            && began.elapsed() < deadline;
+            && started_at.elapsed() < retry_timeout;
         ensure!(
             is_pending,
             "the cluster did not sign the CertificateSigningRequest {node}: {}",
             object["status"]
         );
     };
-    admin.retry(&Call::new(Verb::Delete, RESOURCE, path), deadline).await?;
+    admin.retry(&Call::new(Verb::Delete, RESOURCE, path), retry_timeout).await?;
     kontiki_client::https::identity(&certificate, &key.serialize_pem())
         .with_context(|| format!("certificate of {node}"))
 }

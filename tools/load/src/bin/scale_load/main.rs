@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// File descriptors needed in addition to one connection per node.
-const SPARE_FILES: u64 = 128;
+const SPARE_FILE_DESCRIPTORS: u64 = 128;
 /// Seconds between progress lines. Processes are sampled every second.
 const PROGRESS_SECONDS: u32 = 5;
 
@@ -42,7 +42,7 @@ const PROGRESS_SECONDS: u32 = 5;
 async fn main() -> Result<()> {
     let options = Options::parse();
     options.validate()?;
-    raise_file_limit(u64::from(options.nodes) + SPARE_FILES)?;
+    raise_file_limit(u64::from(options.nodes) + SPARE_FILE_DESCRIPTORS)?;
     let processes = Processes::new(&options.processes)?;
     let workload = Workload::connect(&options).await?;
     tokio::spawn(measure_scheduling_delay(Arc::clone(&workload.stats)));
@@ -83,8 +83,8 @@ async fn run(
     phases: &mut Vec<Phase>,
 ) -> Result<()> {
     for step in workload.steps() {
-        let began = Instant::now();
-        let before = processes.begin();
+        let started_at = Instant::now();
+        let before = processes.start_phase();
         let mut running = Box::pin(workload.run(step));
         let mut ticks = tokio::time::interval(Duration::from_secs(1));
         let mut seconds = 0_u32;
@@ -103,9 +103,9 @@ async fn run(
         let stats = std::mem::take(&mut *workload.stats.lock());
         phases.push(Phase {
             name: step.name(),
-            elapsed: began.elapsed(),
+            elapsed: started_at.elapsed(),
             stats,
-            usage: processes.since(&before),
+            usage: processes.usage_since(&before),
         });
         outcome.with_context(|| format!("phase {}", step.name()))?;
     }

@@ -10,16 +10,16 @@ pub const RUN_LABEL: &str = "scale-test";
 /// A placeholder image that is never pulled.
 pub const IMAGE: &str = "registry.example/app:1";
 
-pub fn namespace_name(run: &str, number: u32) -> String {
-    format!("{run}-{number}")
+pub fn namespace_name(run: &str, index: u32) -> String {
+    format!("{run}-{index}")
 }
 
 pub fn app_name(app: &App) -> String {
     format!("app-{}", app.index)
 }
 
-pub fn namespace(run: &str, number: u32) -> Value {
-    let name = namespace_name(run, number);
+pub fn namespace(run: &str, index: u32) -> Value {
+    let name = namespace_name(run, index);
     json!({
         "apiVersion": "v1",
         "kind": "Namespace",

@@ -15,6 +15,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use jiff::Timestamp;
+use kontiki_api::object::Identity;
 use kontiki_simulated::node::{self as simulated, Machine};
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -22,13 +23,13 @@ use serde_json::{Value, json};
 use tokio::{sync::Notify, task::JoinSet};
 
 use crate::{
-    client::{Backoff, Call, Client, Error},
+    client::{Call, Client, Error, backoff_millis, sleep_with_jitter},
     manifests::{IMAGE, RUN_LABEL},
     options::{Options, PODS_PER_NODE_MAX},
     pods::Pods,
     polls,
     stats::Verb,
-    watch::{Handler, Metadata, Watch},
+    watch::{Handler, Watch},
 };
 
 pub const NODES: &str = "/api/v1/nodes";
@@ -44,7 +45,7 @@ pub struct Node {
     /// The node's index, below 32,768. Determines the node's IP address and pod subnet.
     index: u32,
     /// When the last successful renewal of the Lease was sent.
-    renewed: Mutex<Option<Instant>>,
+    renewed_at: Mutex<Option<Instant>>,
     is_marked_not_ready: AtomicBool,
     status_changed: Notify,
 }
@@ -59,7 +60,7 @@ pub struct RunningNode {
 /// The fields of a Node that the test reads.
 #[derive(Deserialize)]
 pub struct NodeObject {
-    pub metadata: Metadata,
+    pub metadata: Identity,
     #[serde(default)]
     spec: NodeSpec,
     #[serde(default)]
@@ -129,7 +130,7 @@ impl RunningNode {
             name,
             client: Arc::new(client),
             index,
-            renewed: Mutex::default(),
+            renewed_at: Mutex::default(),
             is_marked_not_ready: AtomicBool::new(false),
             status_changed: Notify::new(),
         });
@@ -144,16 +145,16 @@ impl RunningNode {
         let watch = |resource, path: &str, selector: &str| {
             Watch::new(&node.client, resource, path, selector)
         };
-        let own = format!("fieldSelector=metadata.name%3D{}", node.name);
+        let own_node_selector = format!("fieldSelector=metadata.name%3D{}", node.name);
         // The kubelet's watches.
         let pods = Arc::new(Pods::new(Arc::clone(&node), !options.no_events));
-        let bound = format!("fieldSelector=spec.nodeName%3D{}", node.name);
-        tasks.spawn(watch("pods", "/api/v1/pods", &bound).handle(Arc::clone(&pods)));
+        let bound_pods_selector = format!("fieldSelector=spec.nodeName%3D{}", node.name);
+        tasks.spawn(watch("pods", "/api/v1/pods", &bound_pods_selector).handle(Arc::clone(&pods)));
         tasks.spawn(pods.run());
-        tasks.spawn(watch("nodes", NODES, &own).handle(Arc::clone(&node)));
-        tasks.spawn(watch("services", "/api/v1/services", "").count());
-        tasks.spawn(watch("nodes", NODES, "view=routing").count());
-        let setting = |name| {
+        tasks.spawn(watch("nodes", NODES, &own_node_selector).handle(Arc::clone(&node)));
+        tasks.spawn(watch("services", "/api/v1/services", "").count_events());
+        tasks.spawn(watch("nodes", NODES, "view=routing").count_events());
+        let watch_config_map = |name| {
             watch(
                 "configmaps",
                 "/api/v1/namespaces/kube-system/configmaps",
@@ -161,19 +162,19 @@ impl RunningNode {
             )
             .optional()
         };
-        tasks.spawn(setting("kontiki-pod-network").count());
+        tasks.spawn(watch_config_map("kontiki-pod-network").count_events());
         // The proxy's watches.
-        tasks.spawn(watch("nodes", NODES, &own).count());
-        tasks.spawn(watch("services", "/api/v1/services", "").count());
+        tasks.spawn(watch("nodes", NODES, &own_node_selector).count_events());
+        tasks.spawn(watch("services", "/api/v1/services", "").count_events());
         let slices = watch("endpointslices", ENDPOINT_SLICES, "");
         let slices_version = slices.version();
-        tasks.spawn(slices.count());
+        tasks.spawn(slices.count_events());
         tasks.spawn(
             watch("networkpolicies", "/apis/networking.k8s.io/v1/networkpolicies", "")
                 .optional()
-                .count(),
+                .count_events(),
         );
-        tasks.spawn(setting("kube-dns").count());
+        tasks.spawn(watch_config_map("kube-dns").count_events());
         tasks.spawn(
             watch(
                 "secrets",
@@ -181,7 +182,7 @@ impl RunningNode {
                 "fieldSelector=type%3Dkontiki.io/routes",
             )
             .optional()
-            .count(),
+            .count_events(),
         );
         tasks.spawn(polls::cluster_info(Arc::clone(&node.client)));
         tasks.spawn(polls::revocations(Arc::clone(&node.client)));
@@ -189,7 +190,7 @@ impl RunningNode {
     }
 
     pub fn has_renewed_since(&self, time: Instant) -> bool {
-        self.node.renewed.lock().is_some_and(|renewed| renewed >= time)
+        self.node.renewed_at.lock().is_some_and(|renewed_at| renewed_at >= time)
     }
 
     /// The resource version up to which the node's simulated service proxy has received
@@ -212,15 +213,18 @@ impl Node {
     }
 
     /// Creates the Node and returns its UID.
-    async fn register(&self, manifest: &Value, deadline: Duration) -> Result<String> {
+    async fn register(&self, manifest: &Value, retry_timeout: Duration) -> Result<String> {
         let mut body = self
             .client
-            .retry(&Call::new(Verb::Post, "nodes", NODES).body(manifest), deadline)
+            .retry(&Call::new(Verb::Post, "nodes", NODES).body(manifest), retry_timeout)
             .await?;
         if body.is_empty() {
             body = self
                 .client
-                .retry(&Call::new(Verb::Get, "nodes", format!("{NODES}/{}", self.name)), deadline)
+                .retry(
+                    &Call::new(Verb::Get, "nodes", format!("{NODES}/{}", self.name)),
+                    retry_timeout,
+                )
                 .await?;
         }
         Ok(serde_json::from_slice::<NodeObject>(&body).context("decode the Node")?.metadata.uid)
@@ -257,15 +261,15 @@ impl Node {
 
     async fn renew_lease(self: Arc<Self>, uid: String, interval: Duration) {
         loop {
-            let mut backoff = Backoff::new(200, 7000);
+            let mut backoff = backoff_millis(200, 7000);
             let sent = loop {
                 let sent = Instant::now();
                 if Box::pin(self.write_lease(&uid, interval)).await.is_ok() {
                     break sent;
                 }
-                backoff.wait().await;
+                sleep_with_jitter(&mut backoff).await;
             };
-            let previous = self.renewed.lock().replace(sent);
+            let previous = self.renewed_at.lock().replace(sent);
             if let Some(previous) = previous {
                 let mut stats = self.client.stats().lock();
                 stats.heartbeat_gap = stats.heartbeat_gap.max(previous.elapsed());
@@ -319,9 +323,9 @@ impl Node {
                 Call::new(Verb::Patch, "nodes/status", format!("{NODES}/{}/status", self.name))
                     .body(&patch);
             let call = Call { timeout: HEARTBEAT_TIMEOUT, ..call };
-            let mut backoff = Backoff::new(1000, 10_000);
+            let mut backoff = backoff_millis(1000, 10_000);
             while self.client.send(&call).await.is_err() {
-                backoff.wait().await;
+                sleep_with_jitter(&mut backoff).await;
             }
             // At the same interval, the agent checks the conditions of its other components.
             drop(self.read_node().await);

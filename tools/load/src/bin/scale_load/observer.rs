@@ -11,6 +11,7 @@ use std::{
 };
 
 use jiff::Timestamp;
+use kontiki_api::object::Metadata;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::{sync::Notify, task::JoinSet};
@@ -62,7 +63,7 @@ pub struct Counts {
 
 /// The desired state of a Deployment in a phase.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Goal {
+pub enum DesiredState {
     Created,
     Rolled,
     Deleted,
@@ -80,24 +81,6 @@ struct Slice {
     app: usize,
     endpoints: u32,
     ready_endpoints: u32,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Metadata {
-    name: String,
-    uid: Box<str>,
-    resource_version: String,
-    creation_timestamp: Timestamp,
-    deletion_timestamp: Option<String>,
-    labels: Labels,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Labels {
-    app: String,
-    revision: String,
 }
 
 #[derive(Deserialize)]
@@ -123,12 +106,17 @@ struct EndpointConditions {
     ready: Option<bool>,
 }
 
+/// The [`App::index`] in an object's `app` label.
+fn app_index(metadata: &Metadata) -> Option<usize> {
+    metadata.labels.get("app")?.parse().ok()
+}
+
 impl Counts {
-    pub fn has_reached(&self, app: &App, goal: Goal) -> bool {
-        let ready = match goal {
-            Goal::Created => self.ready[0],
-            Goal::Rolled => self.ready[1],
-            Goal::Deleted => return self.pods == 0 && self.slices == 0,
+    pub fn has_reached(&self, app: &App, desired: DesiredState) -> bool {
+        let ready = match desired {
+            DesiredState::Created => self.ready[0],
+            DesiredState::Rolled => self.ready[1],
+            DesiredState::Deleted => return self.pods == 0 && self.slices == 0,
         };
         let endpoints = if app.has_service { app.replicas } else { 0 };
         (self.pods, ready, self.endpoints, self.ready_endpoints)
@@ -137,14 +125,14 @@ impl Counts {
 }
 
 impl State {
-    fn app_of(&self, metadata: &Metadata) -> Option<usize> {
-        metadata.labels.app.parse().ok().filter(|index| *index < self.apps.len())
+    fn known_app_index(&self, metadata: &Metadata) -> Option<usize> {
+        app_index(metadata).filter(|index| *index < self.apps.len())
     }
 
     /// Returns the pod's startup latency when it is first seen ready.
     fn update_pod(&mut self, object: PodObject, now: Timestamp) -> Option<Duration> {
         let PodObject { metadata, status } = object;
-        let app = self.app_of(&metadata)?;
+        let app = self.known_app_index(&metadata)?;
         let is_terminating = metadata.deletion_timestamp.is_some();
         let previous = self.take_pod(&metadata.uid);
         let is_lost = is_terminating
@@ -155,15 +143,19 @@ impl State {
         }
         // Estimate the creation time as the first watch event, but no later than one second after
         // creationTimestamp, which is truncated to seconds. The cap applies only if the watch lags.
-        let latest = metadata.creation_timestamp.checked_add(Duration::from_secs(1)).unwrap_or(now);
+        let latest = metadata
+            .creation_timestamp
+            .and_then(|time| time.checked_add(Duration::from_secs(1)).ok())
+            .unwrap_or(now);
         let mut created = previous.map_or(Some(now.min(latest)), |pod| pod.created);
         let is_ready = status.is_true("Ready") && !is_terminating;
-        let revision = usize::from(metadata.labels.revision == "2");
+        let revision =
+            usize::from(metadata.labels.get("revision").is_some_and(|label| label == "2"));
         let startup =
             created.take_if(|_| is_ready).map(|created| now.duration_since(created).unsigned_abs());
         self.apps[app].pods += 1;
         self.apps[app].ready[revision] += u32::from(is_ready);
-        self.pods.insert(metadata.uid, Pod { app, revision, is_ready, created });
+        self.pods.insert(metadata.uid.into(), Pod { app, revision, is_ready, created });
         startup
     }
 
@@ -182,17 +174,19 @@ impl State {
     }
 
     fn update_slice(&mut self, object: SliceObject) {
-        let Some(app) = self.app_of(&object.metadata) else { return };
+        let Some(app) = self.known_app_index(&object.metadata) else { return };
         self.delete_slice(&object.metadata.uid);
-        let all = object.endpoints.unwrap_or_default();
-        let ready_endpoints =
-            all.iter().filter(|endpoint| endpoint.conditions.ready != Some(false)).count() as u32;
+        let all_endpoints = object.endpoints.unwrap_or_default();
+        let ready_endpoints = all_endpoints
+            .iter()
+            .filter(|endpoint| endpoint.conditions.ready != Some(false))
+            .count() as u32;
         let counts = &mut self.apps[app];
-        let endpoints = all.len() as u32;
+        let endpoints = all_endpoints.len() as u32;
         counts.slices += 1;
         counts.endpoints += endpoints;
         counts.ready_endpoints += ready_endpoints;
-        self.slices.insert(object.metadata.uid, Slice { app, endpoints, ready_endpoints });
+        self.slices.insert(object.metadata.uid.into(), Slice { app, endpoints, ready_endpoints });
     }
 
     fn delete_slice(&mut self, uid: &str) {
@@ -238,13 +232,13 @@ impl Observer {
         (observer, tasks)
     }
 
-    /// Waits until a Deployment has reached `goal`, and marks it as settled. Each Deployment may
+    /// Waits until a Deployment has reached `desired`, and marks it as settled. Each Deployment may
     /// have one waiter.
-    pub async fn settle(&self, app: &App, goal: Goal) {
+    pub async fn wait_until_settled(&self, app: &App, desired: DesiredState) {
         loop {
             {
                 let counts = &mut self.state.lock().apps[app.index];
-                if counts.has_reached(app, goal) {
+                if counts.has_reached(app, desired) {
                     counts.is_settled = true;
                     return;
                 }
@@ -253,9 +247,9 @@ impl Observer {
         }
     }
 
-    /// Applies a change to an object of the Deployment `app`, and wakes its waiter.
-    fn change<T>(&self, app: Option<usize>, change: impl FnOnce(&mut State) -> T) -> T {
-        let result = change(&mut self.state.lock());
+    /// Applies an update of an object of the Deployment `app`, and wakes its waiter.
+    fn update_state<T>(&self, app: Option<usize>, update: impl FnOnce(&mut State) -> T) -> T {
+        let result = update(&mut self.state.lock());
         app.and_then(|app| self.changed.get(app)).into_iter().for_each(Notify::notify_one);
         result
     }
@@ -265,13 +259,13 @@ struct NodeHandler(Arc<Observer>);
 struct PodHandler(Arc<Observer>);
 struct SliceHandler(Arc<Observer>);
 
-/// The UIDs in `known` that are missing from `listed`.
-fn missing<'a, T>(
-    known: &HashMap<Box<str>, T>,
+/// The UIDs in `cached` that are missing from `listed`.
+fn missing_uids<'a, T>(
+    cached: &HashMap<Box<str>, T>,
     listed: impl Iterator<Item = &'a Metadata>,
 ) -> Vec<Box<str>> {
-    let listed: HashSet<&str> = listed.map(|metadata| &*metadata.uid).collect();
-    known.keys().filter(|uid| !listed.contains(&***uid)).cloned().collect()
+    let listed: HashSet<&str> = listed.map(|metadata| metadata.uid.as_str()).collect();
+    cached.keys().filter(|uid| !listed.contains(&***uid)).cloned().collect()
 }
 
 impl Handler for NodeHandler {
@@ -297,27 +291,28 @@ impl Handler for PodHandler {
 
     fn replace(&self, objects: Vec<PodObject>) {
         let mut state = self.0.state.lock();
-        let gone = missing(&state.pods, objects.iter().map(|object| &object.metadata));
-        gone.iter().for_each(|uid| state.delete_pod(uid, uid));
+        let deleted_uids = missing_uids(&state.pods, objects.iter().map(|object| &object.metadata));
+        deleted_uids.iter().for_each(|uid| state.delete_pod(uid, uid));
         drop(state);
-        self.0.stats.lock().pods_deleted += gone.len() as u64;
+        self.0.stats.lock().pods_deleted += deleted_uids.len() as u64;
         objects.into_iter().for_each(|object| self.update(object));
         self.0.changed.iter().for_each(Notify::notify_one);
     }
 
     fn update(&self, object: PodObject) {
-        let app = object.metadata.labels.app.parse().ok();
+        let app = app_index(&object.metadata);
         if let Some(startup) =
-            self.0.change(app, |state| state.update_pod(object, Timestamp::now()))
+            self.0.update_state(app, |state| state.update_pod(object, Timestamp::now()))
         {
             self.0.stats.lock().pod_startup.record(startup);
         }
     }
 
     fn delete(&self, object: PodObject) {
-        let Metadata { name, uid, labels, .. } = object.metadata;
+        let app = app_index(&object.metadata);
+        let Metadata { name, uid, .. } = object.metadata;
         self.0.stats.lock().pods_deleted += 1;
-        self.0.change(labels.app.parse().ok(), |state| state.delete_pod(&uid, &name));
+        self.0.update_state(app, |state| state.delete_pod(&uid, &name));
     }
 }
 
@@ -327,7 +322,7 @@ impl SliceHandler {
         let mut state = self.0.state.lock();
         state.slices_version =
             state.slices_version.max(metadata.resource_version.parse().unwrap_or_default());
-        state.app_of(metadata)
+        state.known_app_index(metadata)
     }
 }
 
@@ -336,19 +331,20 @@ impl Handler for SliceHandler {
 
     fn replace(&self, objects: Vec<SliceObject>) {
         let mut state = self.0.state.lock();
-        let gone = missing(&state.slices, objects.iter().map(|object| &object.metadata));
-        gone.iter().for_each(|uid| state.delete_slice(uid));
+        let deleted_uids =
+            missing_uids(&state.slices, objects.iter().map(|object| &object.metadata));
+        deleted_uids.iter().for_each(|uid| state.delete_slice(uid));
         drop(state);
         objects.into_iter().for_each(|object| self.update(object));
         self.0.changed.iter().for_each(Notify::notify_one);
     }
 
     fn update(&self, object: SliceObject) {
-        self.0.change(self.receive(&object.metadata), |state| state.update_slice(object));
+        self.0.update_state(self.receive(&object.metadata), |state| state.update_slice(object));
     }
 
     fn delete(&self, object: SliceObject) {
-        self.0.change(self.receive(&object.metadata), |state| {
+        self.0.update_state(self.receive(&object.metadata), |state| {
             state.delete_slice(&object.metadata.uid)
         });
     }
@@ -402,13 +398,15 @@ mod tests {
     fn a_rollout_converges_when_the_old_pod_is_gone() {
         let mut state = state();
         state.update_pod(pod("old", "1", "Ready", false), at(0));
-        assert!(state.apps[0].has_reached(&APP, Goal::Created));
-        assert!(!state.apps[0].has_reached(&App { has_service: true, ..APP }, Goal::Created));
+        assert!(state.apps[0].has_reached(&APP, DesiredState::Created));
+        assert!(
+            !state.apps[0].has_reached(&App { has_service: true, ..APP }, DesiredState::Created)
+        );
         state.update_pod(pod("new", "2", "Ready", false), at(0));
         state.update_pod(pod("old", "1", "Ready", true), at(0));
-        assert!(!state.apps[0].has_reached(&APP, Goal::Rolled));
+        assert!(!state.apps[0].has_reached(&APP, DesiredState::Rolled));
         state.delete_pod("old", "old");
-        assert!(state.apps[0].has_reached(&APP, Goal::Rolled));
+        assert!(state.apps[0].has_reached(&APP, DesiredState::Rolled));
         assert!(state.evicted_pods.is_empty());
     }
 

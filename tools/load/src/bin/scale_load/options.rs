@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Parser, value_parser};
 
 /// The kubelet's default `maxPods`.
@@ -88,10 +88,10 @@ pub struct App {
     pub has_service: bool,
 }
 
-fn parse_process(text: &str) -> Result<(String, u32), String> {
+fn parse_process(text: &str) -> Result<(String, u32)> {
     let parsed =
         text.rsplit_once('=').and_then(|(name, pid)| Some((name.to_owned(), pid.parse().ok()?)));
-    parsed.ok_or_else(|| "expected NAME=PID".to_owned())
+    parsed.context("expected NAME=PID")
 }
 
 impl Options {

@@ -8,6 +8,7 @@ use std::{
     sync::Arc,
 };
 
+use kontiki_api::object::Metadata;
 use kontiki_simulated::pod::{self as pod_status, Container, Stage};
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -15,11 +16,11 @@ use serde_json::{Value, json};
 use tokio::{sync::Notify, task::JoinSet};
 
 use crate::{
-    client::{Backoff, Call, Error},
+    client::{Call, Error, backoff_millis, sleep_with_jitter},
     manifests::{IMAGE, requests},
     node::{Node, now},
     stats::Verb,
-    watch::{Handler, Metadata, Watch},
+    watch::{Handler, Watch},
 };
 
 pub struct Pods {
@@ -45,7 +46,7 @@ struct Pod {
     namespace: String,
     name: String,
     /// The last byte of the pod's IP address.
-    host: u8,
+    host_octet: u8,
     start_time: String,
     token_volume: String,
     stage: Stage,
@@ -77,8 +78,7 @@ impl Pods {
 
     /// Advances queued pods through their lifecycle until the future is dropped.
     pub async fn run(self: Arc<Self>) {
-        let new_backoff = || Backoff::new(200, 10_000);
-        let mut backoff = new_backoff();
+        let mut backoff = backoff_millis(200, 10_000);
         loop {
             let Some((uid, pod, next)) = self.pop() else {
                 self.queued.notified().await;
@@ -86,13 +86,13 @@ impl Pods {
             };
             match Box::pin(self.advance(&uid, &pod, next)).await {
                 Ok(()) => {
-                    backoff = new_backoff();
+                    backoff.reset();
                     self.requeue(uid, next);
                 }
                 Err(Error::Status(404, _)) => self.requeue(uid, Stage::Deleted),
                 Err(_) => {
                     self.requeue(uid, pod.stage);
-                    backoff.wait().await;
+                    sleep_with_jitter(&mut backoff).await;
                 }
             }
         }
@@ -171,10 +171,10 @@ impl Pods {
                 .await;
         }
         let patch = Call::new(Verb::Patch, "pods/status", format!("{path}/status"));
-        let facts = pod_status::Facts {
+        let details = pod_status::Facts {
             uid,
             host_ip: &self.node.address(),
-            pod_ip: &self.node.pod_address(pod.host),
+            pod_ip: &self.node.pod_address(pod.host_octet),
             start_time: &pod.start_time,
             generation: 1,
             qos_class: "Burstable",
@@ -183,7 +183,7 @@ impl Pods {
             init_containers: &[],
             containers: &[Container { name: "main", image: IMAGE, is_sidecar: false }],
         };
-        let patch = patch.body(&pod_status::patch(&facts, next, &now()));
+        let patch = patch.body(&pod_status::patch(&details, next, &now()));
         client.stream(&patch, |_| {}).await?;
 
         let events: &[(&str, &str)] = match next {
@@ -240,7 +240,7 @@ impl Pods {
                 &path,
                 "fieldSelector=metadata.name%3Dkube-root-ca.crt",
             )
-            .count(),
+            .count_events(),
         );
         task
     }
@@ -255,10 +255,10 @@ impl State {
         }
     }
 
-    fn free_host(&self) -> u8 {
+    fn free_host_octet(&self) -> u8 {
         let mut is_used = [false; 256];
-        self.pods.values().for_each(|pod| is_used[usize::from(pod.host)] = true);
-        (2..u8::MAX).find(|host| !is_used[usize::from(*host)]).unwrap_or(u8::MAX)
+        self.pods.values().for_each(|pod| is_used[usize::from(pod.host_octet)] = true);
+        (2..u8::MAX).find(|host_octet| !is_used[usize::from(*host_octet)]).unwrap_or(u8::MAX)
     }
 }
 
@@ -268,15 +268,15 @@ impl Handler for Pods {
     fn replace(&self, objects: Vec<PodObject>) {
         let listed: BTreeSet<&String> = objects.iter().map(|object| &object.metadata.uid).collect();
         let mut state = self.state.lock();
-        let gone: Vec<String> =
+        let deleted_uids: Vec<String> =
             state.pods.keys().filter(|uid| !listed.contains(uid)).cloned().collect();
-        gone.iter().for_each(|uid| state.remove(uid));
+        deleted_uids.iter().for_each(|uid| state.remove(uid));
         drop(state);
         objects.into_iter().for_each(|object| self.update(object));
     }
 
     fn update(&self, object: PodObject) {
-        let Metadata { name, namespace, uid, deletion_timestamp } = object.metadata;
+        let Metadata { name, namespace, uid, deletion_timestamp, .. } = object.metadata;
         let mut state = self.state.lock();
         let is_terminating = deletion_timestamp.is_some();
         match state.pods.get_mut(&uid) {
@@ -287,7 +287,7 @@ impl Handler for Pods {
                     .volume_watches
                     .entry(namespace.clone())
                     .or_insert_with(|| self.watch_volume(&namespace));
-                let host = state.free_host();
+                let host_octet = state.free_host_octet();
                 let token_volume = object
                     .spec
                     .volumes
@@ -300,7 +300,7 @@ impl Handler for Pods {
                     Pod {
                         namespace,
                         name,
-                        host,
+                        host_octet,
                         start_time: now(),
                         token_volume,
                         stage: Stage::Bound,

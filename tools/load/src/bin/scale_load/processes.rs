@@ -8,7 +8,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 pub struct Processes {
     /// Each PID with its totals. A process that has exited keeps its last CPU time.
-    all: Mutex<Vec<(u32, Usage)>>,
+    processes: Mutex<Vec<(u32, Usage)>>,
 }
 
 #[derive(Clone, Default)]
@@ -22,47 +22,53 @@ pub struct Usage {
 impl Processes {
     /// Fails if one of `servers` is not running.
     pub fn new(servers: &[(String, u32)]) -> Result<Self> {
-        let mut all = Vec::new();
+        let mut processes = Vec::new();
         for (name, pid) in
             servers.iter().cloned().chain([("generator".to_owned(), std::process::id())])
         {
-            ensure!(read(pid).is_some(), "--process {name}={pid}: no such process");
-            all.push((pid, Usage { name, ..Usage::default() }));
+            ensure!(read_sample(pid).is_some(), "--process {name}={pid}: no such process");
+            processes.push((pid, Usage { name, ..Usage::default() }));
         }
-        Ok(Self { all: Mutex::new(all) })
+        Ok(Self { processes: Mutex::new(processes) })
     }
 
     pub fn sample(&self) {
-        for (pid, usage) in self.all.lock().iter_mut() {
-            if let Some((cpu_seconds, resident_kib)) = read(*pid) {
+        for (pid, usage) in self.processes.lock().iter_mut() {
+            if let Some(Sample { cpu_seconds, resident_kib }) = read_sample(*pid) {
                 usage.cpu_seconds = cpu_seconds;
                 usage.resident_kib = usage.resident_kib.max(resident_kib);
             }
         }
     }
 
-    /// Starts a phase and returns the baseline usage to pass to [`Self::since`].
-    pub fn begin(&self) -> Vec<Usage> {
-        self.all.lock().iter_mut().for_each(|(_, usage)| usage.resident_kib = 0);
+    /// Starts a phase and returns the baseline usage to pass to [`Self::usage_since`].
+    pub fn start_phase(&self) -> Vec<Usage> {
+        self.processes.lock().iter_mut().for_each(|(_, usage)| usage.resident_kib = 0);
         self.sample();
-        self.all.lock().iter().map(|(_, usage)| usage.clone()).collect()
+        self.processes.lock().iter().map(|(_, usage)| usage.clone()).collect()
     }
 
-    pub fn since(&self, before: &[Usage]) -> Vec<Usage> {
+    pub fn usage_since(&self, before: &[Usage]) -> Vec<Usage> {
         self.sample();
-        let all = self.all.lock();
-        all.iter()
+        let processes = self.processes.lock();
+        processes
+            .iter()
             .zip(before)
-            .map(|((_, now), then)| Usage {
-                cpu_seconds: now.cpu_seconds - then.cpu_seconds,
+            .map(|((_, now), baseline)| Usage {
+                cpu_seconds: now.cpu_seconds - baseline.cpu_seconds,
                 ..now.clone()
             })
             .collect()
     }
 }
 
-/// CPU seconds and resident KiB, or `None` if the process has exited.
-fn read(pid: u32) -> Option<(f64, u64)> {
+struct Sample {
+    cpu_seconds: f64,
+    resident_kib: u64,
+}
+
+/// Returns `None` if the process has exited.
+fn read_sample(pid: u32) -> Option<Sample> {
     let file = |name: &str| std::fs::read_to_string(format!("/proc/{pid}/{name}")).ok();
     let stat = file("stat")?;
     let status = file("status")?;
@@ -75,12 +81,12 @@ fn read(pid: u32) -> Option<(f64, u64)> {
         .take(2)
         .flat_map(str::parse::<f64>)
         .sum();
-    let resident = status
+    let resident_kib = status
         .lines()
         .find_map(|line| line.strip_prefix("VmRSS:"))?
         .split_whitespace()
         .next()?
         .parse()
         .ok()?;
-    Some((ticks / TICKS_PER_SECOND, resident))
+    Some(Sample { cpu_seconds: ticks / TICKS_PER_SECOND, resident_kib: resident_kib })
 }

@@ -41,12 +41,12 @@ pub fn render(options: &Options, summary: &Summary, phases: &[Phase]) -> String 
         summary.server_version,
     );
     let mut requests: BTreeMap<(&str, Verb), Requests> = BTreeMap::new();
-    for (key, part) in phases.iter().flat_map(|phase| &phase.stats.requests) {
+    for (key, phase_requests) in phases.iter().flat_map(|phase| &phase.stats.requests) {
         let total = requests.entry(*key).or_default();
-        total.latency.merge(&part.latency);
-        total.errors += part.errors;
-        if part.errors > 0 {
-            total.last_error.clone_from(&part.last_error);
+        total.latency.merge(&phase_requests.latency);
+        total.errors += phase_requests.errors;
+        if phase_requests.errors > 0 {
+            total.last_error.clone_from(&phase_requests.last_error);
         }
     }
     [

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 /// Ratio between the bounds of adjacent buckets. A reported quantile is therefore at most 2% too
 /// high.
-const GROWTH: f64 = 1.02;
+const BUCKET_RATIO: f64 = 1.02;
 
 /// Durations in logarithmic buckets.
 #[derive(Default)]
@@ -20,7 +20,7 @@ pub struct Histogram {
 impl Histogram {
     pub fn record(&mut self, duration: Duration) {
         let microseconds = (duration.as_secs_f64() * 1e6).max(1.0);
-        *self.buckets.entry(microseconds.log(GROWTH).ceil() as i32).or_default() += 1;
+        *self.buckets.entry(microseconds.log(BUCKET_RATIO).ceil() as i32).or_default() += 1;
         self.count += 1;
         self.max = self.max.max(duration);
     }
@@ -36,12 +36,12 @@ impl Histogram {
     /// An upper bound of the quantile, or `None` without samples.
     pub fn quantile(&self, quantile: f64) -> Option<Duration> {
         let rank = (self.count as f64 * quantile).ceil() as u64;
-        let mut seen = 0;
+        let mut cumulative = 0;
         let (bucket, _) = self.buckets.iter().find(|(_, count)| {
-            seen += **count;
-            seen >= rank
+            cumulative += **count;
+            cumulative >= rank
         })?;
-        Some(Duration::from_secs_f64(GROWTH.powi(*bucket) / 1e6).min(self.max))
+        Some(Duration::from_secs_f64(BUCKET_RATIO.powi(*bucket) / 1e6).min(self.max))
     }
 }
 
@@ -109,16 +109,17 @@ mod tests {
 
     #[test]
     fn quantiles_are_upper_bounds_within_two_percent() {
-        let mut all = Histogram::default();
+        let mut histogram = Histogram::default();
         let mut upper = Histogram::default();
-        assert_eq!(all.quantile(0.5), None);
-        (1..=500).for_each(|milliseconds| all.record(Duration::from_millis(milliseconds)));
+        assert_eq!(histogram.quantile(0.5), None);
+        (1..=500).for_each(|milliseconds| histogram.record(Duration::from_millis(milliseconds)));
         (501..=1000).for_each(|milliseconds| upper.record(Duration::from_millis(milliseconds)));
-        all.merge(&upper);
+        histogram.merge(&upper);
         for (quantile, exact) in [(0.5, 500), (0.99, 990), (1.0, 1000)] {
             let exact = Duration::from_millis(exact);
             assert!(
-                (exact..=exact.mul_f64(GROWTH)).contains(&all.quantile(quantile).unwrap()),
+                (exact..=exact.mul_f64(BUCKET_RATIO))
+                    .contains(&histogram.quantile(quantile).unwrap()),
                 "{quantile}"
             );
         }

@@ -13,11 +13,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use kontiki_backoff::Backoff;
 use memchr::memmem;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use crate::{
-    client::{Backoff, Call, Client, Error, next_chunk},
+    client::{Call, Client, Error, backoff_millis, next_chunk, sleep_with_jitter},
     stats::Verb,
 };
 
@@ -34,16 +35,6 @@ pub trait Handler: Send + Sync + 'static {
     fn replace(&self, objects: Vec<Self::Object>);
     fn update(&self, object: Self::Object);
     fn delete(&self, object: Self::Object);
-}
-
-/// The metadata that the handlers use.
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct Metadata {
-    pub name: String,
-    pub namespace: String,
-    pub uid: String,
-    pub deletion_timestamp: Option<String>,
 }
 
 pub struct Watch {
@@ -67,8 +58,8 @@ trait Decoder: Send + Sync {
     fn event(&self, line: &[u8]) -> Result<(), Error>;
 }
 
-struct Counting;
-struct Parsing<H>(Arc<H>);
+struct CountingDecoder;
+struct ParsingDecoder<H>(Arc<H>);
 
 impl Watch {
     /// `selector` is a query parameter such as `fieldSelector=spec.nodeName%3Da`, or empty.
@@ -102,17 +93,17 @@ impl Watch {
     }
 
     /// Counts events until the returned future is dropped.
-    pub fn count(self) -> impl Future<Output = ()> + Send {
-        self.run(Counting)
+    pub fn count_events(self) -> impl Future<Output = ()> + Send {
+        self.run(CountingDecoder)
     }
 
     /// Passes objects to `handler` until the returned future is dropped.
     pub fn handle<H: Handler>(self, handler: Arc<H>) -> impl Future<Output = ()> + Send {
-        self.run(Parsing(handler))
+        self.run(ParsingDecoder(handler))
     }
 
     fn backoff(&self) -> Backoff {
-        if self.is_observer { Backoff::new(50, 1000) } else { Backoff::new(800, 30_000) }
+        if self.is_observer { backoff_millis(50, 1000) } else { backoff_millis(800, 30_000) }
     }
 
     async fn run<D: Decoder>(self, decoder: D) {
@@ -125,21 +116,21 @@ impl Watch {
                     return;
                 }
                 let Ok(version) = listed else {
-                    backoff.wait().await;
+                    sleep_with_jitter(&mut backoff).await;
                     continue;
                 };
                 self.version.store(version, Ordering::Relaxed);
             }
-            let began = Instant::now();
+            let started_at = Instant::now();
             let result = self.watch(&decoder).await;
             is_listed =
                 !matches!(result, Err(Error::Status(code, _)) if code != 429 && code != 503);
-            let has_lasted = began.elapsed() > Duration::from_secs(1);
-            if has_lasted {
-                backoff = self.backoff();
+            let is_long_lived = started_at.elapsed() > Duration::from_secs(1);
+            if is_long_lived {
+                backoff.reset();
             }
-            if result.is_err() || !has_lasted {
-                backoff.wait().await;
+            if result.is_err() || !is_long_lived {
+                sleep_with_jitter(&mut backoff).await;
             }
         }
     }
@@ -198,7 +189,7 @@ impl Watch {
     }
 }
 
-impl Decoder for Counting {
+impl Decoder for CountingDecoder {
     const LINE_BYTES: usize = HEAD_BYTES;
 
     async fn list(&self, client: &Client, call: Call) -> Result<u64, Error> {
@@ -231,7 +222,7 @@ struct Event<T> {
     object: T,
 }
 
-impl<H: Handler> Decoder for Parsing<H> {
+impl<H: Handler> Decoder for ParsingDecoder<H> {
     const LINE_BYTES: usize = 4 << 20;
 
     async fn list(&self, client: &Client, mut call: Call) -> Result<u64, Error> {
@@ -310,7 +301,8 @@ impl Lines {
                 append(&mut self.partial, &chunk[start..end], limit);
                 on_line(&std::mem::take(&mut self.partial))?;
             }
-            (start, count) = (end + 1, count + 1);
+            start = end + 1;
+            count += 1;
         }
         append(&mut self.partial, &chunk[start..], limit);
         Ok(count)

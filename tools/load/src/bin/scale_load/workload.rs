@@ -21,7 +21,7 @@ use crate::{
     identity,
     manifests::{self, RUN_LABEL, app_name, namespace_name},
     node::{NODES, RunningNode},
-    observer::{Goal, Observer},
+    observer::{DesiredState, Observer},
     options::{App, Options},
     report::Summary,
     stats::{SharedStats, Verb},
@@ -34,7 +34,7 @@ const NODE_CONCURRENCY: usize = 32;
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// How long a request is retried at the start and during cleanup, when the cluster may be
 /// unreachable.
-const SHORT_DEADLINE: Duration = Duration::from_secs(5);
+const SHORT_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Step {
@@ -80,7 +80,7 @@ impl<'a> Workload<'a> {
         let cluster = Cluster::new(&config, &options.servers, Arc::clone(&stats))?;
         let admin = Client::admin(&cluster, &config)?;
         let version =
-            admin.retry(&Call::new(Verb::Get, "version", "/version"), SHORT_DEADLINE).await?;
+            admin.retry(&Call::new(Verb::Get, "version", "/version"), SHORT_RETRY_TIMEOUT).await?;
         let version: Value = serde_json::from_slice(&version).context("decode /version")?;
         stats.lock().requests.clear();
         let run = format!("scale-{:04x}", rand::random::<u16>());
@@ -103,21 +103,21 @@ impl<'a> Workload<'a> {
     }
 
     pub fn steps(&self) -> Vec<Step> {
-        let all = [Step::Register, Step::Create, Step::Roll, Step::Idle, Step::Delete];
-        let is_wanted = |step: &Step| match step {
+        let steps = [Step::Register, Step::Create, Step::Roll, Step::Idle, Step::Delete];
+        let is_enabled = |step: &Step| match step {
             Step::Register | Step::Create => true,
             Step::Roll | Step::Delete => !self.options.create_only,
             Step::Idle => self.options.idle > 0,
         };
-        all.into_iter().filter(is_wanted).collect()
+        steps.into_iter().filter(is_enabled).collect()
     }
 
     pub async fn run(&self, step: Step) -> Result<()> {
         match step {
             Step::Register => Box::pin(self.register()).await,
-            Step::Create => self.converge(Goal::Created).await,
+            Step::Create => self.converge(DesiredState::Created).await,
             Step::Roll => Box::pin(futures::future::try_join(
-                self.converge(Goal::Rolled),
+                self.converge(DesiredState::Rolled),
                 self.inject_fault(),
             ))
             .await
@@ -126,7 +126,7 @@ impl<'a> Workload<'a> {
                 tokio::time::sleep(Duration::from_secs(self.options.idle.into())).await;
                 Ok(())
             }
-            Step::Delete => self.converge(Goal::Deleted).await,
+            Step::Delete => self.converge(DesiredState::Deleted).await,
         }
     }
 
@@ -134,10 +134,13 @@ impl<'a> Workload<'a> {
         self.admin.retry(&call, self.options.timeout()).await.map(drop)
     }
 
-    async fn wait_until(&self, what: &str, condition: impl Fn() -> bool) -> Result<()> {
-        let began = Instant::now();
+    async fn wait_until(&self, description: &str, condition: impl Fn() -> bool) -> Result<()> {
+        let started_at = Instant::now();
         while !condition() {
-            ensure!(began.elapsed() < self.options.timeout(), "timed out waiting until {what}");
+            ensure!(
+                started_at.elapsed() < self.options.timeout(),
+                "timed out waiting until {description}"
+            );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
@@ -148,17 +151,17 @@ impl<'a> Workload<'a> {
     }
 
     async fn register(&self) -> Result<()> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let run = self.run.as_str();
         self.send(
             Call::new(Verb::Post, "clusterrolebindings", BINDINGS)
                 .body(&manifests::proxy_binding(run)),
         )
         .await?;
-        for number in 0..self.options.namespaces() {
+        for namespace_index in 0..self.options.namespaces() {
             self.send(
                 Call::new(Verb::Post, "namespaces", NAMESPACES)
-                    .body(&manifests::namespace(run, number)),
+                    .body(&manifests::namespace(run, namespace_index)),
             )
             .await?;
         }
@@ -175,7 +178,7 @@ impl<'a> Workload<'a> {
             .try_for_each_concurrent(NODE_CONCURRENCY, start)
             .await?;
         let is_live =
-            |node: &RunningNode| node.has_renewed_since(began) && node.slices_version() > 0;
+            |node: &RunningNode| node.has_renewed_since(started_at) && node.slices_version() > 0;
         self.wait_until("every node has a Lease and has listed the EndpointSlices", || {
             self.nodes.lock().iter().all(is_live)
         })
@@ -185,34 +188,36 @@ impl<'a> Workload<'a> {
         self.wait_until("every node is schedulable", are_schedulable).await
     }
 
-    /// Takes every Deployment to `goal`, a few at a time, and waits until the nodes have received
-    /// the resulting endpoints.
-    async fn converge(&self, goal: Goal) -> Result<()> {
-        let began = tokio::time::Instant::now();
+    /// Takes every Deployment to `desired`, a few at a time, and waits until the nodes have
+    /// received the resulting endpoints.
+    async fn converge(&self, desired: DesiredState) -> Result<()> {
+        let started_at = tokio::time::Instant::now();
         let mut pods = 0;
         let paced = stream::iter(&self.apps).then(|app| {
-            let due = self.options.rate.map(|rate| began + Duration::from_secs(pods) / rate);
+            let due = self.options.rate.map(|rate| started_at + Duration::from_secs(pods) / rate);
             pods += u64::from(app.replicas);
             async move {
-                tokio::time::sleep_until(due.unwrap_or(began)).await;
+                tokio::time::sleep_until(due.unwrap_or(started_at)).await;
                 anyhow::Ok(app)
             }
         });
         let change = |app| async move {
-            self.change(app, goal).await?;
-            timeout(self.options.timeout(), self.observer.settle(app, goal)).await.map_err(|_| {
-                let counts = self.observer.state.lock().apps[app.index].clone();
-                anyhow!(
-                    "timed out waiting for the Deployment {} with {} replicas: {counts:?}",
-                    app_name(app),
-                    app.replicas
-                )
-            })
+            self.change(app, desired).await?;
+            timeout(self.options.timeout(), self.observer.wait_until_settled(app, desired))
+                .await
+                .map_err(|_| {
+                    let counts = self.observer.state.lock().apps[app.index].clone();
+                    anyhow!(
+                        "timed out waiting for the Deployment {} with {} replicas: {counts:?}",
+                        app_name(app),
+                        app.replicas
+                    )
+                })
         };
         paced.try_for_each_concurrent(usize::from(self.options.concurrency), change).await?;
         let have_converged = || {
             let state = self.observer.state.lock();
-            self.apps.iter().zip(&state.apps).all(|(app, counts)| counts.has_reached(app, goal))
+            self.apps.iter().zip(&state.apps).all(|(app, counts)| counts.has_reached(app, desired))
         };
         self.wait_until("all Deployments have converged at the same time", have_converged).await?;
         let version = self.observer.state.lock().slices_version;
@@ -220,14 +225,14 @@ impl<'a> Workload<'a> {
         self.wait_until("every node has received the last EndpointSlice", are_current).await
     }
 
-    async fn change(&self, app: &App, goal: Goal) -> Result<()> {
+    async fn change(&self, app: &App, desired: DesiredState) -> Result<()> {
         self.observer.state.lock().apps[app.index].is_settled = false;
         let namespace = namespace_name(&self.run, app.namespace);
         let name = app_name(app);
         let deployments = format!("/apis/apps/v1/namespaces/{namespace}/deployments");
         let services = format!("{NAMESPACES}/{namespace}/services");
-        let (service, deployment) = match goal {
-            Goal::Created => (
+        let (service, deployment) = match desired {
+            DesiredState::Created => (
                 Some(
                     Call::new(Verb::Post, "services", services)
                         .body(&manifests::service(&self.run, app)),
@@ -235,12 +240,12 @@ impl<'a> Workload<'a> {
                 Call::new(Verb::Post, "deployments", deployments)
                     .body(&manifests::deployment(&self.run, app)),
             ),
-            Goal::Rolled => (
+            DesiredState::Rolled => (
                 None,
                 Call::new(Verb::Patch, "deployments", format!("{deployments}/{name}"))
                     .body(&manifests::rollout()),
             ),
-            Goal::Deleted => (
+            DesiredState::Deleted => (
                 Some(Call::new(Verb::Delete, "services", format!("{services}/{name}"))),
                 Call::new(Verb::Delete, "deployments", format!("{deployments}/{name}")),
             ),
@@ -313,12 +318,12 @@ impl<'a> Workload<'a> {
     /// Fails if a node has been NotReady or a pod was evicted.
     pub fn verify(&self) -> Result<()> {
         let state = self.observer.state.lock();
-        for (names, what) in [
+        for (names, description) in [
             (&state.not_ready_nodes, "nodes were marked NotReady"),
             (&state.evicted_pods, "pods were evicted"),
         ] {
             if let Some(first) = names.first() {
-                return Err(anyhow!("{} {what}, such as {first}", names.len()));
+                return Err(anyhow!("{} {description}, such as {first}", names.len()));
             }
         }
         Ok(())
@@ -329,8 +334,9 @@ impl<'a> Workload<'a> {
     pub async fn clean_up(&self) -> Result<()> {
         self.nodes.lock().clear();
         let run = self.run.as_str();
-        let namespaces = (0..self.options.namespaces())
-            .map(|number| format!("{NAMESPACES}/{}", namespace_name(run, number)));
+        let namespaces = (0..self.options.namespaces()).map(|namespace_index| {
+            format!("{NAMESPACES}/{}", namespace_name(run, namespace_index))
+        });
         let nodes =
             (0..self.options.nodes).map(|index| format!("{NODES}/{}", self.node_name(index)));
         let others = [
@@ -339,7 +345,7 @@ impl<'a> Workload<'a> {
         ];
         let delete = |path: String| async move {
             self.admin
-                .retry(&Call::new(Verb::Delete, "cleanup", path), SHORT_DEADLINE)
+                .retry(&Call::new(Verb::Delete, "cleanup", path), SHORT_RETRY_TIMEOUT)
                 .await
                 .map(drop)
         };

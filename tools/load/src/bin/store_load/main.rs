@@ -37,7 +37,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use measure::Plan;
+use measure::Timing;
 use target::Target;
 
 const USAGE: &str = "usage: store_load ENDPOINT,... CLIENTS SECONDS [VALUE_BYTES [WORK [KEYS]]], \
@@ -45,7 +45,7 @@ const USAGE: &str = "usage: store_load ENDPOINT,... CLIENTS SECONDS [VALUE_BYTES
 /// Unmeasured initial period, in which connections are opened and caches fill.
 const WARM_UP: Duration = Duration::from_secs(1);
 /// Pause after each request of the `slow` workload.
-const PAUSE: Duration = Duration::from_millis(10);
+const SLOW_DELAY: Duration = Duration::from_millis(10);
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -55,31 +55,34 @@ async fn main() -> anyhow::Result<()> {
         return echo::serve(arguments.get(1).context(USAGE)?.parse().context("ADDRESS")?).await;
     }
     let clients: usize = arguments.get(1).context(USAGE)?.parse().context("CLIENTS")?;
-    let counted = Duration::from_secs(arguments.get(2).context(USAGE)?.parse().context("SECONDS")?);
+    let duration =
+        Duration::from_secs(arguments.get(2).context(USAGE)?.parse().context("SECONDS")?);
     let bytes: usize =
         arguments.get(3).map_or(Ok(256), |bytes| bytes.parse()).context("VALUE_BYTES")?;
-    let work = arguments.get(4).map(String::as_str);
+    let workload = arguments.get(4).map(String::as_str);
     let keys: usize = arguments.get(5).map_or(Ok(10_000), |keys| keys.parse()).context("KEYS")?;
     let target = Arc::new(Target::new(first, bytes, kontiki_load::settings::is_stock_client()?));
-    let plan = Plan { warm_up: WARM_UP, counted, pause: Duration::ZERO };
-    let cold = Plan { warm_up: Duration::ZERO, ..plan };
-    match work {
-        None => puts::run(&target, clients, cold).await,
-        Some("put") => puts::run(&target, clients, plan).await,
-        Some("slow") => puts::run(&target, clients, Plan { pause: PAUSE, ..cold }).await,
-        Some("watched") => {
-            let _open = fanout::quiet(&target).await?;
-            puts::run(&target, clients, plan).await
+    let timing = Timing { warm_up: WARM_UP, duration, delay: Duration::ZERO };
+    let without_warm_up = Timing { warm_up: Duration::ZERO, ..timing };
+    match workload {
+        None => puts::run(&target, clients, without_warm_up).await,
+        Some("put") => puts::run(&target, clients, timing).await,
+        Some("slow") => {
+            puts::run(&target, clients, Timing { delay: SLOW_DELAY, ..without_warm_up }).await
         }
-        Some("read") => workloads::read(&target, clients, plan, keys).await,
-        Some("range") => workloads::range(&target, clients, plan, keys).await,
-        Some("txn") => workloads::transactions(&target, clients, plan).await,
+        Some("watched") => {
+            let _idle_watches = fanout::open_idle_watches(&target).await?;
+            puts::run(&target, clients, timing).await
+        }
+        Some("read") => workloads::read(&target, clients, timing, keys).await,
+        Some("range") => workloads::range(&target, clients, timing, keys).await,
+        Some("txn") => workloads::transactions(&target, clients, timing).await,
         Some("fanout") => fanout::run(&target, clients, 1).await,
         Some("burst") => fanout::run(&target, clients, fanout::WRITERS).await,
-        Some("fill") => workloads::fill(&target, clients, cold, keys).await,
-        Some("page") => workloads::pages(&target, clients, plan).await,
-        Some("wait") => workloads::wait(&target, clients, cold).await,
-        Some("echo") => echo::run(&target, clients, plan).await,
+        Some("fill") => workloads::fill(&target, clients, without_warm_up, keys).await,
+        Some("page") => workloads::pages(&target, clients, timing).await,
+        Some("wait") => workloads::wait(&target, clients, without_warm_up).await,
+        Some("echo") => echo::run(&target, clients, timing).await,
         Some(other) => anyhow::bail!("unknown workload {other}; {USAGE}"),
     }
 }

@@ -4,124 +4,155 @@ use std::time::{Duration, Instant};
 
 use tonic::Status;
 
-use crate::target::Link;
+use crate::target::FailoverClient;
 
 /// One client of a workload.
-pub trait Act: Send + 'static {
+pub trait LoadClient: Send + 'static {
     /// Sends one request and processes the response.
-    fn act(&mut self) -> impl Future<Output = Result<(), Status>> + Send;
-    fn link(&mut self) -> &mut Link;
+    fn send_request(&mut self) -> impl Future<Output = Result<(), Status>> + Send;
+    fn client(&mut self) -> &mut FailoverClient;
     /// Whether the client has more requests to send.
-    fn more(&self) -> bool {
+    fn has_more(&self) -> bool {
         true
     }
 }
 
 /// The timing of a measurement.
 #[derive(Clone, Copy)]
-pub struct Plan {
+pub struct Timing {
     /// Responses in this initial period are not counted.
     pub warm_up: Duration,
-    pub counted: Duration,
+    pub duration: Duration,
     /// Delay after each request.
-    pub pause: Duration,
+    pub delay: Duration,
+}
+
+/// A completed operation, ordered by its completion time.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub struct Sample {
+    completed_at: Instant,
+    latency: Duration,
+}
+
+impl Sample {
+    /// An operation that has just completed.
+    pub fn now(latency: Duration) -> Self {
+        Self { completed_at: Instant::now(), latency }
+    }
 }
 
 /// The results of a measurement.
 #[derive(Default)]
 pub struct Report {
-    /// Completion time and latency of each successful request.
-    answers: Vec<(Instant, Duration)>,
+    /// One sample for each successful request.
+    samples: Vec<Sample>,
     elapsed: Duration,
-    unanswered: usize,
+    failures: usize,
     /// The error of one failed request, as an example.
-    refusal: Option<Status>,
+    error: Option<Status>,
     /// Number of responses during the warm-up.
-    before: usize,
+    warm_up_responses: usize,
 }
 
-/// Runs all clients concurrently, and returns them with the report so that the caller can inspect
-/// their state.
-pub async fn run<A: Act>(plan: Plan, clients: Vec<A>) -> anyhow::Result<(Report, Vec<A>)> {
-    let from = Instant::now() + plan.warm_up;
-    let running: Vec<_> =
-        clients.into_iter().map(|client| tokio::spawn(one(client, from, plan))).collect();
-    let mut all = Report::default();
+pub struct Outcome<A> {
+    pub report: Report,
+    /// The clients in their final state.
+    pub clients: Vec<A>,
+}
+
+/// Runs all clients concurrently.
+pub async fn run<A: LoadClient>(timing: Timing, clients: Vec<A>) -> anyhow::Result<Outcome<A>> {
+    let measure_from = Instant::now() + timing.warm_up;
+    let running: Vec<_> = clients
+        .into_iter()
+        .map(|client| tokio::spawn(run_client(client, measure_from, timing)))
+        .collect();
+    let mut total = Report::default();
     let mut clients = Vec::new();
     for client in running {
         let (report, client) = client.await?;
-        all.answers.extend(report.answers);
-        all.unanswered += report.unanswered;
-        all.refusal = report.refusal.or(all.refusal);
+        total.samples.extend(report.samples);
+        total.failures += report.failures;
+        total.error = report.error.or(total.error);
         clients.push(client);
     }
-    all.elapsed = from.elapsed();
-    all.answers.sort_unstable();
-    let before = all.answers.partition_point(|(when, _)| *when < from);
-    all.answers.drain(..before);
-    all.before = before;
-    Ok((all, clients))
+    total.elapsed = measure_from.elapsed();
+    total.samples.sort_unstable();
+    let warm_up_responses =
+        total.samples.partition_point(|sample| sample.completed_at < measure_from);
+    total.samples.drain(..warm_up_responses);
+    total.warm_up_responses = warm_up_responses;
+    Ok(Outcome { report: total, clients })
 }
 
-async fn one<A: Act>(mut client: A, from: Instant, plan: Plan) -> (Report, A) {
+async fn run_client<A: LoadClient>(
+    mut client: A,
+    measure_from: Instant,
+    timing: Timing,
+) -> (Report, A) {
     let mut report = Report::default();
-    let until = from + plan.counted;
-    while Instant::now() < until && client.more() {
-        let begin = Instant::now();
-        match client.act().await {
-            Ok(()) => report.answers.push((Instant::now(), begin.elapsed())),
-            Err(refusal) => {
-                if begin >= from {
-                    report.unanswered += 1;
-                    report.refusal = Some(refusal);
+    let deadline = measure_from + timing.duration;
+    while Instant::now() < deadline && client.has_more() {
+        let started_at = Instant::now();
+        match client.send_request().await {
+            Ok(()) => report.samples.push(Sample::now(started_at.elapsed())),
+            Err(error) => {
+                if started_at >= measure_from {
+                    report.failures += 1;
+                    report.error = Some(error);
                 }
-                client.link().next();
+                client.client().fail_over();
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
-        if !plan.pause.is_zero() {
-            tokio::time::sleep(plan.pause).await;
+        if !timing.delay.is_zero() {
+            tokio::time::sleep(timing.delay).await;
         }
     }
     (report, client)
 }
 
 impl Report {
-    /// Builds a report from samples collected without a `Plan`.
-    pub fn of(mut answers: Vec<(Instant, Duration)>, elapsed: Duration) -> Self {
-        answers.sort_unstable();
-        Self { answers, elapsed, ..Self::default() }
+    /// Builds a report from samples collected without a `Timing`.
+    pub fn from_samples(mut samples: Vec<Sample>, elapsed: Duration) -> Self {
+        samples.sort_unstable();
+        Self { samples, elapsed, ..Self::default() }
     }
 
     /// Fails if any request failed. Errors invalidate a result unless the workload measures
     /// availability.
-    pub fn all_answered(self) -> anyhow::Result<Self> {
-        match self.refusal {
-            Some(refusal) => {
-                Err(anyhow::Error::from(refusal).context(format!("{} unanswered", self.unanswered)))
+    pub fn ensure_no_failures(self) -> anyhow::Result<Self> {
+        match self.error {
+            Some(error) => {
+                Err(anyhow::Error::from(error).context(format!("{} unanswered", self.failures)))
             }
             None => Ok(self),
         }
     }
 
-    pub fn print(&self, what: &str) {
-        let mut times: Vec<Duration> = self.answers.iter().map(|(_, time)| *time).collect();
-        times.sort_unstable();
-        let at = |part: f64| {
-            times.get((times.len() as f64 * part) as usize).copied().unwrap_or_default()
+    pub fn print(&self, label: &str) {
+        let mut latencies: Vec<Duration> =
+            self.samples.iter().map(|sample| sample.latency).collect();
+        latencies.sort_unstable();
+        let quantile = |fraction: f64| {
+            latencies.get((latencies.len() as f64 * fraction) as usize).copied().unwrap_or_default()
         };
-        let gap =
-            self.answers.windows(2).map(|pair| pair[1].0 - pair[0].0).max().unwrap_or_default();
+        let gap = self
+            .samples
+            .windows(2)
+            .map(|pair| pair[1].completed_at - pair[0].completed_at)
+            .max()
+            .unwrap_or_default();
         let elapsed = self.elapsed.as_secs_f64();
         println!(
-            "{} {what} in {elapsed:.1} s: {:.0}/s, p50 {:?}, p99 {:?}, longest gap {gap:?}, \
+            "{} {label} in {elapsed:.1} s: {:.0}/s, p50 {:?}, p99 {:?}, longest gap {gap:?}, \
              unanswered {}, {} before the count",
-            times.len(),
-            times.len() as f64 / elapsed,
-            at(0.5),
-            at(0.99),
-            self.unanswered,
-            self.before,
+            latencies.len(),
+            latencies.len() as f64 / elapsed,
+            quantile(0.5),
+            quantile(0.99),
+            self.failures,
+            self.warm_up_responses,
         );
     }
 }

@@ -9,7 +9,7 @@ use prost::Message;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::grpc::{TIMEOUT, Wire, gone};
+use crate::grpc::{GrpcConnection, TIMEOUT, unavailable};
 
 /// Size of the random pool from which values are sliced, which makes them incompressible.
 const RANDOM_BYTES: usize = 1 << 20;
@@ -17,7 +17,7 @@ const RANDOM_BYTES: usize = 1 << 20;
 /// The cluster's endpoints, and the run's key prefix and values.
 pub struct Target {
     /// A random key prefix, so that runs do not collide.
-    pub run: String,
+    pub key_prefix: String,
     /// Whether unary calls use tonic instead of the minimal client.
     pub is_stock: bool,
     endpoints: Vec<String>,
@@ -29,7 +29,7 @@ impl Target {
     /// `endpoints` is a comma-separated list of URLs.
     pub fn new(endpoints: &str, value_bytes: usize, is_stock: bool) -> Self {
         Self {
-            run: format!("load/{:08x}", rand::random::<u32>()),
+            key_prefix: format!("load/{:08x}", rand::random::<u32>()),
             is_stock,
             endpoints: endpoints.split(',').map(str::to_owned).collect(),
             random: (0..RANDOM_BYTES + value_bytes).map(|_| rand::random::<u8>()).collect(),
@@ -37,32 +37,32 @@ impl Target {
         }
     }
 
-    /// Opens a new connection to endpoint `number`, modulo the number of endpoints.
-    pub async fn connect(&self, number: usize) -> Result<Wire, Status> {
-        Wire::connect(&self.endpoints[number % self.endpoints.len()]).await
+    /// Opens a new connection to endpoint `index`, modulo the number of endpoints.
+    pub async fn connect(&self, index: usize) -> Result<GrpcConnection, Status> {
+        GrpcConnection::connect(&self.endpoints[index % self.endpoints.len()]).await
     }
 
-    pub fn value(&self, number: usize) -> Bytes {
-        let at = number.wrapping_mul(7919) % RANDOM_BYTES;
-        self.random.slice(at..at + self.value_bytes)
+    pub fn value(&self, index: usize) -> Bytes {
+        let offset = index.wrapping_mul(7919) % RANDOM_BYTES;
+        self.random.slice(offset..offset + self.value_bytes)
     }
 }
 
-/// A client's connection to one endpoint, opened on first use. `next` fails over to the next
+/// A client's connection to one endpoint, opened on first use. `fail_over` moves to the next
 /// endpoint.
-pub struct Link {
+pub struct FailoverClient {
     target: Arc<Target>,
     endpoint: usize,
-    wire: Option<Wire>,
+    connection: Option<GrpcConnection>,
     stock: Option<KvClient<Channel>>,
 }
 
-impl Link {
+impl FailoverClient {
     pub fn new(target: &Arc<Target>, endpoint: usize) -> Self {
-        Self { target: target.clone(), endpoint, wire: None, stock: None }
+        Self { target: target.clone(), endpoint, connection: None, stock: None }
     }
 
-    pub fn next(&mut self) {
+    pub fn fail_over(&mut self) {
         *self = Self::new(&self.target, self.endpoint + 1);
     }
 
@@ -72,9 +72,9 @@ impl Link {
 
     /// Takes the connection or opens one. Callers put it back only on success, so a failed
     /// connection is not reused.
-    async fn wire(&mut self) -> Result<Wire, Status> {
-        match self.wire.take() {
-            Some(wire) => Ok(wire),
+    async fn connection(&mut self) -> Result<GrpcConnection, Status> {
+        match self.connection.take() {
+            Some(connection) => Ok(connection),
             None => self.target.connect(self.endpoint).await,
         }
     }
@@ -86,8 +86,8 @@ impl Link {
             None => {
                 let url =
                     self.target.endpoints[self.endpoint % self.target.endpoints.len()].clone();
-                let endpoint = Endpoint::from_shared(url).map_err(gone)?.timeout(TIMEOUT);
-                KvClient::new(endpoint.connect().await.map_err(gone)?)
+                let endpoint = Endpoint::from_shared(url).map_err(unavailable)?.timeout(TIMEOUT);
+                KvClient::new(endpoint.connect().await.map_err(unavailable)?)
                     .max_decoding_message_size(usize::MAX)
             }
         };
@@ -100,22 +100,22 @@ impl Link {
         path: &str,
         request: impl Message,
     ) -> Result<A, Status> {
-        let mut wire = self.wire().await?;
-        let answer = wire.call(path, request).await?;
-        self.wire = Some(wire);
-        Ok(answer)
+        let mut connection = self.connection().await?;
+        let response = connection.call(path, request).await?;
+        self.connection = Some(connection);
+        Ok(response)
     }
 
-    /// Makes a unary call and passes the raw response chunks to `look` without buffering them.
-    pub async fn pass(
+    /// Makes a unary call and passes the raw response chunks to `visit` without buffering them.
+    pub async fn call_raw(
         &mut self,
         path: &str,
         request: impl Message,
-        look: impl FnMut(&[u8]),
+        visit: impl FnMut(&[u8]),
     ) -> Result<(), Status> {
-        let mut wire = self.wire().await?;
-        wire.pass(path, request, look).await?;
-        self.wire = Some(wire);
+        let mut connection = self.connection().await?;
+        connection.call_raw(path, request, visit).await?;
+        self.connection = Some(connection);
         Ok(())
     }
 

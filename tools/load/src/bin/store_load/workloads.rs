@@ -12,13 +12,13 @@ use pb::request_op::Request;
 use tonic::Status;
 
 use crate::key_counter::KeyCounter;
-use crate::measure::{self, Act, Plan, Report};
-use crate::target::{Link, Target};
+use crate::measure::{self, LoadClient, Report, Timing};
+use crate::target::{FailoverClient, Target};
 
 /// Puts per transaction when creating keys; etcd allows up to 128.
-const BATCH: usize = 100;
+const PUTS_PER_TXN: usize = 100;
 /// Keys per page: client-go's default.
-const PAGE: i64 = 500;
+const PAGE_SIZE: i64 = 500;
 
 fn operation(request: Request) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
@@ -28,18 +28,18 @@ fn put(key: Bytes, value: Bytes) -> pb::RequestOp {
     operation(Request::RequestPut(pb::PutRequest { key, value, ..Default::default() }))
 }
 
-fn key(target: &Target, number: usize) -> Bytes {
-    format!("{}/key/{number:08}", target.run).into()
+fn key(target: &Target, index: usize) -> Bytes {
+    format!("{}/key/{index:08}", target.key_prefix).into()
 }
 
 /// Creates the keys for the read workloads.
-async fn make_keys(target: &Arc<Target>, keys: usize) -> anyhow::Result<()> {
-    let mut link = Link::new(target, 0);
-    for begin in (0..keys).step_by(BATCH) {
-        let numbers = begin..keys.min(begin + BATCH);
-        let success =
-            numbers.map(|number| put(key(target, number), target.value(number))).collect();
-        link.txn(pb::TxnRequest { success, ..Default::default() })
+async fn create_keys(target: &Arc<Target>, keys: usize) -> anyhow::Result<()> {
+    let mut client = FailoverClient::new(target, 0);
+    for start in (0..keys).step_by(PUTS_PER_TXN) {
+        let indexes = start..keys.min(start + PUTS_PER_TXN);
+        let success = indexes.map(|index| put(key(target, index), target.value(index))).collect();
+        client
+            .txn(pb::TxnRequest { success, ..Default::default() })
             .await
             .context("create the keys")?;
     }
@@ -47,26 +47,28 @@ async fn make_keys(target: &Arc<Target>, keys: usize) -> anyhow::Result<()> {
 }
 
 struct Reader {
-    link: Link,
+    client: FailoverClient,
     /// Number of keys in each response: 1 for a random key, or all of them.
     expected: usize,
     keys: usize,
 }
 
-impl Act for Reader {
-    async fn act(&mut self) -> Result<(), Status> {
-        let target = self.link.target();
+impl LoadClient for Reader {
+    async fn send_request(&mut self) -> Result<(), Status> {
+        let target = self.client.target();
         let (key, range_end) = match self.expected {
             1 => (key(target, rand::random::<u32>() as usize % self.keys), Bytes::new()),
             _ => (key(target, 0), key(target, self.keys)),
         };
         let request = pb::RangeRequest { key, range_end, ..Default::default() };
         let found = if target.is_stock {
-            self.link.range(request).await?.kvs.len()
+            self.client.range(request).await?.kvs.len()
         } else {
-            let mut passing = KeyCounter::new();
-            self.link.pass("/etcdserverpb.KV/Range", request, |chunk| passing.feed(chunk)).await?;
-            passing.keys
+            let mut counter = KeyCounter::new();
+            self.client
+                .call_raw("/etcdserverpb.KV/Range", request, |chunk| counter.feed(chunk))
+                .await?;
+            counter.keys
         };
         if found == self.expected {
             Ok(())
@@ -75,56 +77,56 @@ impl Act for Reader {
         }
     }
 
-    fn link(&mut self) -> &mut Link {
-        &mut self.link
+    fn client(&mut self) -> &mut FailoverClient {
+        &mut self.client
     }
 }
 
-async fn readers(
+async fn run_readers(
     target: &Arc<Target>,
     clients: usize,
-    plan: Plan,
+    timing: Timing,
     keys: usize,
     expected: usize,
 ) -> anyhow::Result<Report> {
     anyhow::ensure!(keys > 0, "no keys to read");
-    make_keys(target, keys).await?;
-    let reader = |number| Reader { link: Link::new(target, number), expected, keys };
-    measure::run(plan, (0..clients).map(reader).collect()).await?.0.all_answered()
+    create_keys(target, keys).await?;
+    let reader = |index| Reader { client: FailoverClient::new(target, index), expected, keys };
+    measure::run(timing, (0..clients).map(reader).collect()).await?.report.ensure_no_failures()
 }
 
 pub async fn read(
     target: &Arc<Target>,
     clients: usize,
-    plan: Plan,
+    timing: Timing,
     keys: usize,
 ) -> anyhow::Result<()> {
-    readers(target, clients, plan, keys, 1).await?.print("reads");
+    run_readers(target, clients, timing, keys, 1).await?.print("reads");
     Ok(())
 }
 
 pub async fn range(
     target: &Arc<Target>,
     clients: usize,
-    plan: Plan,
+    timing: Timing,
     keys: usize,
 ) -> anyhow::Result<()> {
-    readers(target, clients, plan, keys, keys).await?.print("ranges");
+    run_readers(target, clients, timing, keys, keys).await?.print("ranges");
     Ok(())
 }
 
 /// Updates a key with a compare-and-swap transaction, as Kubernetes does.
-struct Changer {
-    link: Link,
+struct Updater {
+    client: FailoverClient,
     key: Bytes,
     revision: i64,
-    changes: usize,
+    updates: usize,
 }
 
-impl Act for Changer {
-    async fn act(&mut self) -> Result<(), Status> {
+impl LoadClient for Updater {
+    async fn send_request(&mut self) -> Result<(), Status> {
         let key = self.key.clone();
-        let value = self.link.target().value(self.changes);
+        let value = self.client.target().value(self.updates);
         let unchanged = pb::Compare {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Mod.into(),
@@ -141,63 +143,68 @@ impl Act for Changer {
             success: vec![put(key, value)],
             failure: vec![get],
         };
-        let answer = self.link.txn(request).await?;
-        if !answer.succeeded {
+        let response = self.client.txn(request).await?;
+        if !response.succeeded {
             return Err(Status::aborted("another writer changed this client's key"));
         }
-        self.revision = answer.header.map_or(0, |header| header.revision);
-        self.changes += 1;
+        self.revision = response.header.map_or(0, |header| header.revision);
+        self.updates += 1;
         Ok(())
     }
 
-    fn link(&mut self) -> &mut Link {
-        &mut self.link
+    fn client(&mut self) -> &mut FailoverClient {
+        &mut self.client
     }
 }
 
-pub async fn transactions(target: &Arc<Target>, clients: usize, plan: Plan) -> anyhow::Result<()> {
-    let changer = |number| Changer {
-        link: Link::new(target, number),
-        key: key(target, number),
+pub async fn transactions(
+    target: &Arc<Target>,
+    clients: usize,
+    timing: Timing,
+) -> anyhow::Result<()> {
+    let updater = |index| Updater {
+        client: FailoverClient::new(target, index),
+        key: key(target, index),
         revision: 0,
-        changes: 0,
+        updates: 0,
     };
-    measure::run(plan, (0..clients).map(changer).collect())
+    measure::run(timing, (0..clients).map(updater).collect())
         .await?
-        .0
-        .all_answered()?
+        .report
+        .ensure_no_failures()?
         .print("transactions");
     Ok(())
 }
 
 struct Filler {
-    link: Link,
+    client: FailoverClient,
     next: Arc<AtomicUsize>,
     keys: usize,
     /// The key number being written, kept for retries until it is acknowledged.
-    own: Option<usize>,
+    pending_key: Option<usize>,
 }
 
-impl Act for Filler {
-    async fn act(&mut self) -> Result<(), Status> {
-        let number = *self.own.get_or_insert_with(|| self.next.fetch_add(1, Ordering::Relaxed));
-        let value = self.link.target().value(number);
+impl LoadClient for Filler {
+    async fn send_request(&mut self) -> Result<(), Status> {
+        let index =
+            *self.pending_key.get_or_insert_with(|| self.next.fetch_add(1, Ordering::Relaxed));
+        let value = self.client.target().value(index);
         let request = pb::PutRequest {
-            key: format!("load/fill/{number:08}").into(),
+            key: format!("load/fill/{index:08}").into(),
             value,
             ..Default::default()
         };
-        self.link.put(request).await?;
-        self.own = None;
+        self.client.put(request).await?;
+        self.pending_key = None;
         Ok(())
     }
 
-    fn more(&self) -> bool {
-        self.own.is_some() || self.next.load(Ordering::Relaxed) < self.keys
+    fn has_more(&self) -> bool {
+        self.pending_key.is_some() || self.next.load(Ordering::Relaxed) < self.keys
     }
 
-    fn link(&mut self) -> &mut Link {
-        &mut self.link
+    fn client(&mut self) -> &mut FailoverClient {
+        &mut self.client
     }
 }
 
@@ -206,16 +213,21 @@ impl Act for Filler {
 pub async fn fill(
     target: &Arc<Target>,
     clients: usize,
-    plan: Plan,
+    timing: Timing,
     keys: usize,
 ) -> anyhow::Result<()> {
     let next = Arc::new(AtomicUsize::new(0));
-    let filler =
-        |number| Filler { link: Link::new(target, number), next: next.clone(), keys, own: None };
-    let (report, clients) = measure::run(plan, (0..clients).map(filler).collect()).await?;
+    let filler = |index| Filler {
+        client: FailoverClient::new(target, index),
+        next: next.clone(),
+        keys,
+        pending_key: None,
+    };
+    let measure::Outcome { report, clients } =
+        measure::run(timing, (0..clients).map(filler).collect()).await?;
     report.print("fills");
     anyhow::ensure!(
-        !clients.iter().any(Act::more),
+        !clients.iter().any(LoadClient::has_more),
         "timed out before all {keys} keys were written"
     );
     Ok(())
@@ -223,22 +235,22 @@ pub async fn fill(
 
 /// Lists keys as Kubernetes does: in pages, all at the revision of the first page.
 struct Pager {
-    link: Link,
+    client: FailoverClient,
     next: pb::RangeRequest,
     /// The `count` expected in the next page; `None` for the first page.
-    left: Option<i64>,
+    remaining: Option<i64>,
 }
 
-impl Act for Pager {
-    async fn act(&mut self) -> Result<(), Status> {
-        let page = self.link.range(self.next.clone()).await?;
-        if page.kvs.is_empty() || self.left.is_some_and(|left| left != page.count) {
+impl LoadClient for Pager {
+    async fn send_request(&mut self) -> Result<(), Status> {
+        let page = self.client.range(self.next.clone()).await?;
+        if page.kvs.is_empty() || self.remaining.is_some_and(|remaining| remaining != page.count) {
             return Err(Status::data_loss(format!(
                 "{} keys are left, not {:?}",
-                page.count, self.left
+                page.count, self.remaining
             )));
         }
-        self.left = page.more.then_some(page.count - PAGE);
+        self.remaining = page.more.then_some(page.count - PAGE_SIZE);
         let Some(last) = page.kvs.last().filter(|_| page.more) else {
             self.next = first_page();
             return Ok(());
@@ -250,8 +262,8 @@ impl Act for Pager {
         Ok(())
     }
 
-    fn link(&mut self) -> &mut Link {
-        &mut self.link
+    fn client(&mut self) -> &mut FailoverClient {
+        &mut self.client
     }
 }
 
@@ -259,30 +271,38 @@ fn first_page() -> pb::RangeRequest {
     pb::RangeRequest {
         key: "load/fill/".into(),
         range_end: "load/fill0".into(),
-        limit: PAGE,
+        limit: PAGE_SIZE,
         ..Default::default()
     }
 }
 
 /// Repeatedly lists the keys that [`fill`] wrote.
-pub async fn pages(target: &Arc<Target>, clients: usize, plan: Plan) -> anyhow::Result<()> {
-    let pager = |number| Pager { link: Link::new(target, number), next: first_page(), left: None };
-    measure::run(plan, (0..clients).map(pager).collect()).await?.0.all_answered()?.print("pages");
+pub async fn pages(target: &Arc<Target>, clients: usize, timing: Timing) -> anyhow::Result<()> {
+    let pager = |index| Pager {
+        client: FailoverClient::new(target, index),
+        next: first_page(),
+        remaining: None,
+    };
+    measure::run(timing, (0..clients).map(pager).collect())
+        .await?
+        .report
+        .ensure_no_failures()?
+        .print("pages");
     Ok(())
 }
 
 /// Measures the time until each client's endpoint has served a linearizable read.
-pub async fn wait(target: &Arc<Target>, clients: usize, plan: Plan) -> anyhow::Result<()> {
-    let begin = Instant::now();
-    let mut answers = Vec::new();
-    for number in 0..clients {
-        while let Err(refusal) = Link::new(target, number).range(first_read()).await {
-            anyhow::ensure!(begin.elapsed() < plan.counted, "no response: {refusal}");
+pub async fn wait(target: &Arc<Target>, clients: usize, timing: Timing) -> anyhow::Result<()> {
+    let started_at = Instant::now();
+    let mut samples = Vec::new();
+    for index in 0..clients {
+        while let Err(error) = FailoverClient::new(target, index).range(first_read()).await {
+            anyhow::ensure!(started_at.elapsed() < timing.duration, "no response: {error}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        answers.push((Instant::now(), begin.elapsed()));
+        samples.push(measure::Sample::now(started_at.elapsed()));
     }
-    Report::of(answers, begin.elapsed()).print("first answers");
+    Report::from_samples(samples, started_at.elapsed()).print("first answers");
     Ok(())
 }
 
