@@ -18,33 +18,33 @@ use serde_json::Value;
 use crate::{cluster::Cluster, history::Event};
 
 /// Timeout applied separately to receiving the response headers and the body.
-const DEADLINE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// A watch that receives nothing for this long is resumed from its last version.
-const WATCH_SILENCE: Duration = Duration::from_secs(12);
+const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// An API client. Cheap to clone.
 #[derive(Clone)]
 pub struct Api {
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
-    base: String,
+    base_url: String,
 }
 
 /// An error response from the API.
 #[derive(Debug)]
-pub struct Refused {
+pub struct StatusError {
     /// HTTP status code.
     pub code: u16,
     /// The Status message, or the raw body if the response has no Status message.
     pub message: String,
 }
 
-impl std::fmt::Display for Refused {
+impl std::fmt::Display for StatusError {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(formatter, "{}: {}", self.code, self.message)
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for StatusError {}
 
 impl Api {
     /// Creates a client for a cluster. Idle connections are dropped quickly, so that calls after a
@@ -73,7 +73,7 @@ impl Api {
             .pool_idle_timeout(Duration::from_secs(1))
             .pool_max_idle_per_host(8)
             .build(connector);
-        Ok(Self { client, base: format!("https://127.0.0.1:{}", cluster.port()) })
+        Ok(Self { client, base_url: format!("https://127.0.0.1:{}", cluster.port()) })
     }
 
     async fn send(
@@ -82,7 +82,7 @@ impl Api {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Response<Incoming>> {
-        let kind = if method == Method::PATCH {
+        let content_type = if method == Method::PATCH {
             "application/merge-patch+json"
         } else {
             "application/json"
@@ -90,26 +90,26 @@ impl Api {
         let bytes = body.map_or_else(|| Ok(Vec::new()), serde_json::to_vec)?;
         let request = Request::builder()
             .method(method)
-            .uri(format!("{}{path}", self.base))
-            .header("content-type", kind);
+            .uri(format!("{}{path}", self.base_url))
+            .header("content-type", content_type);
         let sent = self.client.request(request.body(Full::new(Bytes::from(bytes)))?);
-        Ok(tokio::time::timeout(DEADLINE, sent).await.context("no answer in time")??)
+        Ok(tokio::time::timeout(REQUEST_TIMEOUT, sent).await.context("no answer in time")??)
     }
 
     /// Sends one request, without retries.
     pub async fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value> {
         let response = self.send(method, path, body).await?;
         let status = response.status();
-        let bytes = tokio::time::timeout(DEADLINE, response.into_body().collect())
+        let bytes = tokio::time::timeout(REQUEST_TIMEOUT, response.into_body().collect())
             .await
             .context("no end in time")??
             .to_bytes();
         if !status.is_success() {
-            let reply: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-            let message = reply["message"]
+            let status_object: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+            let message = status_object["message"]
                 .as_str()
                 .map_or_else(|| String::from_utf8_lossy(&bytes).into_owned(), str::to_owned);
-            bail!(Refused { code: status.as_u16(), message });
+            bail!(StatusError { code: status.as_u16(), message });
         }
         serde_json::from_slice(&bytes).context("parse an answer")
     }
@@ -119,32 +119,34 @@ impl Api {
         self.call(Method::GET, path, None).await
     }
 
-    /// Watches a collection from version `after` until the connection ends, advancing `after` with
-    /// each event.
+    /// Watches a collection from version `resource_version` until the connection ends, advancing
+    /// `resource_version` with each event.
     pub async fn watch(
         &self,
         path: &str,
-        after: &mut u64,
-        mut each: impl FnMut(Event),
+        resource_version: &mut u64,
+        mut on_event: impl FnMut(Event),
     ) -> Result<()> {
-        let path = format!("{path}?watch=1&allowWatchBookmarks=true&resourceVersion={after}");
+        let path =
+            format!("{path}?watch=1&allowWatchBookmarks=true&resourceVersion={resource_version}");
         let response = self.send(Method::GET, &path, None).await?;
         if !response.status().is_success() {
             bail!("watch: {}", response.status());
         }
         let mut body = response.into_body();
-        let mut waiting = Vec::new();
-        while let Some(frame) =
-            tokio::time::timeout(WATCH_SILENCE, body.frame()).await.context("a silent watch")?
+        let mut buffer = Vec::new();
+        while let Some(frame) = tokio::time::timeout(WATCH_IDLE_TIMEOUT, body.frame())
+            .await
+            .context("a silent watch")?
         {
             let Ok(data) = frame?.into_data() else { continue };
-            waiting.extend_from_slice(&data);
-            while let Some(end) = waiting.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = waiting.drain(..=end).collect();
+            buffer.extend_from_slice(&data);
+            while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = buffer.drain(..=end).collect();
                 let event = event(&serde_json::from_slice(&line).context("parse an event")?);
-                *after = event.version.max(*after);
-                if event.change != "BOOKMARK" {
-                    each(event);
+                *resource_version = event.version.max(*resource_version);
+                if event.event_type != "BOOKMARK" {
+                    on_event(event);
                 }
             }
         }
@@ -164,7 +166,7 @@ pub fn version(object: &Value) -> u64 {
 fn event(line: &Value) -> Event {
     let object = line["object"].clone();
     Event {
-        change: line["type"].as_str().unwrap_or_default().into(),
+        event_type: line["type"].as_str().unwrap_or_default().into(),
         name: object["metadata"]["name"].as_str().unwrap_or_default().into(),
         version: version(&object),
         object,

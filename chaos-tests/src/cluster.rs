@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 
 /// The name and the API port of a cluster.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct ClusterAddress {
     pub name: String,
     /// Port on 127.0.0.1.
     pub port: u16,
@@ -18,38 +18,38 @@ pub struct Place {
 
 /// How many nodes a cluster has.
 #[derive(Clone, Copy, Debug)]
-pub struct Size {
+pub struct ClusterSize {
     pub servers: u8,
     pub agents: u8,
 }
 
 /// Locates a cluster's state files and processes. Cheap to pass to threads.
 #[derive(Clone, Debug)]
-pub struct Records {
+pub struct ClusterHandle {
     /// Name of the cluster.
     pub name: String,
     /// The cluster's state directory.
     pub root: PathBuf,
-    pub size: Size,
+    pub size: ClusterSize,
 }
 
-impl Records {
+impl ClusterHandle {
     /// Returns a node's state directory.
     #[must_use]
-    pub fn node(&self, node: &str) -> PathBuf {
+    pub fn node_directory(&self, node: &str) -> PathBuf {
         self.root.join("nodes").join(node)
     }
 
     /// Names of the servers.
     #[must_use]
     pub fn servers(&self) -> Vec<String> {
-        (1..=self.size.servers).map(|number| format!("server-{number}")).collect()
+        (1..=self.size.servers).map(|ordinal| format!("server-{ordinal}")).collect()
     }
 
     /// Names of the agents.
     #[must_use]
     pub fn agents(&self) -> Vec<String> {
-        (1..=self.size.agents).map(|number| format!("agent-{number}")).collect()
+        (1..=self.size.agents).map(|ordinal| format!("agent-{ordinal}")).collect()
     }
 
     /// Names of all nodes.
@@ -61,23 +61,24 @@ impl Records {
     /// Returns a node's cgroup: in the memory hierarchy on cgroup v1, otherwise in the unified
     /// hierarchy.
     #[must_use]
-    pub fn group(&self, node: &str) -> PathBuf {
+    pub fn cgroup(&self, node: &str) -> PathBuf {
         let relative = format!("kontiki/{}/{node}", self.name);
-        let first = Path::new("/sys/fs/cgroup/memory").join(&relative);
-        if first.exists() { first } else { Path::new("/sys/fs/cgroup").join(relative) }
+        let cgroup_v1 = Path::new("/sys/fs/cgroup/memory").join(&relative);
+        if cgroup_v1.exists() { cgroup_v1 } else { Path::new("/sys/fs/cgroup").join(relative) }
     }
 
     /// Returns the supervisor's PID.
     pub fn supervisor(&self) -> Result<i32> {
-        let noted = std::fs::read_to_string(self.root.join("supervisor.pid"))
+        let contents = std::fs::read_to_string(self.root.join("supervisor.pid"))
             .context("read supervisor.pid")?;
-        noted.trim().parse().context("parse supervisor.pid")
+        contents.trim().parse().context("parse supervisor.pid")
     }
 
-    /// Returns the host PIDs of the node's processes that have `word` as their first argument.
-    pub fn processes(&self, node: &str, word: &str) -> Result<Vec<i32>> {
-        let group = format!("/kontiki/{}/{node}/", self.name);
-        let mut found = Vec::new();
+    /// Returns the host PIDs of the node's processes that have `subcommand` as their first
+    /// argument.
+    pub fn processes(&self, node: &str, subcommand: &str) -> Result<Vec<i32>> {
+        let cgroup = format!("/kontiki/{}/{node}/", self.name);
+        let mut pids = Vec::new();
         for entry in std::fs::read_dir("/proc").context("read /proc")?.flatten() {
             let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok())
             else {
@@ -85,13 +86,19 @@ impl Records {
             };
             let read =
                 |file: &str| std::fs::read_to_string(entry.path().join(file)).unwrap_or_default();
-            let is_word = read("cmdline").split('\0').nth(1) == Some(word);
-            if is_word && read("cgroup").contains(&group) {
-                found.push(pid);
+            let is_subcommand = read("cmdline").split('\0').nth(1) == Some(subcommand);
+            if is_subcommand && read("cgroup").contains(&cgroup) {
+                pids.push(pid);
             }
         }
-        Ok(found)
+        Ok(pids)
     }
+}
+
+/// The result of `kontiki status`.
+pub struct StatusOutput {
+    pub succeeded: bool,
+    pub stdout: String,
 }
 
 /// A running cluster.
@@ -100,9 +107,9 @@ pub struct Cluster {
     pub kubeconfig: PathBuf,
     binary: PathBuf,
     directory: tempfile::TempDir,
-    place: Place,
-    size: Size,
-    settings: Vec<(String, String)>,
+    address: ClusterAddress,
+    size: ClusterSize,
+    environment: Vec<(String, String)>,
 }
 
 /// The binary under test: `KONTIKI_BINARY`, which `make end-to-end` sets.
@@ -113,33 +120,43 @@ pub fn binary() -> Option<PathBuf> {
 
 impl Cluster {
     /// Starts a cluster. `mirrors` is the content of the nodes' registries.yaml.
-    pub fn start(binary: &Path, place: &Place, size: Size, mirrors: &str) -> Result<Self> {
-        let cluster = Self::prepare(binary, place, size, mirrors)?;
+    pub fn start(
+        binary: &Path,
+        address: &ClusterAddress,
+        size: ClusterSize,
+        mirrors: &str,
+    ) -> Result<Self> {
+        let cluster = Self::prepare(binary, address, size, mirrors)?;
         cluster.up()?;
         Ok(cluster)
     }
 
     /// Creates the cluster's directory. Call [`Self::up`] to start it.
-    pub fn prepare(binary: &Path, place: &Place, size: Size, mirrors: &str) -> Result<Self> {
+    pub fn prepare(
+        binary: &Path,
+        address: &ClusterAddress,
+        size: ClusterSize,
+        mirrors: &str,
+    ) -> Result<Self> {
         let directory = tempfile::tempdir().context("make a folder")?;
         std::fs::write(directory.path().join("registries.yaml"), mirrors)
             .context("write the mirrors")?;
         let kubeconfig = directory.path().join("kubeconfig");
         Ok(Self {
-            name: place.name.clone(),
+            name: address.name.clone(),
             kubeconfig,
             binary: binary.to_owned(),
             directory,
-            place: place.clone(),
+            address: address.clone(),
             size,
-            settings: Vec::new(),
+            environment: Vec::new(),
         })
     }
 
     /// Sets environment variables for the nodes' processes. Call before [`Self::up`].
     #[must_use]
-    pub fn with(mut self, settings: &[(&str, &str)]) -> Self {
-        self.settings = settings
+    pub fn with_env(mut self, environment: &[(&str, &str)]) -> Self {
+        self.environment = environment
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
             .collect();
@@ -150,11 +167,11 @@ impl Cluster {
     pub fn up(&self) -> Result<String> {
         let mirrors = self.directory.path().join("registries.yaml");
         let mirrors = mirrors.to_str().context("the folder has a name")?;
-        let port = self.place.port.to_string();
+        let port = self.address.port.to_string();
         let servers = self.size.servers.to_string();
         let agents = self.size.agents.to_string();
-        let name = &self.place.name;
-        let shape = [
+        let name = &self.address.name;
+        let flags = [
             "--name",
             name,
             "--port",
@@ -166,28 +183,29 @@ impl Cluster {
             "--registries",
             mirrors,
         ];
-        self.run(&[&["up"], shape.as_slice()].concat())
+        self.run(&[&["up"], flags.as_slice()].concat())
     }
 
     /// Runs `kontiki up` with a kind configuration file.
-    pub fn up_by(&self, configuration: &Path) -> Result<String> {
+    pub fn up_with_config(&self, configuration: &Path) -> Result<String> {
         let configuration = configuration.to_str().context("the file has a name")?;
         self.run(&[
             "up",
             "--name",
-            &self.place.name,
+            &self.address.name,
             "--port",
-            &self.place.port.to_string(),
+            &self.address.port.to_string(),
             "--config",
             configuration,
         ])
     }
 
-    /// Runs `kontiki status`. Returns whether it succeeded, and its output.
-    pub fn status(&self) -> Result<(bool, String)> {
+    /// Runs `kontiki status`.
+    pub fn status(&self) -> Result<StatusOutput> {
         let output =
             self.command(&["status", "--name", &self.name]).output().context("run kontiki")?;
-        Ok((output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned()))
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        Ok(StatusOutput { succeeded: output.status.success(), stdout })
     }
 
     /// Runs `kontiki image import`.
@@ -202,13 +220,13 @@ impl Cluster {
     }
 
     /// Runs `kontiki node ACTION NODE`.
-    pub fn act(&self, action: &str, node: &str) -> Result<String> {
+    pub fn node_command(&self, action: &str, node: &str) -> Result<String> {
         self.run(&["node", action, node, "--name", &self.name])
     }
 
     /// The cluster's temporary directory, removed on drop.
     #[must_use]
-    pub fn folder(&self) -> &Path {
+    pub fn directory(&self) -> &Path {
         self.directory.path()
     }
 
@@ -231,13 +249,13 @@ impl Cluster {
 
     /// Returns a node's state directory.
     #[must_use]
-    pub fn node(&self, node: &str) -> PathBuf {
+    pub fn node_directory(&self, node: &str) -> PathBuf {
         self.state().join(&self.name).join("nodes").join(node)
     }
 
     /// Runs `kontiki` and returns its standard output.
     pub fn run(&self, arguments: &[&str]) -> Result<String> {
-        text(&self.command(arguments).output().context("run kontiki")?)
+        checked_stdout(&self.command(arguments).output().context("run kontiki")?)
     }
 
     /// Builds a `kontiki` command with SIGINT and SIGQUIT ignored, as in a shell's background job.
@@ -250,47 +268,53 @@ impl Cluster {
             .args(arguments)
             .env("KONTIKI_STATE", self.state())
             .env("KUBECONFIG", &self.kubeconfig)
-            .envs(self.settings.clone());
+            .envs(self.environment.clone());
         command
     }
 
-    /// Returns the host PIDs of the node's processes that have `word` as their first argument.
-    pub fn processes(&self, node: &str, word: &str) -> Result<Vec<i32>> {
-        self.records().processes(node, word)
+    /// Returns the host PIDs of the node's processes that have `subcommand` as their first
+    /// argument.
+    pub fn processes(&self, node: &str, subcommand: &str) -> Result<Vec<i32>> {
+        self.handle().processes(node, subcommand)
     }
 
     /// Returns a handle for locating the cluster's state files and processes.
     #[must_use]
-    pub fn records(&self) -> Records {
-        Records { name: self.name.clone(), root: self.state().join(&self.name), size: self.size }
+    pub fn handle(&self) -> ClusterHandle {
+        ClusterHandle {
+            name: self.name.clone(),
+            root: self.state().join(&self.name),
+            size: self.size,
+        }
     }
 
     /// Port of the API on 127.0.0.1.
     #[must_use]
     pub fn port(&self) -> u16 {
-        self.place.port
+        self.address.port
     }
 }
 
 impl Cluster {
     /// Copies all logs to the `KONTIKI_TEST_LOGS` directory, if set.
-    fn keep_logs(&self) -> Result<()> {
-        let Some(kept) = std::env::var_os("KONTIKI_TEST_LOGS").map(PathBuf::from) else {
+    fn save_logs(&self) -> Result<()> {
+        let Some(log_root) = std::env::var_os("KONTIKI_TEST_LOGS").map(PathBuf::from) else {
             return Ok(());
         };
-        let records = self.records();
-        for node in records.nodes() {
-            let into = kept.join(&self.name).join(&node);
-            std::fs::create_dir_all(&into).with_context(|| format!("make {}", into.display()))?;
-            for entry in std::fs::read_dir(records.node(&node))?.flatten() {
+        let handle = self.handle();
+        for node in handle.nodes() {
+            let destination = log_root.join(&self.name).join(&node);
+            std::fs::create_dir_all(&destination)
+                .with_context(|| format!("make {}", destination.display()))?;
+            for entry in std::fs::read_dir(handle.node_directory(&node))?.flatten() {
                 if entry.path().extension().is_some_and(|extension| extension == "log") {
-                    std::fs::copy(entry.path(), into.join(entry.file_name()))?;
+                    std::fs::copy(entry.path(), destination.join(entry.file_name()))?;
                 }
             }
         }
         std::fs::copy(
-            records.root.join("supervisor.log"),
-            kept.join(&self.name).join("supervisor.log"),
+            handle.root.join("supervisor.log"),
+            log_root.join(&self.name).join("supervisor.log"),
         )?;
         Ok(())
     }
@@ -298,7 +322,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        if let Err(error) = self.keep_logs() {
+        if let Err(error) = self.save_logs() {
             eprintln!("the logs of cluster {} were not kept: {error:#}", self.name);
         }
         if let Err(error) = self.down() {
@@ -308,26 +332,26 @@ impl Drop for Cluster {
 }
 
 /// Returns a command's standard output, or an error with all its output if it failed.
-pub fn text(output: &Output) -> Result<String> {
+pub fn checked_stdout(output: &Output) -> Result<String> {
     let out = String::from_utf8_lossy(&output.stdout);
     let err = String::from_utf8_lossy(&output.stderr);
     if output.status.success() { Ok(out.into_owned()) } else { bail!("{out}{err}") }
 }
 
-/// Waits for a condition, with a deadline.
+/// Waits for a condition, with a timeout.
 pub fn eventually<T>(
-    deadline: Duration,
-    what: &str,
-    mut look: impl FnMut() -> Result<Option<T>>,
+    timeout: Duration,
+    description: &str,
+    mut poll: impl FnMut() -> Result<Option<T>>,
 ) -> Result<T> {
-    let end = Instant::now() + deadline;
+    let deadline = Instant::now() + timeout;
     loop {
-        let seen = look();
-        match seen {
+        let result = poll();
+        match result {
             Ok(Some(value)) => return Ok(value),
-            Ok(None) if Instant::now() > end => bail!("{what}: not within {deadline:?}"),
-            Err(error) if Instant::now() > end => {
-                return Err(error.context(format!("{what}: not within {deadline:?}")));
+            Ok(None) if Instant::now() > deadline => bail!("{description}: not within {timeout:?}"),
+            Err(error) if Instant::now() > deadline => {
+                return Err(error.context(format!("{description}: not within {timeout:?}")));
             }
             _ => std::thread::sleep(Duration::from_millis(50)),
         }

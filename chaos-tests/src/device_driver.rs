@@ -27,9 +27,9 @@ use kontiki_proto::{
 use tonic::{Request, Response, Status, async_trait, transport::Server};
 
 use crate::{
-    cluster::Records,
+    cluster::ClusterHandle,
     node::init,
-    plugin::{Introduction, Sockets},
+    plugin::{RegistrationService, Sockets},
 };
 
 /// The extended resource that the device plugin advertises.
@@ -46,36 +46,36 @@ const CDI_SPEC: &str = r#"{"cdiVersion": "0.6.0", "kind": "vendor.example/thing"
 type Calls = Arc<Mutex<Vec<String>>>;
 
 /// The device plugin and DRA driver of one node. Both run until this is dropped.
-pub struct Vendor {
+pub struct DeviceDrivers {
     calls: Calls,
-    mounts: String,
+    mount_namespace_flag: String,
     // Dropping this stops the servers.
     _sockets: Sockets,
 }
 
-struct Zeroes;
+struct ZeroDevicePlugin;
 
-struct Driver(Calls);
+struct DraDriver(Calls);
 
-impl Vendor {
+impl DeviceDrivers {
     /// Registers with a node's kubelet.
-    pub fn start(cluster: &Records, node: &str) -> Result<Self> {
-        let kubelet = cluster.node(node).join("agent/kubelet");
-        let mounts = format!("--mount=/proc/{}/ns/mnt", init(cluster, node)?);
-        in_node(
-            &mounts,
+    pub fn start(cluster: &ClusterHandle, node: &str) -> Result<Self> {
+        let kubelet = cluster.node_directory(node).join("agent/kubelet");
+        let mount_namespace_flag = format!("--mount=/proc/{}/ns/mnt", init(cluster, node)?);
+        run_in_node(
+            &mount_namespace_flag,
             &format!("mkdir -p $(dirname {CDI_SPEC_PATH}) && cat > {CDI_SPEC_PATH}"),
             CDI_SPEC,
         )?;
         let calls = Calls::default();
         let mut sockets = Sockets::new()?;
         let driver =
-            Server::builder().add_service(DraPluginServer::new(Driver(Arc::clone(&calls))));
-        let introduced =
-            driver.add_service(Introduction::server("DRAPlugin", DRIVER, "v1.DRAPlugin"));
-        sockets.serve(&kubelet.join("plugins_registry/devices.sock"), introduced)?;
+            Server::builder().add_service(DraPluginServer::new(DraDriver(Arc::clone(&calls))));
+        let server =
+            driver.add_service(RegistrationService::server("DRAPlugin", DRIVER, "v1.DRAPlugin"));
+        sockets.serve(&kubelet.join("plugins_registry/devices.sock"), server)?;
         let plugins = kubelet.join("device-plugins");
-        let zeroes = Server::builder().add_service(DevicePluginServer::new(Zeroes));
+        let zeroes = Server::builder().add_service(DevicePluginServer::new(ZeroDevicePlugin));
         sockets.serve(&plugins.join("zeroes.sock"), zeroes)?;
         let request = RegisterRequest {
             version: "v1beta1".to_owned(),
@@ -88,34 +88,36 @@ impl Vendor {
             kubelet.register(request).await
         };
         sockets.runtime().block_on(registered).context("register the device plugin")?;
-        Ok(Self { calls, mounts, _sockets: sockets })
+        Ok(Self { calls, mount_namespace_flag, _sockets: sockets })
     }
 
     /// Returns the calls that the DRA driver has received.
     #[must_use]
-    pub fn asked(&self) -> Vec<String> {
+    pub fn calls(&self) -> Vec<String> {
         self.calls.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-impl Drop for Vendor {
+impl Drop for DeviceDrivers {
     fn drop(&mut self) {
         // The node may already be gone.
-        let _ = in_node(&self.mounts, &format!("rm -f {CDI_SPEC_PATH}"), "");
+        let _ = run_in_node(&self.mount_namespace_flag, &format!("rm -f {CDI_SPEC_PATH}"), "");
     }
 }
 
 /// Runs a shell command in the node's mount namespace.
-fn in_node(mounts: &str, line: &str, input: &str) -> Result<()> {
-    let mut shell =
-        Command::new("nsenter").args([mounts, "sh", "-c", line]).stdin(Stdio::piped()).spawn()?;
+fn run_in_node(mount_namespace_flag: &str, script: &str, input: &str) -> Result<()> {
+    let mut shell = Command::new("nsenter")
+        .args([mount_namespace_flag, "sh", "-c", script])
+        .stdin(Stdio::piped())
+        .spawn()?;
     std::io::Write::write_all(&mut shell.stdin.take().context("no input")?, input.as_bytes())?;
-    ensure!(shell.wait()?.success(), "{line} failed");
+    ensure!(shell.wait()?.success(), "{script} failed");
     Ok(())
 }
 
 #[async_trait]
-impl DevicePlugin for Zeroes {
+impl DevicePlugin for ZeroDevicePlugin {
     async fn get_device_plugin_options(
         &self,
         _: Request<Empty>,
@@ -152,7 +154,7 @@ impl DevicePlugin for Zeroes {
         &self,
         request: Request<AllocateRequest>,
     ) -> Result<Response<AllocateResponse>, Status> {
-        let needs = request.into_inner().container_requests.into_iter().map(|container| {
+        let responses = request.into_inner().container_requests.into_iter().map(|container| {
             ContainerAllocateResponse {
                 envs: [("ZEROES".to_owned(), container.device_ids.join(","))].into(),
                 devices: vec![DeviceSpec {
@@ -163,7 +165,7 @@ impl DevicePlugin for Zeroes {
                 ..ContainerAllocateResponse::default()
             }
         });
-        Ok(Response::new(AllocateResponse { container_responses: needs.collect() }))
+        Ok(Response::new(AllocateResponse { container_responses: responses.collect() }))
     }
 
     async fn pre_start_container(
@@ -174,17 +176,17 @@ impl DevicePlugin for Zeroes {
     }
 }
 
-impl Driver {
-    fn note(&self, what: &str, claim: &Claim) {
+impl DraDriver {
+    fn record_call(&self, operation: &str, claim: &Claim) {
         self.0
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .push(format!("{what} {}", claim.name));
+            .push(format!("{operation} {}", claim.name));
     }
 }
 
 #[async_trait]
-impl DraPlugin for Driver {
+impl DraPlugin for DraDriver {
     async fn node_prepare_resources(
         &self,
         request: Request<NodePrepareResourcesRequest>,
@@ -195,7 +197,7 @@ impl DraPlugin for Driver {
         };
         let ready = NodePrepareResourceResponse { devices: vec![device], error: String::new() };
         let claims = request.into_inner().claims.into_iter().map(|claim| {
-            self.note("prepare", &claim);
+            self.record_call("prepare", &claim);
             (claim.uid, ready.clone())
         });
         Ok(Response::new(NodePrepareResourcesResponse { claims: claims.collect() }))
@@ -206,7 +208,7 @@ impl DraPlugin for Driver {
         request: Request<NodeUnprepareResourcesRequest>,
     ) -> Result<Response<NodeUnprepareResourcesResponse>, Status> {
         let claims = request.into_inner().claims.into_iter().map(|claim| {
-            self.note("unprepare", &claim);
+            self.record_call("unprepare", &claim);
             (claim.uid, NodeUnprepareResourceResponse::default())
         });
         Ok(Response::new(NodeUnprepareResourcesResponse { claims: claims.collect() }))

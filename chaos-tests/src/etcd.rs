@@ -11,8 +11,8 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 
 use crate::{
-    cluster::{Cluster, text},
-    process::Running,
+    cluster::{Cluster, checked_stdout},
+    process::ChildGuard,
 };
 
 /// Addresses of the three servers of a cluster.
@@ -54,20 +54,24 @@ impl Etcdctl {
 
     /// Runs etcdctl against the member with this zero-based index.
     pub fn run(&self, member: usize, arguments: &[&str]) -> Result<String> {
-        text(&self.command(&[MEMBERS[member]], arguments).output().context("run etcdctl")?)
+        checked_stdout(
+            &self.command(&[MEMBERS[member]], arguments).output().context("run etcdctl")?,
+        )
     }
 
     /// Returns the leader's index.
     pub fn leader(&self) -> Result<usize> {
-        let output = text(
+        let output = checked_stdout(
             &self
                 .command(&MEMBERS, &["endpoint", "status", "-w", "json"])
                 .output()
                 .context("run etcdctl")?,
         )?;
-        let all: Value = serde_json::from_str(&output).context("parse etcdctl's answer")?;
-        let leads = |one: &&Value| one["Status"]["leader"] == one["Status"]["header"]["member_id"];
-        let leader = all.as_array().into_iter().flatten().find(leads).context("no member leads")?;
+        let statuses: Value = serde_json::from_str(&output).context("parse etcdctl's answer")?;
+        let is_leader =
+            |status: &&Value| status["Status"]["leader"] == status["Status"]["header"]["member_id"];
+        let leader =
+            statuses.as_array().into_iter().flatten().find(is_leader).context("no member leads")?;
         let endpoint = leader["Endpoint"].as_str().unwrap_or_default();
         MEMBERS
             .iter()
@@ -80,22 +84,22 @@ impl Etcdctl {
         let output = File::create(log)?;
         let mut command =
             self.command(&MEMBERS, &["watch", "--prefix", "--rev=1", "-w", "json", prefix]);
-        Ok(Watcher { _process: Running::start(command.stdout(output))?, log: log.to_owned() })
+        Ok(Watcher { _process: ChildGuard::start(command.stdout(output))?, log: log.to_owned() })
     }
 }
 
 /// A running `etcdctl watch`.
 pub struct Watcher {
-    _process: Running,
+    _process: ChildGuard,
     log: PathBuf,
 }
 
 impl Watcher {
     /// Returns the key and revision of each event received so far, in order.
-    pub fn seen(&self) -> Result<Vec<(String, i64)>> {
+    pub fn events(&self) -> Result<Vec<(String, i64)>> {
         use base64::{Engine, engine::general_purpose::STANDARD};
         let log = std::fs::read_to_string(&self.log)?;
-        let mut seen = Vec::new();
+        let mut events = Vec::new();
         for line in log.lines() {
             // The last line may be incomplete.
             let Ok(response) = serde_json::from_str::<Value>(line) else { continue };
@@ -104,12 +108,12 @@ impl Watcher {
                     .as_str()
                     .and_then(|key| STANDARD.decode(key).ok())
                     .unwrap_or_default();
-                seen.push((
+                events.push((
                     String::from_utf8_lossy(&key).into_owned(),
                     event["kv"]["mod_revision"].as_i64().unwrap_or(0),
                 ));
             }
         }
-        Ok(seen)
+        Ok(events)
     }
 }

@@ -13,16 +13,16 @@ pub struct Write {
     /// The resourceVersion in the response.
     pub version: u64,
     /// The writer's sequence number.
-    pub number: u64,
+    pub sequence: u64,
     /// When the response arrived.
-    pub at: Duration,
+    pub acknowledged_at: Duration,
 }
 
 /// A received watch event.
 #[derive(Clone, Debug)]
 pub struct Event {
     /// The event type: `ADDED`, `MODIFIED`, `DELETED` or `ERROR`.
-    pub change: String,
+    pub event_type: String,
     /// Name of the object.
     pub name: String,
     /// The object's resourceVersion.
@@ -35,9 +35,9 @@ pub struct Event {
 pub struct Request {
     /// The node that sent the request.
     pub node: String,
-    pub began: Duration,
+    pub started_at: Duration,
     /// When the request completed or failed.
-    pub ended: Duration,
+    pub ended_at: Duration,
     /// The error; `None` on success.
     pub failure: Option<String>,
 }
@@ -45,9 +45,9 @@ pub struct Request {
 /// A period in which requests from some nodes may fail, because a fault makes endpoints
 /// unreachable.
 #[derive(Clone, Debug)]
-pub struct Disturbance {
+pub struct FaultWindow {
     /// The affected nodes.
     pub nodes: BTreeSet<String>,
-    pub began: Duration,
-    pub ended: Duration,
+    pub started_at: Duration,
+    pub ended_at: Duration,
 }

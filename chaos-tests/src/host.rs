@@ -19,15 +19,15 @@ use nix::{
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::{Place, binary, eventually, text},
+    cluster::{ClusterAddress, binary, checked_stdout, eventually},
     kubectl::{Kubectl, program},
     tiny_image::TinyImage,
 };
 
 /// Generous timeout for operations that take a few seconds on an idle machine.
-pub const DEADLINE: Duration = Duration::from_secs(120);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Name of the image that [`Host::import_tiny`] imports.
-pub const TINY: &str = "tiny:1";
+pub const TINY_IMAGE: &str = "tiny:1";
 
 /// Moves the calling thread into a new network namespace with loopback only.
 pub fn isolate_network() -> Result<()> {
@@ -37,7 +37,7 @@ pub fn isolate_network() -> Result<()> {
 
 /// Runs `ip` with space-separated arguments in the calling thread's network namespace.
 pub fn ip(arguments: &str) -> Result<String> {
-    text(&Command::new("ip").args(arguments.split(' ')).output().context("run ip")?)
+    checked_stdout(&Command::new("ip").args(arguments.split(' ')).output().context("run ip")?)
         .with_context(|| format!("ip {arguments}"))
 }
 
@@ -82,8 +82,8 @@ impl Host {
 
     /// The name and port for a [`crate::cluster::Cluster`] on this machine.
     #[must_use]
-    pub fn place(&self) -> Place {
-        Place { name: self.name.clone(), port: 26_443 }
+    pub fn cluster_address(&self) -> ClusterAddress {
+        ClusterAddress { name: self.name.clone(), port: 26_443 }
     }
 
     /// The cluster's state directory.
@@ -112,12 +112,12 @@ impl Host {
     /// A `kontiki` command for this host's cluster, not started yet.
     #[must_use]
     pub fn command(&self, arguments: &[&str]) -> Command {
-        self.command_of(&self.binary, arguments)
+        self.command_with_binary(&self.binary, arguments)
     }
 
     /// Like [`Self::command`], with another build of `kontiki`.
     #[must_use]
-    pub fn command_of(&self, binary: &Path, arguments: &[&str]) -> Command {
+    pub fn command_with_binary(&self, binary: &Path, arguments: &[&str]) -> Command {
         let mut command = Command::new(binary);
         command.args(arguments).current_dir(self.directory()).stdin(Stdio::null());
         command
@@ -133,21 +133,22 @@ impl Host {
     /// Runs `kontiki` and returns its standard output. The error of a failed command holds all its
     /// output.
     pub fn kontiki(&self, arguments: &[&str]) -> Result<String> {
-        text(&self.command(arguments).output().context("run kontiki")?)
+        checked_stdout(&self.command(arguments).output().context("run kontiki")?)
     }
 
-    /// Starts one server and one agent, passing `flags` to `kontiki up`, and imports [`TINY`].
+    /// Starts one server and one agent, passing `flags` to `kontiki up`, and imports
+    /// [`TINY_IMAGE`].
     pub fn up(&self, flags: &[&str]) -> Result<()> {
         self.kontiki(&[&["up", "--servers", "1", "--agents", "1"], flags].concat())?;
         self.import_tiny()
     }
 
-    /// Imports a BusyBox image as [`TINY`].
+    /// Imports a BusyBox image as [`TINY_IMAGE`].
     pub fn import_tiny(&self) -> Result<()> {
         self.write(
             "tiny.tar",
             TinyImage::new(&json!({ "Env": ["PATH=/bin"], "Cmd": ["sh"] }))?
-                .docker_archive(TINY)?,
+                .docker_archive(TINY_IMAGE)?,
         )?;
         self.kontiki(&["image", "import", "tiny.tar"]).map(drop)
     }
@@ -157,13 +158,13 @@ impl Host {
         Ok(Kubectl::new(&program()?, &self.directory().join("kubeconfig")))
     }
 
-    /// Runs a shell script in a pod with the [`TINY`] image and returns its log; fails if the
+    /// Runs a shell script in a pod with the [`TINY_IMAGE`] image and returns its log; fails if the
     /// script fails. The fields of `pod` and `container` are merged into the pod spec and the
     /// container spec.
     pub fn run_pod(&self, script: &str, pod: &Value, container: &Value) -> Result<String> {
         let name = format!("pod-{:08x}", rand::random::<u32>());
         let container = merged(
-            json!({ "name": "main", "image": TINY, "command": ["sh", "-ec", script] }),
+            json!({ "name": "main", "image": TINY_IMAGE, "command": ["sh", "-ec", script] }),
             container,
         );
         let spec = merged(json!({ "restartPolicy": "Never", "containers": [container] }), pod);
@@ -175,7 +176,7 @@ impl Host {
         });
         let kubectl = self.kubectl()?;
         kubectl.run_with(&["create", "--validate=false", "-f", "-"], &manifest.to_string())?;
-        let phase = eventually(DEADLINE, "the pod terminates", || {
+        let phase = eventually(WAIT_TIMEOUT, "the pod terminates", || {
             let status = kubectl.get(&["pod", &name])?["status"].take();
             ensure!(status["phase"] == "Succeeded" || status["phase"] == "Failed", "{status}");
             Ok(Some(status["phase"].clone()))

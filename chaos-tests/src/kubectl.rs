@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use crate::cluster::text;
+use crate::cluster::checked_stdout;
 
 /// A kubectl binary bound to a kubeconfig.
 #[derive(Clone, Debug)]
@@ -56,12 +56,12 @@ impl Kubectl {
 
     /// Runs kubectl and returns its standard output. On failure, the error holds all its output.
     pub fn run(&self, arguments: &[&str]) -> Result<String> {
-        text(&self.command(arguments).output().context("run kubectl")?)
+        checked_stdout(&self.command(arguments).output().context("run kubectl")?)
     }
 
     /// Runs `kubectl get -o json` and parses the output.
-    pub fn get(&self, what: &[&str]) -> Result<Value> {
-        serde_json::from_str(&self.run(&[&["get", "-o", "json"], what].concat())?)
+    pub fn get(&self, arguments: &[&str]) -> Result<Value> {
+        serde_json::from_str(&self.run(&[&["get", "-o", "json"], arguments].concat())?)
             .context("parse what kubectl printed")
     }
 
@@ -79,7 +79,7 @@ impl Kubectl {
         // If kubectl exits early, report its error instead of the resulting write error.
         let written = stdin.write_all(input.as_bytes()).context("write to kubectl");
         drop(stdin);
-        text(&child.wait_with_output().context("wait for kubectl")?)
+        checked_stdout(&child.wait_with_output().context("wait for kubectl")?)
             .and_then(|output| written.map(|()| output))
     }
 }

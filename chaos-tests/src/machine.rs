@@ -17,10 +17,10 @@ use nix::{
 };
 
 use crate::{
-    cluster::{binary, eventually, text},
-    host::{DEADLINE, Host, ip},
+    cluster::{binary, checked_stdout, eventually},
+    host::{Host, WAIT_TIMEOUT, ip},
     kubectl::{Kubectl, program},
-    process::Running,
+    process::ChildGuard,
 };
 
 /// The test's own address, which is also the machines' default gateway.
@@ -57,20 +57,27 @@ pub struct Machine<'a> {
     pub binary: PathBuf,
     /// Additional environment variables for subsequently started processes.
     pub environment: Vec<(&'static str, String)>,
-    /// The `unshare` process and the PID of its child, the init.
-    power: Option<(Running, i32)>,
+    /// `None` while the machine is powered off.
+    init: Option<Init>,
     /// The `nsenter` process of the server or agent.
-    service: Option<Running>,
+    service: Option<ChildGuard>,
+}
+
+/// The init process of a running machine.
+struct Init {
+    /// The init's parent.
+    unshare: ChildGuard,
+    pid: i32,
 }
 
 impl<'a> Machine<'a> {
-    /// Boots a machine with the address 192.0.2.`number`.
-    pub fn new(host: &'a Host, name: &str, number: u8) -> Result<Self> {
+    /// Boots a machine with the address 192.0.2.`host_octet`.
+    pub fn new(host: &'a Host, name: &str, host_octet: u8) -> Result<Self> {
         if ip(&format!("link show {BRIDGE}")).is_err() {
             ip(&format!("link add {BRIDGE} address 02:00:00:00:00:fe up type bridge"))?;
             ip(&format!("address add {GATEWAY}/24 dev {BRIDGE}"))?;
         }
-        let address = format!("192.0.2.{number}");
+        let address = format!("192.0.2.{host_octet}");
         let binary = binary().context("no binary")?;
         let mut machine = Self {
             host,
@@ -78,7 +85,7 @@ impl<'a> Machine<'a> {
             address,
             binary,
             environment: Vec::new(),
-            power: None,
+            init: None,
             service: None,
         };
         machine.boot()?;
@@ -133,13 +140,14 @@ impl<'a> Machine<'a> {
                 "init",
             ])
             .arg(&disk);
-        let unshare =
-            Running::start(command.arg(&self.name).stderr(File::create(disk.join("init.log"))?))?;
+        let unshare = ChildGuard::start(
+            command.arg(&self.name).stderr(File::create(disk.join("init.log"))?),
+        )?;
         let log = || fs::read_to_string(disk.join("init.log")).unwrap_or_default();
-        eventually(DEADLINE, "the machine boots", || Ok(booted.exists().then_some(())))
+        eventually(WAIT_TIMEOUT, "the machine boots", || Ok(booted.exists().then_some(())))
             .with_context(log)?;
         let init = child_of(&unshare)?;
-        self.power = Some((unshare, init));
+        self.init = Some(Init { unshare, pid: init });
         // As on real hardware, the MAC address survives a reboot.
         let mac = format!(
             "02:00:00:00:00:{:02x}",
@@ -158,7 +166,7 @@ impl<'a> Machine<'a> {
 
     /// Cuts the power: every process dies, and the machine leaves the network.
     pub fn power_off(&mut self) -> Result<()> {
-        let Some((mut unshare, init)) = self.power.take() else { return Ok(()) };
+        let Some(Init { mut unshare, pid: init }) = self.init.take() else { return Ok(()) };
         ip(&format!("link delete port{init}"))?;
         kill(Pid::from_raw(init), Signal::SIGKILL)?;
         // The init process cannot finish exiting until `nsenter` has reaped its own child in the
@@ -168,7 +176,7 @@ impl<'a> Machine<'a> {
         let hierarchies = fs::read_dir("/sys/fs/cgroup")?.flatten().map(|entry| entry.path());
         for root in hierarchies.chain(["/sys/fs/cgroup".into()]) {
             let cgroup = root.join(self.cgroup());
-            eventually(DEADLINE, "the machine's cgroups are removed", || {
+            eventually(WAIT_TIMEOUT, "the machine's cgroups are removed", || {
                 remove_cgroup(&cgroup).map(Some)
             })?;
         }
@@ -188,7 +196,7 @@ impl<'a> Machine<'a> {
     }
 
     fn command(&self, program: &Path) -> Result<Command> {
-        let (_, init) = self.power.as_ref().context("the machine is off")?;
+        let init = self.init.as_ref().context("the machine is off")?.pid;
         let mut command = Command::new("nsenter");
         command
             .args(["--target", &init.to_string(), "--net", "--pid", "--uts", "--mount"])
@@ -207,40 +215,41 @@ impl<'a> Machine<'a> {
     pub fn network(&self) -> Result<File> {
         Ok(File::open(format!(
             "/proc/{}/ns/net",
-            self.power.as_ref().context("the machine is off")?.1
+            self.init.as_ref().context("the machine is off")?.pid
         ))?)
     }
 
     /// Runs a shell script on the machine and returns its output.
     pub fn shell(&self, script: &str) -> Result<String> {
-        text(&self.command(Path::new("sh"))?.args(["-ec", script]).output()?)
+        checked_stdout(&self.command(Path::new("sh"))?.args(["-ec", script]).output()?)
             .with_context(|| format!("{}: {script}", self.name))
     }
 
-    fn kontiki_command(&self, line: &str) -> Result<Command> {
+    fn kontiki_command(&self, command_line: &str) -> Result<Command> {
         let mut command = self.command(&self.binary)?;
-        command.args(line.split_whitespace());
+        command.args(command_line.split_whitespace());
         Ok(command)
     }
 
-    fn output(&self, line: &str) -> Result<Output> {
+    fn output(&self, command_line: &str) -> Result<Output> {
         let mut command = self.command(Path::new("timeout"))?;
         Ok(command
-            .arg(DEADLINE.as_secs().to_string())
+            .arg(WAIT_TIMEOUT.as_secs().to_string())
             .arg(&self.binary)
-            .args(line.split_whitespace())
+            .args(command_line.split_whitespace())
             .output()?)
     }
 
     /// Runs `kontiki` with space-separated arguments to completion, and returns its standard
     /// output.
-    pub fn kontiki(&self, line: &str) -> Result<String> {
-        text(&self.output(line)?).with_context(|| format!("{}: kontiki {line}", self.name))
+    pub fn kontiki(&self, command_line: &str) -> Result<String> {
+        checked_stdout(&self.output(command_line)?)
+            .with_context(|| format!("{}: kontiki {command_line}", self.name))
     }
 
     /// Checks that `kontiki` fails and that its output contains `expected`.
-    pub fn fails(&self, line: &str, expected: &str) -> Result<()> {
-        let output = self.output(line)?;
+    pub fn fails(&self, command_line: &str, expected: &str) -> Result<()> {
+        let output = self.output(command_line)?;
         let printed = format!(
             "{}{}",
             String::from_utf8_lossy(&output.stdout),
@@ -248,18 +257,19 @@ impl<'a> Machine<'a> {
         );
         ensure!(
             matches!(output.status.code(), Some(1 | 2)) && printed.contains(expected),
-            "kontiki {line}: {}: {printed}",
+            "kontiki {command_line}: {}: {printed}",
             output.status
         );
         Ok(())
     }
 
     /// Starts a server or an agent in the background. Its output is appended to [`Self::log`].
-    pub fn start(&mut self, line: &str) -> Result<()> {
+    pub fn start(&mut self, command_line: &str) -> Result<()> {
         let log =
             File::options().create(true).append(true).open(self.disk().join("kontiki.log"))?;
-        self.service =
-            Some(Running::start(self.kontiki_command(line)?.stdout(log.try_clone()?).stderr(log))?);
+        self.service = Some(ChildGuard::start(
+            self.kontiki_command(command_line)?.stdout(log.try_clone()?).stderr(log),
+        )?);
         Ok(())
     }
 
@@ -272,7 +282,7 @@ impl<'a> Machine<'a> {
     /// Waits until the server or agent has exited, and returns whether it succeeded.
     pub fn wait_for_exit(&mut self) -> Result<bool> {
         let service = self.service.as_mut().context("nothing runs")?;
-        let status = eventually(DEADLINE, "the process exits", || Ok(service.0.try_wait()?))?;
+        let status = eventually(WAIT_TIMEOUT, "the process exits", || Ok(service.0.try_wait()?))?;
         self.service = None;
         Ok(status.success())
     }
@@ -298,7 +308,7 @@ impl Drop for Machine<'_> {
     }
 }
 
-fn child_of(parent: &Running) -> Result<i32> {
+fn child_of(parent: &ChildGuard) -> Result<i32> {
     let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", parent.0.id()))?;
     Ok(children.split_whitespace().next().context("the process has no child")?.parse()?)
 }

@@ -19,17 +19,17 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::cluster::{Records, text};
+use crate::cluster::{ClusterHandle, checked_stdout};
 
 /// Returns the PID of a node's init, from its PID file.
-pub fn init(cluster: &Records, node: &str) -> Result<i32> {
-    let path = cluster.node(node).join("init.pid");
-    let noted =
+pub fn init(cluster: &ClusterHandle, node: &str) -> Result<i32> {
+    let path = cluster.node_directory(node).join("init.pid");
+    let contents =
         std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
-    let pid = noted.trim().parse().context("parse init.pid")?;
+    let pid = contents.trim().parse().context("parse init.pid")?;
     // PIDs are reused, so check that the process is in the node's cgroup.
-    let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-    if !groups.contains(&format!("/kontiki/{}/{node}/", cluster.name)) {
+    let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    if !cgroups.contains(&format!("/kontiki/{}/{node}/", cluster.name)) {
         bail!("{node} does not run");
     }
     Ok(pid)
@@ -41,20 +41,20 @@ pub fn signal(pid: i32, signal: Signal) -> Result<()> {
 }
 
 /// Returns the path of a node's network namespace.
-pub fn network(cluster: &Records, node: &str) -> Result<PathBuf> {
+pub fn network(cluster: &ClusterHandle, node: &str) -> Result<PathBuf> {
     Ok(PathBuf::from(format!("/proc/{}/ns/net", init(cluster, node)?)))
 }
 
 /// Moves the calling thread into a node's network namespace. The previous namespace is not
 /// restored.
-pub fn enter_network(cluster: &Records, node: &str) -> Result<()> {
+pub fn enter_network(cluster: &ClusterHandle, node: &str) -> Result<()> {
     let file = File::open(network(cluster, node)?).context("open a network namespace")?;
     setns(file, CloneFlags::CLONE_NEWNET).context("enter a network namespace")
 }
 
 /// Runs a program in a node's network namespace.
 pub fn in_network(
-    cluster: &Records,
+    cluster: &ClusterHandle,
     node: &str,
     arguments: &[&str],
     input: &str,
@@ -68,6 +68,6 @@ pub fn in_network(
         .spawn()
         .context("run nsenter")?;
     child.stdin.take().context("nsenter's input")?.write_all(input.as_bytes())?;
-    text(&child.wait_with_output()?)
+    checked_stdout(&child.wait_with_output()?)
         .with_context(|| format!("{arguments:?} in the network of {node}"))
 }

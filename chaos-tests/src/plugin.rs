@@ -29,7 +29,7 @@ impl Sockets {
     /// Binds a Unix socket and serves `server` on it.
     pub fn serve(&mut self, socket: &Path, server: Router) -> Result<()> {
         let listener = {
-            let _inside = self.runtime.enter();
+            let _guard = self.runtime.enter();
             UnixListener::bind(socket).with_context(|| format!("listen at {}", socket.display()))?
         };
         self.paths.push(socket.to_owned());
@@ -56,9 +56,9 @@ impl Drop for Sockets {
 }
 
 /// The plugin registration service, which reports a plugin's type, name and version.
-pub struct Introduction(PluginInfo);
+pub struct RegistrationService(PluginInfo);
 
-impl Introduction {
+impl RegistrationService {
     /// Creates the service for a plugin that is served on the registration socket itself.
     #[must_use]
     pub fn server(kind: &str, name: &str, version: &str) -> RegistrationServer<Self> {
@@ -75,7 +75,7 @@ impl Introduction {
 }
 
 #[async_trait]
-impl Registration for Introduction {
+impl Registration for RegistrationService {
     async fn get_info(&self, _: Request<InfoRequest>) -> Result<Response<PluginInfo>, Status> {
         Ok(Response::new(self.0.clone()))
     }

@@ -5,9 +5,9 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, Result};
 
 /// A process that is killed when it is dropped.
-pub struct Running(pub Child);
+pub struct ChildGuard(pub Child);
 
-impl Running {
+impl ChildGuard {
     /// Spawns the command with a null standard input.
     pub fn start(command: &mut Command) -> Result<Self> {
         command.stdin(Stdio::null()).spawn().map(Self).with_context(|| format!("start {command:?}"))
@@ -19,7 +19,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         // Errors are ignored: the process may already have exited.
         drop(self.0.kill());

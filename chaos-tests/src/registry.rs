@@ -10,15 +10,17 @@ use std::{
 
 use anyhow::{Context, Result};
 
-use crate::cluster::text;
+use crate::cluster::checked_stdout;
 
 /// An address on the cluster network that no node uses.
 const ADDRESS: &str = "10.89.0.250";
 const PORT: u16 = 5000;
 /// Port that serves the same images with basic authentication.
 const PRIVATE_PORT: u16 = 5001;
-/// Username and password for the private registry. `PASSWORD_FILE` holds the bcrypt hash.
-pub const USER: (&str, &str) = ("carol", "secret");
+/// The user of the private registry.
+pub const USER: &str = "carol";
+/// The password of [`USER`]. `PASSWORD_FILE` holds its bcrypt hash.
+pub const PASSWORD: &str = "secret";
 const PASSWORD_FILE: &str = "carol:$2b$05$YiDiRypDZ3R/Donx00ioKelbQux5LtdHhioC/.Ja6tmU3MEXxRBpW\n";
 
 /// The directory populated by `tools/test-files.sh`: `KONTIKI_TEST_FILES`, which `make end-to-end`
@@ -38,7 +40,7 @@ pub struct Registry {
 }
 
 fn ip(arguments: &[&str]) -> Result<String> {
-    text(&Command::new("ip").args(arguments).output().context("run ip")?)
+    checked_stdout(&Command::new("ip").args(arguments).output().context("run ip")?)
         .with_context(|| format!("ip {arguments:?}"))
 }
 
@@ -60,48 +62,54 @@ pub fn private_host() -> String {
 
 /// While this file exists in the cluster's directory, the credential provider returns credentials
 /// to nodes.
-pub const NODES_MAY: &str = "nodes-may";
+pub const ALLOW_NODES_FILE: &str = "nodes-may";
 
 /// The credential provider returns credentials for ServiceAccounts with this annotation. Nodes must
 /// be authorized to request ServiceAccount tokens for the audience `registry`.
-pub const PULLS: &str = "example.com/pulls";
+pub const PULL_ANNOTATION: &str = "example.com/pulls";
 
-/// Writes two image credential providers: one gated by [`NODES_MAY`], one by the [`PULLS`]
-/// annotation. Returns the environment variables that configure kubelets to use them.
+/// Writes two image credential providers: one gated by [`ALLOW_NODES_FILE`], one by the
+/// [`PULL_ANNOTATION`] annotation. Returns the environment variables that configure kubelets to use
+/// them.
 pub fn provider(directory: &Path) -> Result<Vec<(&'static str, String)>> {
     let configuration = directory.join("credentials.yaml");
     let version = "credentialprovider.kubelet.k8s.io/v1";
     let host = private_host();
-    let (user, password) = USER;
-    let may = directory.join(NODES_MAY);
-    let login = format!(r#""{host}": {{"username": "{user}", "password": "{password}"}}"#);
-    let answer = |auth: &str| {
+    let allow_file = directory.join(ALLOW_NODES_FILE);
+    let login = format!(r#""{host}": {{"username": "{USER}", "password": "{PASSWORD}"}}"#);
+    let response = |auth: &str| {
         format!(
             r#"{{"kind": "CredentialProviderResponse", "apiVersion": "{version}", "cacheKeyType": "Image", "cacheDuration": "0s", "auth": {{{auth}}}}}"#
         )
     };
-    let yes = answer(&login);
-    let no = answer("");
-    let is_known = format!("grep '\"{PULLS}\":\"yes\"' | grep -q '\"serviceAccountToken\":\"ey'");
-    for (name, condition) in
-        [("credentials", format!("[ -e '{}' ]", may.display())), ("accounts", is_known)]
-    {
+    let with_credentials = response(&login);
+    let without_credentials = response("");
+    let has_annotated_token =
+        format!("grep '\"{PULL_ANNOTATION}\":\"yes\"' | grep -q '\"serviceAccountToken\":\"ey'");
+    for (name, condition) in [
+        ("credentials", format!("[ -e '{}' ]", allow_file.display())),
+        ("accounts", has_annotated_token),
+    ] {
         let program = directory.join(name);
         std::fs::write(
             &program,
-            format!("#!/bin/sh\nif {condition}; then echo '{yes}'; else echo '{no}'; fi\n"),
+            format!(
+                "#!/bin/sh\n\
+                 if {condition}; then echo '{with_credentials}'; else echo \
+                 '{without_credentials}'; fi\n"
+            ),
         )?;
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755))?;
     }
-    let provider = |name: &str, more: &str| {
+    let provider = |name: &str, extra_config: &str| {
         format!(
             "{{name: {name}, apiVersion: {version}, matchImages: ['{host}'], \
-             defaultCacheDuration: 0s{more}}}"
+             defaultCacheDuration: 0s{extra_config}}}"
         )
     };
     let attributes = format!(
         ", tokenAttributes: {{serviceAccountTokenAudience: registry, cacheType: ServiceAccount, \
-         requireServiceAccount: true, requiredServiceAccountAnnotationKeys: [{PULLS}]}}"
+         requireServiceAccount: true, requiredServiceAccountAnnotationKeys: [{PULL_ANNOTATION}]}}"
     );
     let providers = [provider("credentials", ""), provider("accounts", &attributes)].join(", ");
     let head = "apiVersion: kubelet.config.k8s.io/v1\nkind: CredentialProviderConfig\n";
@@ -112,14 +120,14 @@ pub fn provider(directory: &Path) -> Result<Vec<(&'static str, String)>> {
     ])
 }
 
-/// Starts one registry. `more` is appended to its configuration file.
+/// Starts one registry. `extra_config` is appended to its configuration file.
 fn serve(
     files: &Path,
     directory: &Path,
     namespace: &str,
     name: &str,
     port: u16,
-    more: &str,
+    extra_config: &str,
 ) -> Result<Child> {
     let config = directory.join(format!("{name}.yml"));
     let images = files.join("registry");
@@ -128,7 +136,7 @@ fn serve(
          log: {{level: info}}\n\
          storage: {{filesystem: {{rootdirectory: {}}}}}\n\
          http: {{addr: \"{ADDRESS}:{port}\"}}\n\
-         {more}",
+         {extra_config}",
         images.display()
     );
     std::fs::write(&config, settings)?;
@@ -149,23 +157,33 @@ impl Registry {
     /// Starts the registry on the network of a running cluster.
     pub fn start(files: &Path, cluster: &str, directory: &Path) -> Result<Self> {
         let namespace = format!("registry-{cluster}");
-        let link = format!("kontiki-{cluster}");
+        let bridge_namespace = format!("kontiki-{cluster}");
         // Remove any leftover from a killed run.
         let _ = ip(&["netns", "delete", &namespace]);
         ip(&["netns", "add", &namespace])?;
         ip(&[
-            "-n", &link, "link", "add", "registry", "type", "veth", "peer", "name", "eth0",
-            "netns", &namespace,
+            "-n",
+            &bridge_namespace,
+            "link",
+            "add",
+            "registry",
+            "type",
+            "veth",
+            "peer",
+            "name",
+            "eth0",
+            "netns",
+            &namespace,
         ])?;
-        ip(&["-n", &link, "link", "set", "registry", "master", "nodes", "up"])?;
+        ip(&["-n", &bridge_namespace, "link", "set", "registry", "master", "nodes", "up"])?;
         ip(&["-n", &namespace, "address", "add", &format!("{ADDRESS}/24"), "dev", "eth0"])?;
         ip(&["-n", &namespace, "link", "set", "eth0", "up"])?;
         let passwords = directory.join("registry.htpasswd");
         std::fs::write(&passwords, PASSWORD_FILE)?;
         let auth =
             format!("auth: {{htpasswd: {{realm: private, path: {}}}}}\n", passwords.display());
-        let serve = |name: &str, port: u16, more: &str| {
-            serve(files, directory, &namespace, name, port, more)
+        let serve = |name: &str, port: u16, extra_config: &str| {
+            serve(files, directory, &namespace, name, port, extra_config)
         };
         let processes =
             [serve("registry", PORT, "")?, serve("private-registry", PRIVATE_PORT, &auth)?];
@@ -176,12 +194,12 @@ impl Registry {
     pub fn pulled_by(&self) -> Result<Vec<String>> {
         let log = std::fs::read_to_string(&self.log).context("read the registry's log")?;
         let pulls = log.lines().filter(|line| line.contains("/v2/library/nginx/blobs/"));
-        let mut from: Vec<String> = pulls
+        let mut clients: Vec<String> = pulls
             .filter_map(|line| line.split_whitespace().next()?.split(':').next().map(str::to_owned))
             .collect();
-        from.sort();
-        from.dedup();
-        Ok(from)
+        clients.sort();
+        clients.dedup();
+        Ok(clients)
     }
 }
 

@@ -5,10 +5,10 @@ use std::{fs::File, path::PathBuf, process::Command};
 use anyhow::{Context, Result};
 
 use crate::{
-    cluster::{eventually, text},
-    host::{DEADLINE, Host},
+    cluster::{checked_stdout, eventually},
+    host::{Host, WAIT_TIMEOUT},
     machine::GATEWAY,
-    process::Running,
+    process::ChildGuard,
 };
 
 /// SeaweedFS's default port for S3 over HTTP.
@@ -27,7 +27,7 @@ pub fn seaweedfs() -> Option<PathBuf> {
 /// A running S3 server that verifies request signatures.
 pub struct S3 {
     endpoint: String,
-    _process: Running,
+    _process: ChildGuard,
 }
 
 impl S3 {
@@ -53,9 +53,9 @@ impl S3 {
             .stderr(File::create(&log)?);
         let server = Self {
             endpoint: format!("http://{GATEWAY}:{PORT}"),
-            _process: Running::start(&mut command)?,
+            _process: ChildGuard::start(&mut command)?,
         };
-        eventually(DEADLINE, "SeaweedFS responds", || server.request("GET", "", "").map(Some))
+        eventually(WAIT_TIMEOUT, "SeaweedFS responds", || server.request("GET", "", "").map(Some))
             .with_context(|| std::fs::read_to_string(&log).unwrap_or_default())?;
         Ok(server)
     }
@@ -96,7 +96,7 @@ impl S3 {
         if !body.is_empty() {
             curl.args(["--data-raw", body]);
         }
-        text(&curl.arg(format!("{}/{path}", self.endpoint)).output().context("run curl")?)
+        checked_stdout(&curl.arg(format!("{}/{path}", self.endpoint)).output().context("run curl")?)
             .with_context(|| format!("{method} /{path}"))
     }
 }

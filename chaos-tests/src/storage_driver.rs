@@ -18,19 +18,19 @@ use tokio::sync::Mutex;
 use tonic::{Request, Response, Status, async_trait, transport::Server};
 
 use crate::{
-    cluster::Records,
+    cluster::ClusterHandle,
     node::init,
-    plugin::{Introduction, Sockets},
+    plugin::{RegistrationService, Sockets},
 };
 
-/// The calls that the driver has received, in order, as [`Asked`] records.
-type Calls = Arc<std::sync::Mutex<Vec<Asked>>>;
+/// The calls that the driver has received, in order, as [`CsiCall`] records.
+type Calls = Arc<std::sync::Mutex<Vec<CsiCall>>>;
 
 /// A recorded CSI call from a kubelet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Asked {
+pub struct CsiCall {
     /// `stage`, `publish`, `unpublish` or `unstage`.
-    pub what: &'static str,
+    pub operation: &'static str,
     /// The volume ID.
     pub volume: String,
     /// The publish context for `stage`; the volume context, including pod info, for `publish`.
@@ -47,49 +47,53 @@ pub struct StorageDriver {
 #[derive(Clone)]
 struct Driver {
     /// The `nsenter` flag for the node's mount namespace.
-    mounts: String,
+    mount_namespace_flag: String,
     /// Directory with one subdirectory per volume.
     volumes: PathBuf,
     calls: Calls,
     /// Serializes the commands that change the node's mounts.
-    turn: Arc<Mutex<()>>,
+    mount_lock: Arc<Mutex<()>>,
 }
 
 impl StorageDriver {
     /// Registers with a node's kubelet. Volume data is stored under `volumes`.
-    pub fn start(cluster: &Records, node: &str, name: &str, volumes: &Path) -> Result<Self> {
-        let socket = cluster.node(node).join("agent/kubelet/plugins_registry/driver.sock");
+    pub fn start(cluster: &ClusterHandle, node: &str, name: &str, volumes: &Path) -> Result<Self> {
+        let socket =
+            cluster.node_directory(node).join("agent/kubelet/plugins_registry/driver.sock");
         let calls = Calls::default();
         let driver = Driver {
-            mounts: format!("--mount=/proc/{}/ns/mnt", init(cluster, node)?),
+            mount_namespace_flag: format!("--mount=/proc/{}/ns/mnt", init(cluster, node)?),
             volumes: volumes.to_owned(),
             calls: Arc::clone(&calls),
-            turn: Arc::default(),
+            mount_lock: Arc::default(),
         };
         let server = Server::builder().add_service(NodeServer::new(driver));
         let mut sockets = Sockets::new()?;
-        sockets
-            .serve(&socket, server.add_service(Introduction::server("CSIPlugin", name, "1.0.0")))?;
+        sockets.serve(
+            &socket,
+            server.add_service(RegistrationService::server("CSIPlugin", name, "1.0.0")),
+        )?;
         Ok(Self { calls, _sockets: sockets })
     }
 
     /// Returns the calls received so far.
     #[must_use]
-    pub fn asked(&self) -> Vec<Asked> {
+    pub fn calls(&self) -> Vec<CsiCall> {
         self.calls.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
     }
 }
 
 impl Driver {
-    fn note(&self, what: &'static str, volume: &str, context: HashMap<String, String>) {
+    fn record_call(&self, operation: &'static str, volume: &str, context: HashMap<String, String>) {
         let mut calls = self.calls.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        calls.push(Asked { what, volume: volume.to_owned(), context });
+        calls.push(CsiCall { operation, volume: volume.to_owned(), context });
     }
 
     /// Runs a command in the node's mount namespace.
     async fn run(&self, arguments: &[&str]) -> Result<(), Status> {
-        let _turn = self.turn.lock().await;
-        let output = Command::new("nsenter").arg(&self.mounts).args(arguments).output();
+        let _guard = self.mount_lock.lock().await;
+        let output =
+            Command::new("nsenter").arg(&self.mount_namespace_flag).args(arguments).output();
         let output = output.map_err(|error| Status::internal(error.to_string()))?;
         let message = || {
             Status::internal(format!("{arguments:?}: {}", String::from_utf8_lossy(&output.stderr)))
@@ -112,7 +116,7 @@ impl Node for Driver {
         request: Request<csi::NodeStageVolumeRequest>,
     ) -> Result<Response<csi::NodeStageVolumeResponse>, Status> {
         let request = request.into_inner();
-        self.note("stage", &request.volume_id, request.publish_context);
+        self.record_call("stage", &request.volume_id, request.publish_context);
         self.bind(&request.volume_id, &request.staging_target_path).await?;
         Ok(Response::new(csi::NodeStageVolumeResponse {}))
     }
@@ -122,7 +126,7 @@ impl Node for Driver {
         request: Request<csi::NodeUnstageVolumeRequest>,
     ) -> Result<Response<csi::NodeUnstageVolumeResponse>, Status> {
         let request = request.into_inner();
-        self.note("unstage", &request.volume_id, HashMap::new());
+        self.record_call("unstage", &request.volume_id, HashMap::new());
         self.run(&["umount", &request.staging_target_path]).await?;
         Ok(Response::new(csi::NodeUnstageVolumeResponse {}))
     }
@@ -132,7 +136,7 @@ impl Node for Driver {
         request: Request<csi::NodePublishVolumeRequest>,
     ) -> Result<Response<csi::NodePublishVolumeResponse>, Status> {
         let request = request.into_inner();
-        self.note("publish", &request.volume_id, request.volume_context);
+        self.record_call("publish", &request.volume_id, request.volume_context);
         self.bind(&request.volume_id, &request.target_path).await?;
         Ok(Response::new(csi::NodePublishVolumeResponse {}))
     }
@@ -142,7 +146,7 @@ impl Node for Driver {
         request: Request<csi::NodeUnpublishVolumeRequest>,
     ) -> Result<Response<csi::NodeUnpublishVolumeResponse>, Status> {
         let request = request.into_inner();
-        self.note("unpublish", &request.volume_id, HashMap::new());
+        self.record_call("unpublish", &request.volume_id, HashMap::new());
         self.run(&["umount", &request.target_path]).await?;
         self.run(&["rmdir", &request.target_path]).await?;
         Ok(Response::new(csi::NodeUnpublishVolumeResponse {}))

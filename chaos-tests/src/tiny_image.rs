@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tar::{Builder, EntryType, Header};
 
-use crate::{cluster::text, registry::test_files};
+use crate::{cluster::checked_stdout, registry::test_files};
 
 /// The contents of an image.
 pub struct TinyImage {
@@ -69,7 +69,7 @@ pub fn busybox() -> Result<std::path::PathBuf> {
 
 fn layer(busybox: &Path) -> Result<Vec<u8>> {
     let program = std::fs::read(busybox).with_context(|| format!("read {}", busybox.display()))?;
-    let applets = text(&std::process::Command::new(busybox).arg("--list").output()?)?;
+    let applets = checked_stdout(&std::process::Command::new(busybox).arg("--list").output()?)?;
     let mut layer = Builder::new(Vec::new());
     for (directory, mode) in [("bin", 0o755), ("etc", 0o755), ("tmp", 0o1777)] {
         layer.append_data(&mut header(EntryType::Directory, mode, 0), directory, io::empty())?;

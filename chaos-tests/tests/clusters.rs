@@ -21,7 +21,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use kontiki_chaos_tests::{
     cluster::eventually,
-    host::DEADLINE,
+    host::WAIT_TIMEOUT,
     suites::{self, Test},
 };
 
@@ -43,6 +43,6 @@ fn main() -> ExitCode {
 }
 
 /// Waits until `check` succeeds.
-fn wait<T>(what: &str, mut check: impl FnMut() -> Result<T>) -> Result<T> {
-    eventually(DEADLINE, what, || check().map(Some))
+fn wait<T>(description: &str, mut check: impl FnMut() -> Result<T>) -> Result<T> {
+    eventually(WAIT_TIMEOUT, description, || check().map(Some))
 }

@@ -22,9 +22,9 @@ fn walk(directory: &Path, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).unwrap().flatten() {
         let path = entry.path();
         let name = entry.file_name();
-        let is_left =
+        let is_patch_artifact =
             PATCH_ARTIFACT_SUFFIXES.iter().any(|end| name.to_string_lossy().ends_with(end));
-        assert!(!is_left, "{} was left behind", path.display());
+        assert!(!is_patch_artifact, "{} was left behind", path.display());
         if path.is_dir() && name != "target" && name != ".git" && name != "node_modules" {
             walk(&path, found);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
@@ -75,7 +75,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ),
     (
         "deploy/cluster",
-        "backoff proto api store apiserver client controllers autoscaler proxy kubelet host pki node",
+        "backoff proto api store apiserver client controllers autoscaler proxy kubelet host pki \
+         node",
     ),
     ("deploy/local", "backoff api routes client kubelet simulated yaml host pki node cluster"),
     ("cli/ctl", "backoff routes host compose duration proto yaml api client"),
@@ -155,17 +156,17 @@ fn children_of_servers_and_agents_get_their_environment_from_one_place() {
 
 #[test]
 fn every_source_file_starts_with_module_documentation() {
-    let without: Vec<_> = sources()
+    let undocumented: Vec<_> = sources()
         .into_iter()
         .filter(|(_, text)| !text.starts_with("//!"))
         .map(|(name, _)| name)
         .collect();
-    assert!(without.is_empty(), "files without module documentation: {without:?}");
+    assert!(undocumented.is_empty(), "files without module documentation: {undocumented:?}");
 }
 
 #[test]
 fn sources_contain_no_placeholder_or_debug_markers() {
-    let words = [
+    let markers = [
         "TO\u{200b}DO",
         "FIX\u{200b}ME",
         "dbg\u{200b}!(",
@@ -173,7 +174,7 @@ fn sources_contain_no_placeholder_or_debug_markers() {
         "unimplemented\u{200b}!(",
     ];
     for (name, text) in sources() {
-        for word in words.map(|word| word.replace('\u{200b}', "")) {
+        for word in markers.map(|word| word.replace('\u{200b}', "")) {
             assert!(!text.contains(&word), "{name} has a leftover {word}");
         }
     }

@@ -3,29 +3,29 @@
 
 use std::time::Duration;
 
-use crate::history::{Disturbance, Request, Write};
+use crate::history::{FaultWindow, Request, Write};
 
-fn is_excused(request: &Request, disturbances: &[Disturbance]) -> bool {
-    disturbances.iter().any(|disturbance| {
-        disturbance.nodes.contains(&request.node)
-            && request.began <= disturbance.ended
-            && request.ended >= disturbance.began
+fn is_during_fault(request: &Request, fault_windows: &[FaultWindow]) -> bool {
+    fault_windows.iter().any(|window| {
+        window.nodes.contains(&request.node)
+            && request.started_at <= window.ended_at
+            && request.ended_at >= window.started_at
     })
 }
 
 /// Reports failed requests, except those sent while their node was affected by an injected fault.
 #[must_use]
-pub fn failures(requests: &[Request], disturbances: &[Disturbance]) -> Vec<String> {
+pub fn failures(requests: &[Request], fault_windows: &[FaultWindow]) -> Vec<String> {
     let failed = requests
         .iter()
         .filter_map(|request| request.failure.as_ref().map(|failure| (request, failure)));
-    let inexcusable = failed.filter(|(request, _)| !is_excused(request, disturbances));
-    inexcusable
+    let unexpected = failed.filter(|(request, _)| !is_during_fault(request, fault_windows));
+    unexpected
         .map(|(request, failure)| {
             format!(
                 "a request from {} at {:.1} s: {failure}",
                 request.node,
-                request.began.as_secs_f64()
+                request.started_at.as_secs_f64()
             )
         })
         .collect()
@@ -33,9 +33,9 @@ pub fn failures(requests: &[Request], disturbances: &[Disturbance]) -> Vec<Strin
 
 /// The longest time without an acknowledged write.
 #[must_use]
-pub fn longest_silence(writes: &[Write], began: Duration, ended: Duration) -> Duration {
+pub fn longest_write_gap(writes: &[Write], started_at: Duration, ended_at: Duration) -> Duration {
     let mut times: Vec<Duration> =
-        writes.iter().map(|write| write.at).chain([began, ended]).collect();
+        writes.iter().map(|write| write.acknowledged_at).chain([started_at, ended_at]).collect();
     times.sort();
     times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
 }
@@ -46,42 +46,47 @@ mod tests {
 
     use super::*;
 
-    const fn second(number: u64) -> Duration {
-        Duration::from_secs(number)
+    const fn seconds(count: u64) -> Duration {
+        Duration::from_secs(count)
     }
 
-    fn request(node: &str, at: u64, failure: Option<&str>) -> Request {
+    fn request(node: &str, sent_at: u64, failure: Option<&str>) -> Request {
         Request {
             node: node.into(),
-            began: second(at),
-            ended: second(at),
+            started_at: seconds(sent_at),
+            ended_at: seconds(sent_at),
             failure: failure.map(str::to_owned),
         }
     }
 
     #[test]
     fn failure_is_tolerated_only_during_a_fault_on_its_node() {
-        let disturbed = [Disturbance {
+        let windows = [FaultWindow {
             nodes: BTreeSet::from(["a".into()]),
-            began: second(5),
-            ended: second(9),
+            started_at: seconds(5),
+            ended_at: seconds(9),
         }];
-        let fine =
+        let valid =
             [request("a", 7, Some("timed out")), request("b", 7, None), request("a", 20, None)];
-        assert_eq!(failures(&fine, &disturbed), [""; 0]);
-        let planted = [request("b", 7, Some("refused")), request("a", 10, Some("refused"))];
-        let found = failures(&planted, &disturbed);
+        assert_eq!(failures(&valid, &windows), [""; 0]);
+        let faulty = [request("b", 7, Some("refused")), request("a", 10, Some("refused"))];
+        let violations = failures(&faulty, &windows);
         assert_eq!(
-            found,
+            violations,
             ["a request from b at 7.0 s: refused", "a request from a at 10.0 s: refused"]
         );
     }
 
     #[test]
     fn longest_write_gap_includes_the_end_of_the_run() {
-        let write = |at| Write { name: String::new(), version: 0, number: 0, at: second(at) };
-        assert_eq!(longest_silence(&[write(1), write(2)], second(0), second(3)), second(1));
-        assert_eq!(longest_silence(&[write(1), write(8)], second(0), second(9)), second(7));
-        assert_eq!(longest_silence(&[], second(0), second(30)), second(30));
+        let write = |acknowledged_at| Write {
+            name: String::new(),
+            version: 0,
+            sequence: 0,
+            acknowledged_at: seconds(acknowledged_at),
+        };
+        assert_eq!(longest_write_gap(&[write(1), write(2)], seconds(0), seconds(3)), seconds(1));
+        assert_eq!(longest_write_gap(&[write(1), write(8)], seconds(0), seconds(9)), seconds(7));
+        assert_eq!(longest_write_gap(&[], seconds(0), seconds(30)), seconds(30));
     }
 }

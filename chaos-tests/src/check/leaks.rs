@@ -7,12 +7,12 @@ pub type Footprint = BTreeMap<(String, &'static str), usize>;
 
 /// Reports the counts that have increased.
 #[must_use]
-pub fn left(before: &Footprint, after: &Footprint) -> Vec<String> {
-    let more = after.iter().filter_map(|(key, count)| {
-        let was = before.get(key).copied().unwrap_or(0);
-        (*count > was).then(|| format!("{} has {count} {}, it had {was}", key.0, key.1))
+pub fn leaked_resources(before: &Footprint, after: &Footprint) -> Vec<String> {
+    let increased = after.iter().filter_map(|(key, count)| {
+        let previous = before.get(key).copied().unwrap_or(0);
+        (*count > previous).then(|| format!("{} has {count} {}, it had {previous}", key.0, key.1))
     });
-    more.collect()
+    increased.collect()
 }
 
 #[cfg(test)]
@@ -27,9 +27,12 @@ mod tests {
                 (("agent-1".into(), "processes"), 3),
             ])
         };
-        assert_eq!(left(&footprint(10), &footprint(10)), [""; 0]);
-        assert_eq!(left(&footprint(10), &footprint(9)), [""; 0]);
-        assert_eq!(left(&footprint(10), &footprint(11)), ["agent-1 has 11 mounts, it had 10"]);
-        assert_eq!(left(&Footprint::new(), &footprint(1)).len(), 2);
+        assert_eq!(leaked_resources(&footprint(10), &footprint(10)), [""; 0]);
+        assert_eq!(leaked_resources(&footprint(10), &footprint(9)), [""; 0]);
+        assert_eq!(
+            leaked_resources(&footprint(10), &footprint(11)),
+            ["agent-1 has 11 mounts, it had 10"]
+        );
+        assert_eq!(leaked_resources(&Footprint::new(), &footprint(1)).len(), 2);
     }
 }

@@ -7,17 +7,17 @@ use crate::history::Event;
 /// Reports single-pod Jobs that got more than one pod. `pods` holds all Pod events of their
 /// namespace.
 #[must_use]
-pub fn twice(pods: &[Event]) -> Vec<String> {
-    let mut made: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+pub fn duplicate_pods(pods: &[Event]) -> Vec<String> {
+    let mut pods_by_job: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for event in pods {
         if let Some(job) =
             event.object["metadata"]["labels"]["batch.kubernetes.io/job-name"].as_str()
         {
-            made.entry(job).or_default().insert(&event.name);
+            pods_by_job.entry(job).or_default().insert(&event.name);
         }
     }
-    let many = made.into_iter().filter(|(_, pods)| pods.len() > 1);
-    many.map(|(job, pods)| format!("job {job} got {} pods: {pods:?}", pods.len())).collect()
+    let duplicates = pods_by_job.into_iter().filter(|(_, pods)| pods.len() > 1);
+    duplicates.map(|(job, pods)| format!("job {job} got {} pods: {pods:?}", pods.len())).collect()
 }
 
 #[cfg(test)]
@@ -30,11 +30,14 @@ mod tests {
     fn duplicate_job_pod_is_detected() {
         let event = |name: &str, job: &str| {
             let object = json!({"metadata": {"labels": {"batch.kubernetes.io/job-name": job}}});
-            Event { change: "ADDED".into(), name: name.into(), version: 0, object }
+            Event { event_type: "ADDED".into(), name: name.into(), version: 0, object }
         };
-        assert_eq!(twice(&[event("a-1", "a"), event("a-1", "a"), event("b-1", "b")]), [""; 0]);
         assert_eq!(
-            twice(&[event("a-1", "a"), event("a-2", "a")]),
+            duplicate_pods(&[event("a-1", "a"), event("a-1", "a"), event("b-1", "b")]),
+            [""; 0]
+        );
+        assert_eq!(
+            duplicate_pods(&[event("a-1", "a"), event("a-2", "a")]),
             ["job a got 2 pods: {\"a-1\", \"a-2\"}"]
         );
     }

@@ -12,7 +12,7 @@ enum Change {
 /// Contents of a file.
 #[derive(Clone, Debug, Default)]
 pub struct File {
-    seen: Vec<u8>,
+    visible: Vec<u8>,
     durable: Vec<u8>,
     unsynced: Vec<Change>,
 }
@@ -32,12 +32,12 @@ fn apply(bytes: &mut Vec<u8>, change: &Change) {
 
 impl File {
     /// The visible contents, including unsynced writes.
-    pub fn seen(&self) -> &[u8] {
-        &self.seen
+    pub fn visible(&self) -> &[u8] {
+        &self.visible
     }
 
     fn change(&mut self, change: Change) {
-        apply(&mut self.seen, &change);
+        apply(&mut self.visible, &change);
         self.unsynced.push(change);
     }
 
@@ -60,17 +60,17 @@ impl File {
 
     /// Simulates a power failure: a random prefix of the unsynced changes survives, and the next
     /// write may be torn.
-    pub fn lose(&mut self, luck: &mut StdRng) {
-        let kept = luck.random_range(0..=self.unsynced.len());
-        for change in &self.unsynced[..kept] {
+    pub fn lose_unsynced(&mut self, rng: &mut StdRng) {
+        let surviving = rng.random_range(0..=self.unsynced.len());
+        for change in &self.unsynced[..surviving] {
             apply(&mut self.durable, change);
         }
-        if let Some(Change::Write { offset, data }) = self.unsynced.get(kept) {
-            let torn = data[..luck.random_range(0..=data.len())].to_vec();
+        if let Some(Change::Write { offset, data }) = self.unsynced.get(surviving) {
+            let torn = data[..rng.random_range(0..=data.len())].to_vec();
             apply(&mut self.durable, &Change::Write { offset: *offset, data: torn });
         }
         self.unsynced.clear();
-        self.seen.clone_from(&self.durable);
+        self.visible.clone_from(&self.durable);
     }
 }
 
@@ -89,13 +89,13 @@ mod tests {
             file.sync();
             file.write(4, b"-first");
             file.write(10, b"-second");
-            file.lose(&mut StdRng::seed_from_u64(seed));
+            file.lose_unsynced(&mut StdRng::seed_from_u64(seed));
             assert!(
-                b"safe-first-second".starts_with(file.seen()) && file.seen().len() >= 4,
+                b"safe-first-second".starts_with(file.visible()) && file.visible().len() >= 4,
                 "{:?}",
-                file.seen()
+                file.visible()
             );
-            outcomes.insert(file.seen().len());
+            outcomes.insert(file.visible().len());
         }
         assert!(
             outcomes.contains(&4) && outcomes.iter().any(|length| (11..17).contains(length)),
@@ -107,8 +107,8 @@ mod tests {
     fn write_past_end_zero_fills_and_resize_truncates() {
         let mut file = File::default();
         file.write(2, b"x");
-        assert_eq!(file.seen(), b"\0\0x");
+        assert_eq!(file.visible(), b"\0\0x");
         file.resize(1);
-        assert_eq!(file.seen(), b"\0");
+        assert_eq!(file.visible(), b"\0");
     }
 }

@@ -11,4 +11,4 @@ mod file;
 mod mount;
 mod tree;
 
-pub use mount::{Disk, lacking};
+pub use mount::{Disk, skip_reason};

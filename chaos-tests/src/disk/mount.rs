@@ -17,17 +17,17 @@ use fuser::{
 use nix::{errno::Errno as SystemErrno, mount::MntFlags};
 use rand::{SeedableRng, rngs::StdRng};
 
-use super::tree::{Body, ROOT, Tree};
+use super::tree::{Contents, Owner, ROOT, Tree};
 
 /// TTL of the kernel's entry and attribute caches. Zero, because a power failure invalidates them.
 const CACHE_TTL: Duration = Duration::ZERO;
-const BLOCK: usize = 4096;
+const BLOCK_BYTES: usize = 4096;
 /// The size reported when no capacity is set.
-const SIZE: usize = 8 << 30;
+const DEFAULT_CAPACITY_BYTES: usize = 8 << 30;
 
 /// Returns a skip reason if this machine lacks FUSE.
 #[must_use]
-pub fn lacking() -> Option<&'static str> {
+pub fn skip_reason() -> Option<&'static str> {
     (!Path::new("/dev/fuse").exists())
         .then_some("needs /dev/fuse for a disk that loses what was not synced")
 }
@@ -38,15 +38,19 @@ struct State {
     stalled_until: Option<Instant>,
 }
 
-type Shared = Arc<(Mutex<State>, Condvar)>;
+struct Shared {
+    state: Mutex<State>,
+    /// Signalled when an unmount ends a stall.
+    stall_ended: Condvar,
+}
 
 fn locked(shared: &Shared) -> MutexGuard<'_, State> {
-    shared.0.lock().unwrap_or_else(PoisonError::into_inner)
+    shared.state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A mounted disk; unmounted when dropped.
 pub struct Disk {
-    shared: Shared,
+    shared: Arc<Shared>,
     directory: PathBuf,
     session: Option<BackgroundSession>,
 }
@@ -57,7 +61,7 @@ impl Disk {
         std::fs::create_dir_all(directory)
             .with_context(|| format!("make {}", directory.display()))?;
         let state = State { tree: Tree::default(), is_off: false, stalled_until: None };
-        let shared: Shared = Arc::new((Mutex::new(state), Condvar::new()));
+        let shared = Arc::new(Shared { state: Mutex::new(state), stall_ended: Condvar::new() });
         let mut config = Config::default();
         config.mount_options =
             vec![MountOption::FSName("kontiki-lossy".into()), MountOption::DefaultPermissions];
@@ -77,36 +81,36 @@ impl Disk {
     /// survive.
     pub fn power_on(&self, seed: u64) {
         let mut state = locked(&self.shared);
-        state.tree.lose(&mut StdRng::seed_from_u64(seed));
+        state.tree.lose_unsynced(&mut StdRng::seed_from_u64(seed));
         state.is_off = false;
     }
 
     /// Makes fsync a successful no-op, so the next power failure loses everything written after
     /// this call.
-    pub fn lie(&self) {
-        locked(&self.shared).tree.lie();
+    pub fn ignore_fsync(&self) {
+        locked(&self.shared).tree.ignore_fsync();
     }
 
-    /// Blocks all requests until `time` has elapsed.
-    pub fn stall(&self, time: Duration) {
-        locked(&self.shared).stalled_until = Some(Instant::now() + time);
+    /// Blocks all requests until `duration` has elapsed.
+    pub fn stall(&self, duration: Duration) {
+        locked(&self.shared).stalled_until = Some(Instant::now() + duration);
     }
 
     /// Makes the disk full, so that any growth fails with `ENOSPC`.
     pub fn fill(&self) {
         let mut state = locked(&self.shared);
-        state.tree.capacity = Some(state.tree.used());
+        state.tree.capacity = Some(state.tree.used_bytes());
     }
 
     /// Reverts `fill`.
-    pub fn clear(&self) {
+    pub fn remove_capacity_limit(&self) {
         locked(&self.shared).tree.capacity = None;
     }
 
     /// Total size of all files, in bytes.
     #[must_use]
-    pub fn used(&self) -> usize {
-        locked(&self.shared).tree.used()
+    pub fn used_bytes(&self) -> usize {
+        locked(&self.shared).tree.used_bytes()
     }
 }
 
@@ -114,9 +118,10 @@ impl Drop for Disk {
     fn drop(&mut self) {
         {
             let mut state = locked(&self.shared);
-            (state.is_off, state.stalled_until) = (true, None);
+            state.is_off = true;
+            state.stalled_until = None;
         }
-        self.shared.1.notify_all();
+        self.shared.stall_ended.notify_all();
         // Nodes have copies of the mount in their own namespaces. The session ends when the last
         // copy is released.
         if let Err(error) = nix::mount::umount2(&self.directory, MntFlags::MNT_DETACH) {
@@ -127,24 +132,24 @@ impl Drop for Disk {
 }
 
 /// The FUSE request handler. Handles requests serially.
-struct FuseHandler(Shared);
+struct FuseHandler(Arc<Shared>);
 
-type Answer<T> = std::result::Result<T, SystemErrno>;
+type FsResult<T> = std::result::Result<T, SystemErrno>;
 
-fn code(error: SystemErrno) -> Errno {
+fn to_fuse_errno(error: SystemErrno) -> Errno {
     Errno::from_i32(error as i32)
 }
 
-fn attributes(tree: &Tree, number: u64) -> Answer<FileAttr> {
-    let inode = tree.get(number)?;
-    let (kind, size) = match &inode.body {
-        Body::File(file) => (FileType::RegularFile, file.seen().len()),
-        Body::Folder(_) => (FileType::Directory, BLOCK),
-        Body::Link(target) => (FileType::Symlink, target.as_os_str().len()),
+fn attributes(tree: &Tree, ino: u64) -> FsResult<FileAttr> {
+    let inode = tree.get(ino)?;
+    let (kind, size) = match &inode.contents {
+        Contents::File(file) => (FileType::RegularFile, file.visible().len()),
+        Contents::Directory(_) => (FileType::Directory, BLOCK_BYTES),
+        Contents::Symlink(target) => (FileType::Symlink, target.as_os_str().len()),
     };
     let time = SystemTime::UNIX_EPOCH;
     Ok(FileAttr {
-        ino: INodeNo(number),
+        ino: INodeNo(ino),
         size: size as u64,
         blocks: size.div_ceil(512) as u64,
         atime: time,
@@ -153,76 +158,89 @@ fn attributes(tree: &Tree, number: u64) -> Answer<FileAttr> {
         crtime: time,
         kind,
         perm: u16::try_from(inode.mode & 0o7777).unwrap_or(0o600),
-        nlink: tree.links(number).max(1),
-        uid: inode.owner.0,
-        gid: inode.owner.1,
+        nlink: tree.link_count(ino).max(1),
+        uid: inode.owner.uid,
+        gid: inode.owner.gid,
         rdev: 0,
-        blksize: u32::try_from(BLOCK).unwrap_or(512),
+        blksize: u32::try_from(BLOCK_BYTES).unwrap_or(512),
         flags: 0,
     })
 }
 
 impl FuseHandler {
-    /// Waits until any injected stall ends, then runs `act` on the tree. Fails with `EIO` if the
-    /// power is off.
-    fn act<T>(&self, act: impl FnOnce(&mut Tree) -> Answer<T>) -> std::result::Result<T, Errno> {
+    /// Waits until any injected stall ends, then runs `operation` on the tree. Fails with `EIO` if
+    /// the power is off.
+    fn with_tree<T>(
+        &self,
+        operation: impl FnOnce(&mut Tree) -> FsResult<T>,
+    ) -> std::result::Result<T, Errno> {
         let mut state = locked(&self.0);
-        while let Some(left) =
+        while let Some(remaining) =
             state.stalled_until.map(|until| until.saturating_duration_since(Instant::now()))
         {
-            if left.is_zero() {
+            if remaining.is_zero() {
                 state.stalled_until = None;
             } else {
-                state =
-                    self.0.1.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+                state = self
+                    .0
+                    .stall_ended
+                    .wait_timeout(state, remaining)
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .0;
             }
         }
         if state.is_off {
             return Err(Errno::EIO);
         }
-        act(&mut state.tree).map_err(code)
+        operation(&mut state.tree).map_err(to_fuse_errno)
     }
 
-    fn make(
+    fn create_inode(
         &self,
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        body: Body,
+        contents: Contents,
         mode: u32,
     ) -> std::result::Result<FileAttr, Errno> {
-        self.act(|tree| {
-            let number = tree.create(parent.0, name, body, mode, (request.uid(), request.gid()))?;
-            attributes(tree, number)
+        self.with_tree(|tree| {
+            let ino = tree.create(
+                parent.0,
+                name,
+                contents,
+                mode,
+                Owner { uid: request.uid(), gid: request.gid() },
+            )?;
+            attributes(tree, ino)
         })
     }
 }
 
-fn entry(reply: ReplyEntry, answer: std::result::Result<FileAttr, Errno>) {
-    match answer {
+fn reply_entry(reply: ReplyEntry, result: std::result::Result<FileAttr, Errno>) {
+    match result {
         Ok(attributes) => reply.entry(&CACHE_TTL, &attributes, Generation(0)),
         Err(error) => reply.error(error),
     }
 }
 
-fn empty(reply: ReplyEmpty, answer: std::result::Result<(), Errno>) {
-    match answer {
+fn reply_empty(reply: ReplyEmpty, result: std::result::Result<(), Errno>) {
+    match result {
         Ok(()) => reply.ok(),
         Err(error) => reply.error(error),
     }
 }
 
-fn size(number: u64) -> usize {
-    usize::try_from(number).unwrap_or(usize::MAX)
+fn to_usize(value: u64) -> usize {
+    usize::try_from(value).unwrap_or(usize::MAX)
 }
 
 impl Filesystem for FuseHandler {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        entry(reply, self.act(|tree| attributes(tree, tree.lookup(parent.0, name)?)));
+        reply_entry(reply, self.with_tree(|tree| attributes(tree, tree.lookup(parent.0, name)?)));
     }
 
-    fn getattr(&self, _: &Request, number: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        match self.act(|tree| attributes(tree, number.0)) {
+    fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        match self.with_tree(|tree| attributes(tree, ino.0)) {
             Ok(attributes) => reply.attr(&CACHE_TTL, &attributes),
             Err(error) => reply.error(error),
         }
@@ -231,10 +249,10 @@ impl Filesystem for FuseHandler {
     fn setattr(
         &self,
         _: &Request,
-        number: INodeNo,
+        ino: INodeNo,
         mode: Option<u32>,
-        user: Option<u32>,
-        group: Option<u32>,
+        uid: Option<u32>,
+        gid: Option<u32>,
         length: Option<u64>,
         _: Option<TimeOrNow>,
         _: Option<TimeOrNow>,
@@ -246,27 +264,28 @@ impl Filesystem for FuseHandler {
         _: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let answer = self.act(|tree| {
+        let result = self.with_tree(|tree| {
             if let Some(length) = length {
-                tree.resize(number.0, size(length))?;
+                tree.resize(ino.0, to_usize(length))?;
             }
-            let inode = tree.get_mut(number.0)?;
+            let inode = tree.get_mut(ino.0)?;
             inode.mode = mode.unwrap_or(inode.mode);
-            inode.owner = (user.unwrap_or(inode.owner.0), group.unwrap_or(inode.owner.1));
-            attributes(tree, number.0)
+            inode.owner.uid = uid.unwrap_or(inode.owner.uid);
+            inode.owner.gid = gid.unwrap_or(inode.owner.gid);
+            attributes(tree, ino.0)
         });
-        match answer {
+        match result {
             Ok(attributes) => reply.attr(&CACHE_TTL, &attributes),
             Err(error) => reply.error(error),
         }
     }
 
-    fn readlink(&self, _: &Request, number: INodeNo, reply: ReplyData) {
-        let answer = self.act(|tree| match &tree.get(number.0)?.body {
-            Body::Link(target) => Ok(target.clone()),
+    fn readlink(&self, _: &Request, ino: INodeNo, reply: ReplyData) {
+        let result = self.with_tree(|tree| match &tree.get(ino.0)?.contents {
+            Contents::Symlink(target) => Ok(target.clone()),
             _ => Err(SystemErrno::EINVAL),
         });
-        match answer {
+        match result {
             Ok(target) => reply.data(target.as_os_str().as_encoded_bytes()),
             Err(error) => reply.error(error),
         }
@@ -281,18 +300,24 @@ impl Filesystem for FuseHandler {
         umask: u32,
         reply: ReplyEntry,
     ) {
-        entry(
+        reply_entry(
             reply,
-            self.make(request, parent, name, Body::Folder(Default::default()), mode & !umask),
+            self.create_inode(
+                request,
+                parent,
+                name,
+                Contents::Directory(Default::default()),
+                mode & !umask,
+            ),
         );
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        empty(reply, self.act(|tree| tree.remove(parent.0, name)));
+        reply_empty(reply, self.with_tree(|tree| tree.remove(parent.0, name)));
     }
 
     fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        empty(reply, self.act(|tree| tree.remove(parent.0, name)));
+        reply_empty(reply, self.with_tree(|tree| tree.remove(parent.0, name)));
     }
 
     fn symlink(
@@ -303,7 +328,10 @@ impl Filesystem for FuseHandler {
         target: &Path,
         reply: ReplyEntry,
     ) {
-        entry(reply, self.make(request, parent, name, Body::Link(target.to_owned()), 0o777));
+        reply_entry(
+            reply,
+            self.create_inode(request, parent, name, Contents::Symlink(target.to_owned()), 0o777),
+        );
     }
 
     fn rename(
@@ -316,19 +344,22 @@ impl Filesystem for FuseHandler {
         _: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        empty(reply, self.act(|tree| tree.rename((parent.0, name), (new_parent.0, new_name))));
+        reply_empty(
+            reply,
+            self.with_tree(|tree| tree.rename(parent.0, name, new_parent.0, new_name)),
+        );
     }
 
-    fn link(&self, _: &Request, number: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let answer = self.act(|tree| {
-            tree.link(number.0, parent.0, name)?;
-            attributes(tree, number.0)
+    fn link(&self, _: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let result = self.with_tree(|tree| {
+            tree.link(ino.0, parent.0, name)?;
+            attributes(tree, ino.0)
         });
-        entry(reply, answer);
+        reply_entry(reply, result);
     }
 
-    fn open(&self, _: &Request, number: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        match self.act(|tree| tree.open(number.0)) {
+    fn open(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        match self.with_tree(|tree| tree.open(ino.0)) {
             Ok(()) => reply.opened(FileHandle(0), FopenFlags::empty()),
             Err(error) => reply.error(error),
         }
@@ -344,9 +375,15 @@ impl Filesystem for FuseHandler {
         _: i32,
         reply: ReplyCreate,
     ) {
-        let made = self.make(request, parent, name, Body::File(Default::default()), mode & !umask);
-        let opened = made.and_then(|attributes| {
-            self.act(|tree| tree.open(attributes.ino.0)).map(|()| attributes)
+        let created = self.create_inode(
+            request,
+            parent,
+            name,
+            Contents::File(Default::default()),
+            mode & !umask,
+        );
+        let opened = created.and_then(|attributes| {
+            self.with_tree(|tree| tree.open(attributes.ino.0)).map(|()| attributes)
         });
         match opened {
             Ok(attributes) => reply.created(
@@ -363,7 +400,7 @@ impl Filesystem for FuseHandler {
     fn read(
         &self,
         _: &Request,
-        number: INodeNo,
+        ino: INodeNo,
         _: FileHandle,
         offset: u64,
         length: u32,
@@ -371,13 +408,13 @@ impl Filesystem for FuseHandler {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let answer = self.act(|tree| {
-            let bytes = tree.file(number.0)?.seen();
-            let begin = size(offset).min(bytes.len());
-            let end = begin.saturating_add(length as usize).min(bytes.len());
-            Ok(bytes[begin..end].to_vec())
+        let result = self.with_tree(|tree| {
+            let bytes = tree.file(ino.0)?.visible();
+            let start = to_usize(offset).min(bytes.len());
+            let end = start.saturating_add(length as usize).min(bytes.len());
+            Ok(bytes[start..end].to_vec())
         });
-        match answer {
+        match result {
             Ok(bytes) => reply.data(&bytes),
             Err(error) => reply.error(error),
         }
@@ -386,7 +423,7 @@ impl Filesystem for FuseHandler {
     fn write(
         &self,
         _: &Request,
-        number: INodeNo,
+        ino: INodeNo,
         _: FileHandle,
         offset: u64,
         data: &[u8],
@@ -395,7 +432,7 @@ impl Filesystem for FuseHandler {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        match self.act(|tree| tree.write(number.0, size(offset), data)) {
+        match self.with_tree(|tree| tree.write(ino.0, to_usize(offset), data)) {
             Ok(()) => reply.written(u32::try_from(data.len()).unwrap_or(u32::MAX)),
             Err(error) => reply.error(error),
         }
@@ -408,50 +445,50 @@ impl Filesystem for FuseHandler {
     fn release(
         &self,
         _: &Request,
-        number: INodeNo,
+        ino: INodeNo,
         _: FileHandle,
         _: OpenFlags,
         _: Option<LockOwner>,
         _: bool,
         reply: ReplyEmpty,
     ) {
-        // Bypasses `act`: closing succeeds even if the power is off.
-        locked(&self.0).tree.close(number.0);
+        // Bypasses `with_tree`: closing succeeds even if the power is off.
+        locked(&self.0).tree.close(ino.0);
         reply.ok();
     }
 
-    fn fsync(&self, _: &Request, number: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        empty(reply, self.act(|tree| tree.sync(number.0)));
+    fn fsync(&self, _: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
+        reply_empty(reply, self.with_tree(|tree| tree.sync(ino.0)));
     }
 
-    fn fsyncdir(&self, _: &Request, number: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        empty(reply, self.act(|tree| tree.sync(number.0)));
+    fn fsyncdir(&self, _: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
+        reply_empty(reply, self.with_tree(|tree| tree.sync(ino.0)));
     }
 
     fn readdir(
         &self,
         _: &Request,
-        number: INodeNo,
+        ino: INodeNo,
         _: FileHandle,
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
-        let answer = self.act(|tree| {
+        let result = self.with_tree(|tree| {
             let mut entries = vec![
-                (number.0, FileType::Directory, ".".into()),
+                (ino.0, FileType::Directory, ".".into()),
                 (ROOT, FileType::Directory, "..".into()),
             ];
-            for (name, entry) in &tree.folder(number.0)?.seen {
+            for (name, entry) in &tree.directory(ino.0)?.visible {
                 entries.push((*entry, attributes(tree, *entry)?.kind, name.clone()));
             }
             Ok(entries)
         });
-        match answer {
+        match result {
             Ok(entries) => {
-                for (place, (entry, kind, name)) in
-                    entries.into_iter().enumerate().skip(size(offset))
+                for (index, (entry, kind, name)) in
+                    entries.into_iter().enumerate().skip(to_usize(offset))
                 {
-                    if reply.add(INodeNo(entry), place as u64 + 1, kind, name) {
+                    if reply.add(INodeNo(entry), index as u64 + 1, kind, name) {
                         break;
                     }
                 }
@@ -462,10 +499,12 @@ impl Filesystem for FuseHandler {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        match self.act(|tree| Ok((tree.used(), tree.capacity.unwrap_or(SIZE)))) {
-            Ok((used, capacity)) => {
-                let blocks = |bytes: usize| bytes.div_ceil(BLOCK) as u64;
-                let free = blocks(capacity.saturating_sub(used));
+        match self.with_tree(|tree| {
+            Ok((tree.used_bytes(), tree.capacity.unwrap_or(DEFAULT_CAPACITY_BYTES)))
+        }) {
+            Ok((used_bytes, capacity)) => {
+                let blocks = |bytes: usize| bytes.div_ceil(BLOCK_BYTES) as u64;
+                let free = blocks(capacity.saturating_sub(used_bytes));
                 reply.statfs(blocks(capacity), free, free, 1 << 20, 1 << 20, 4096, 255, 4096);
             }
             Err(error) => reply.error(error),
@@ -501,20 +540,20 @@ mod tests {
         assert!(fs::read(&path).is_err() && log.sync_all().is_err());
         drop(log);
         disk.power_on(1);
-        let left = fs::read(&path).unwrap();
+        let remaining = fs::read(&path).unwrap();
         assert!(
-            left.starts_with(b"synced ") && b"synced not synced".starts_with(&left),
-            "{left:?}"
+            remaining.starts_with(b"synced ") && b"synced not synced".starts_with(&remaining),
+            "{remaining:?}"
         );
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
         disk.fill();
-        let refused = fs::write(directory.path().join("more"), b"x").unwrap_err();
-        assert_eq!(refused.raw_os_error(), Some(SystemErrno::ENOSPC as i32));
-        disk.clear();
+        let error = fs::write(directory.path().join("more"), b"x").unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(SystemErrno::ENOSPC as i32));
+        disk.remove_capacity_limit();
         fs::write(directory.path().join("more"), b"x").unwrap();
-        let began = Instant::now();
+        let started_at = Instant::now();
         disk.stall(Duration::from_millis(300));
         fs::write(directory.path().join("more"), b"y").unwrap();
-        assert!(began.elapsed() >= Duration::from_millis(300));
+        assert!(started_at.elapsed() >= Duration::from_millis(300));
     }
 }

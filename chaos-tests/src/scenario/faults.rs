@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 /// A process that a fault targets. The components in one process can only fail together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Part {
+pub enum Component {
     /// Store, API server, controllers and scheduler of a server.
     Server,
     /// Kubelet, proxy and DNS of a node.
@@ -28,7 +28,7 @@ pub enum Direction {
 
 /// The nodes that a node is partitioned from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum From {
+pub enum PartitionFrom {
     /// The whole network.
     All,
     Servers,
@@ -39,13 +39,13 @@ pub enum From {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
     /// SIGKILL.
-    Kill(Part),
+    Kill(Component),
     /// SIGKILL on all nodes at once.
-    KillAll(Part),
-    /// SIGSTOP for [`PAUSE`].
-    Pause(Part),
-    /// Packets dropped for [`CUT`].
-    CutOff(From, Direction),
+    KillAll(Component),
+    /// SIGSTOP for [`PAUSE_DURATION`].
+    Pause(Component),
+    /// Packets dropped for [`PARTITION_DURATION`].
+    Partition(PartitionFrom, Direction),
     /// Adds a spare server, removes the target server, re-adds it with an empty disk, and removes
     /// the spare.
     Replace,
@@ -53,28 +53,28 @@ pub enum Fault {
     Reboot,
     /// All servers lose power at once, and their disks lose unsynced data.
     PowerCut,
-    /// A server's disk hangs for [`PAUSE`].
+    /// A server's disk hangs for [`PAUSE_DURATION`].
     StalledDisk,
-    /// A server's disk is full for [`CUT`].
+    /// A server's disk is full for [`PARTITION_DURATION`].
     FullDisk,
 }
 
 /// Duration of a process pause or disk stall.
-pub const PAUSE: Duration = Duration::from_secs(10);
+pub const PAUSE_DURATION: Duration = Duration::from_secs(10);
 /// Duration of a partition or a full disk.
-pub const CUT: Duration = Duration::from_secs(8);
+pub const PARTITION_DURATION: Duration = Duration::from_secs(8);
 
 /// The nodes that a fault targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Where {
+pub enum Target {
     /// Each server in turn.
     Servers,
     /// Each agent in turn.
     Agents,
     /// One server, chosen by the seed.
-    AServer,
+    OneServer,
     /// One agent, chosen by the seed.
-    AnAgent,
+    OneAgent,
     /// The cluster as a whole.
     Cluster,
 }
@@ -82,17 +82,17 @@ pub enum Where {
 impl Fault {
     /// Whether the fault makes some endpoints unreachable, so that Service requests may fail.
     #[must_use]
-    pub fn disturbs_services(self, node: &str) -> bool {
+    pub fn disrupts_services(self, node: &str) -> bool {
         match self {
-            Self::Kill(Part::Node) => node.starts_with("agent"),
-            Self::KillAll(Part::Node) | Self::Reboot => true,
-            Self::CutOff(from, _) => from != From::Servers && node.starts_with("agent"),
+            Self::Kill(Component::Node) => node.starts_with("agent"),
+            Self::KillAll(Component::Node) | Self::Reboot => true,
+            Self::Partition(from, _) => from != PartitionFrom::Servers && node.starts_with("agent"),
             _ => false,
         }
     }
 }
 
-impl fmt::Display for Part {
+impl fmt::Display for Component {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
             Self::Server => "store, API server, controllers and scheduler",
@@ -106,16 +106,24 @@ impl fmt::Display for Part {
 impl fmt::Display for Fault {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Kill(part) => write!(formatter, "kill -9: {part}"),
-            Self::KillAll(part) => write!(formatter, "kill -9 everywhere at once: {part}"),
-            Self::Pause(part) => write!(formatter, "stopped for {} s: {part}", PAUSE.as_secs()),
-            Self::CutOff(from, direction) => {
+            Self::Kill(component) => write!(formatter, "kill -9: {component}"),
+            Self::KillAll(component) => {
+                write!(formatter, "kill -9 everywhere at once: {component}")
+            }
+            Self::Pause(component) => {
+                write!(formatter, "stopped for {} s: {component}", PAUSE_DURATION.as_secs())
+            }
+            Self::Partition(from, direction) => {
                 let from = match from {
-                    From::All => "everybody",
-                    From::Servers => "the servers",
-                    From::Peers => "its peers",
+                    PartitionFrom::All => "everybody",
+                    PartitionFrom::Servers => "the servers",
+                    PartitionFrom::Peers => "its peers",
                 };
-                write!(formatter, "cut off from {from} for {} s ({direction:?})", CUT.as_secs())
+                write!(
+                    formatter,
+                    "cut off from {from} for {} s ({direction:?})",
+                    PARTITION_DURATION.as_secs()
+                )
             }
             Self::Replace => formatter.write_str(
                 "replaced: a server added, this one removed and added, the other removed",
@@ -124,8 +132,10 @@ impl fmt::Display for Fault {
             Self::PowerCut => {
                 formatter.write_str("power cut of all servers: disks lose what was not synced")
             }
-            Self::StalledDisk => write!(formatter, "disk stalled for {} s", PAUSE.as_secs()),
-            Self::FullDisk => write!(formatter, "disk full for {} s", CUT.as_secs()),
+            Self::StalledDisk => {
+                write!(formatter, "disk stalled for {} s", PAUSE_DURATION.as_secs())
+            }
+            Self::FullDisk => write!(formatter, "disk full for {} s", PARTITION_DURATION.as_secs()),
         }
     }
 }

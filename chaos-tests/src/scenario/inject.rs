@@ -6,50 +6,50 @@ use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 
 use super::{
-    faults::{CUT, Direction, Fault, From, PAUSE, Part},
+    faults::{Component, Direction, Fault, PARTITION_DURATION, PAUSE_DURATION, PartitionFrom},
     schedule::Step,
 };
 use crate::{
-    cluster::{Cluster, Records, eventually, text},
+    cluster::{Cluster, ClusterHandle, checked_stdout, eventually},
     disk::Disk,
     node::{in_network, init, signal},
 };
 
 /// Timeout for killed processes to exit.
-const GONE: Duration = Duration::from_secs(120);
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a flapping link is in each state.
-const FLAP: Duration = Duration::from_millis(500);
+const FLAP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Injects a step's fault and returns when it ends. The cluster may still be recovering.
 pub fn inject(cluster: &Cluster, disks: &[(String, Disk)], step: &Step) -> Result<()> {
-    let records = cluster.records();
+    let handle = cluster.handle();
     match step.fault {
-        Fault::Kill(part) => send(&records, part, &step.node, Signal::SIGKILL),
-        Fault::KillAll(part) => kill_all(&records, part),
-        Fault::Pause(part) => {
-            send(&records, part, &step.node, Signal::SIGSTOP)?;
-            std::thread::sleep(PAUSE);
-            send(&records, part, &step.node, Signal::SIGCONT)
+        Fault::Kill(component) => signal_component(&handle, component, &step.node, Signal::SIGKILL),
+        Fault::KillAll(component) => kill_all(&handle, component),
+        Fault::Pause(component) => {
+            signal_component(&handle, component, &step.node, Signal::SIGSTOP)?;
+            std::thread::sleep(PAUSE_DURATION);
+            signal_component(&handle, component, &step.node, Signal::SIGCONT)
         }
-        Fault::CutOff(from, Direction::Flapping) => flap(&records, &step.node, from),
-        Fault::CutOff(from, direction) => {
-            cut(&records, &step.node, from, direction)?;
-            std::thread::sleep(CUT);
-            heal(&records, &step.node)
+        Fault::Partition(from, Direction::Flapping) => flap(&handle, &step.node, from),
+        Fault::Partition(from, direction) => {
+            partition(&handle, &step.node, from, direction)?;
+            std::thread::sleep(PARTITION_DURATION);
+            heal(&handle, &step.node)
         }
         Fault::Replace => replace(cluster, &step.node),
-        Fault::Reboot => reboot(&records),
-        Fault::PowerCut => power_cut(&records, disks, step.seed),
+        Fault::Reboot => reboot(&handle),
+        Fault::PowerCut => power_cut(&handle, disks, step.seed),
         Fault::StalledDisk => {
-            disk(disks, &step.node)?.stall(PAUSE);
-            std::thread::sleep(PAUSE);
+            disk(disks, &step.node)?.stall(PAUSE_DURATION);
+            std::thread::sleep(PAUSE_DURATION);
             Ok(())
         }
         Fault::FullDisk => {
             let disk = disk(disks, &step.node)?;
             disk.fill();
-            std::thread::sleep(CUT);
-            disk.clear();
+            std::thread::sleep(PARTITION_DURATION);
+            disk.remove_capacity_limit();
             Ok(())
         }
     }
@@ -63,50 +63,57 @@ fn disk<'a>(disks: &'a [(String, Disk)], node: &str) -> Result<&'a Disk> {
         .with_context(|| format!("{node} has no disk that can fail"))
 }
 
-fn pids(records: &Records, part: Part, node: &str) -> Result<Vec<i32>> {
-    match part {
-        Part::Server => records.processes(node, "server"),
-        Part::Agent => records.processes(node, "agent"),
-        Part::Node => Ok(vec![init(records, node)?]),
-        Part::Supervisor => Ok(vec![records.supervisor()?]),
+fn pids(handle: &ClusterHandle, component: Component, node: &str) -> Result<Vec<i32>> {
+    match component {
+        Component::Server => handle.processes(node, "server"),
+        Component::Agent => handle.processes(node, "agent"),
+        Component::Node => Ok(vec![init(handle, node)?]),
+        Component::Supervisor => Ok(vec![handle.supervisor()?]),
     }
 }
 
-fn send(records: &Records, part: Part, node: &str, what: Signal) -> Result<()> {
-    let found = eventually(GONE, &format!("{part} of {node} runs"), || {
-        let found = pids(records, part, node)?;
-        Ok((found.len() == 1).then_some(found))
+fn signal_component(
+    handle: &ClusterHandle,
+    component: Component,
+    node: &str,
+    signal_kind: Signal,
+) -> Result<()> {
+    let matching = eventually(PROCESS_TIMEOUT, &format!("{component} of {node} runs"), || {
+        let matching = pids(handle, component, node)?;
+        Ok((matching.len() == 1).then_some(matching))
     })?;
-    signal(found[0], what)
+    signal(matching[0], signal_kind)
 }
 
-fn kill_all(records: &Records, part: Part) -> Result<()> {
-    let mut all = Vec::new();
-    for node in records.nodes() {
-        all.extend(pids(records, part, &node)?);
+fn kill_all(handle: &ClusterHandle, component: Component) -> Result<()> {
+    let mut all_pids = Vec::new();
+    for node in handle.nodes() {
+        all_pids.extend(pids(handle, component, &node)?);
     }
-    ensure!(!all.is_empty(), "no process of {part} is running");
-    all.into_iter().try_for_each(|pid| signal(pid, Signal::SIGKILL))
+    ensure!(!all_pids.is_empty(), "no process of {component} is running");
+    all_pids.into_iter().try_for_each(|pid| signal(pid, Signal::SIGKILL))
 }
 
 /// Returns a node's IP address. Servers start at .11, agents at .101.
 fn address(node: &str) -> Option<String> {
-    let (role, number) = node.rsplit_once('-')?;
-    let first = if role == "agent" { 100 } else { 10 };
-    Some(format!("10.89.0.{}", first + number.parse::<u8>().ok()?))
+    let (role, ordinal) = node.rsplit_once('-')?;
+    let base_octet = if role == "agent" { 100 } else { 10 };
+    Some(format!("10.89.0.{}", base_octet + ordinal.parse::<u8>().ok()?))
 }
 
 /// Returns nftables drop rules, in a dedicated table for the node's network namespace.
-fn rules(records: &Records, node: &str, from: From, direction: Direction) -> String {
+fn rules(handle: &ClusterHandle, node: &str, from: PartitionFrom, direction: Direction) -> String {
     let addresses = |nodes: &[String]| -> Vec<String> {
         nodes.iter().filter(|other| *other != node).filter_map(|other| address(other)).collect()
     };
     let others = match from {
-        From::All => Vec::new(),
-        From::Servers => addresses(&records.servers()),
-        From::Peers => [addresses(&records.agents()), vec!["10.244.0.0/16".to_owned()]].concat(),
+        PartitionFrom::All => Vec::new(),
+        PartitionFrom::Servers => addresses(&handle.servers()),
+        PartitionFrom::Peers => {
+            [addresses(&handle.agents()), vec!["10.244.0.0/16".to_owned()]].concat()
+        }
     };
-    let only = |field: &str| {
+    let address_match = |field: &str| {
         if others.is_empty() {
             String::new()
         } else {
@@ -115,11 +122,11 @@ fn rules(records: &Records, node: &str, from: From, direction: Direction) -> Str
     };
     let inbound = format!(
         "chain inbound {{ type filter hook prerouting priority -400; iifname \"eth0\" {} drop; }}",
-        only("saddr")
+        address_match("saddr")
     );
     let outbound = format!(
         "chain outbound {{ type filter hook postrouting priority 400; oifname \"eth0\" {} drop; }}",
-        only("daddr")
+        address_match("daddr")
     );
     let chains = match direction {
         Direction::Inbound => inbound,
@@ -129,22 +136,27 @@ fn rules(records: &Records, node: &str, from: From, direction: Direction) -> Str
     format!("table inet chaos {{\n{chains}\n}}\n")
 }
 
-fn cut(records: &Records, node: &str, from: From, direction: Direction) -> Result<()> {
-    in_network(records, node, &["nft", "-f", "-"], &rules(records, node, from, direction)).map(drop)
+fn partition(
+    handle: &ClusterHandle,
+    node: &str,
+    from: PartitionFrom,
+    direction: Direction,
+) -> Result<()> {
+    in_network(handle, node, &["nft", "-f", "-"], &rules(handle, node, from, direction)).map(drop)
 }
 
-fn heal(records: &Records, node: &str) -> Result<()> {
-    in_network(records, node, &["nft", "delete", "table", "inet", "chaos"], "").map(drop)
+fn heal(handle: &ClusterHandle, node: &str) -> Result<()> {
+    in_network(handle, node, &["nft", "delete", "table", "inet", "chaos"], "").map(drop)
 }
 
-fn flap(records: &Records, node: &str, from: From) -> Result<()> {
-    let mut left = CUT;
-    while left > Duration::ZERO {
-        cut(records, node, from, Direction::Both)?;
-        std::thread::sleep(FLAP);
-        heal(records, node)?;
-        std::thread::sleep(FLAP);
-        left = left.saturating_sub(FLAP * 2);
+fn flap(handle: &ClusterHandle, node: &str, from: PartitionFrom) -> Result<()> {
+    let mut remaining = PARTITION_DURATION;
+    while remaining > Duration::ZERO {
+        partition(handle, node, from, Direction::Both)?;
+        std::thread::sleep(FLAP_INTERVAL);
+        heal(handle, node)?;
+        std::thread::sleep(FLAP_INTERVAL);
+        remaining = remaining.saturating_sub(FLAP_INTERVAL * 2);
     }
     Ok(())
 }
@@ -157,111 +169,114 @@ fn replace(cluster: &Cluster, server: &str) -> Result<()> {
         )
     };
     let spare = add()?;
-    cluster.act("remove", server)?;
+    cluster.node_command("remove", server)?;
     ensure!(add()? == server, "the new server did not reuse the freed name {server}");
-    cluster.act("remove", &spare).map(drop)
+    cluster.node_command("remove", &spare).map(drop)
 }
 
 /// Kills the supervisor and all node processes at once, then removes the kernel state that a reboot
 /// would clear.
-fn reboot(records: &Records) -> Result<()> {
-    signal(records.supervisor()?, Signal::SIGKILL)?;
+fn reboot(handle: &ClusterHandle) -> Result<()> {
+    signal(handle.supervisor()?, Signal::SIGKILL)?;
     let inits: Vec<i32> =
-        records.nodes().iter().filter_map(|node| init(records, node).ok()).collect();
+        handle.nodes().iter().filter_map(|node| init(handle, node).ok()).collect();
     ensure!(!inits.is_empty(), "no node is running");
     inits.into_iter().try_for_each(|pid| signal(pid, Signal::SIGKILL))?;
-    wait_until_empty(records, &records.nodes())?;
-    let link = format!("kontiki-{}", records.name);
-    text(&Command::new("ip").args(["netns", "delete", &link]).output()?)
+    wait_until_empty(handle, &handle.nodes())?;
+    let bridge_namespace = format!("kontiki-{}", handle.name);
+    checked_stdout(&Command::new("ip").args(["netns", "delete", &bridge_namespace]).output()?)
         .context("delete the link")?;
     Ok(())
 }
 
-fn wait_until_empty(records: &Records, nodes: &[String]) -> Result<()> {
-    eventually(GONE, "the processes of the nodes are gone", || {
-        let left: usize = nodes.iter().map(|node| processes_below(&records.group(node))).sum();
-        Ok((left == 0).then_some(()))
+fn wait_until_empty(handle: &ClusterHandle, nodes: &[String]) -> Result<()> {
+    eventually(PROCESS_TIMEOUT, "the processes of the nodes are gone", || {
+        let remaining: usize = nodes.iter().map(|node| count_processes(&handle.cgroup(node))).sum();
+        Ok((remaining == 0).then_some(()))
     })
 }
 
-fn processes_below(group: &std::path::Path) -> usize {
-    let own =
-        std::fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default().lines().count();
-    let below = std::fs::read_dir(group)
+fn count_processes(cgroup: &std::path::Path) -> usize {
+    let direct =
+        std::fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default().lines().count();
+    let children = std::fs::read_dir(cgroup)
         .into_iter()
         .flatten()
         .flatten()
         .map(|entry| entry.path())
         .filter(|path| path.is_dir());
-    own + below.map(|path| processes_below(&path)).sum::<usize>()
+    direct + children.map(|path| count_processes(&path)).sum::<usize>()
 }
 
 /// Ensures that nothing is written after the power fails, and that no server restarts before its
 /// disk has lost its unsynced data.
-fn power_cut(records: &Records, disks: &[(String, Disk)], seed: u64) -> Result<()> {
+fn power_cut(handle: &ClusterHandle, disks: &[(String, Disk)], seed: u64) -> Result<()> {
     if disks.is_empty() {
         bail!("no server has a disk that can fail");
     }
-    let supervisor = records.supervisor()?;
+    let supervisor = handle.supervisor()?;
     signal(supervisor, Signal::SIGSTOP)?;
-    let cut = || -> Result<()> {
+    let cut_power = || -> Result<()> {
         disks.iter().for_each(|(_, disk)| disk.power_off());
         let nodes: Vec<String> = disks.iter().map(|(node, _)| node.clone()).collect();
         for node in &nodes {
-            signal(init(records, node)?, Signal::SIGKILL)?;
+            signal(init(handle, node)?, Signal::SIGKILL)?;
         }
         // The intermediate process between the supervisor and a node's init exits with the init.
-        wait_until_empty(records, &nodes)
+        wait_until_empty(handle, &nodes)
     };
-    let done = cut();
-    for (number, (_, disk)) in disks.iter().enumerate() {
-        disk.power_on(seed.wrapping_add(number as u64));
+    let result = cut_power();
+    for (index, (_, disk)) in disks.iter().enumerate() {
+        disk.power_on(seed.wrapping_add(index as u64));
     }
     signal(supervisor, Signal::SIGCONT)?;
-    done
+    result
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::Size;
+    use crate::cluster::ClusterSize;
 
     #[test]
     fn partition_rules_match_the_selected_peers_and_direction() {
-        let records =
-            Records { name: "x".into(), root: "/x".into(), size: Size { servers: 3, agents: 2 } };
-        let check = |node: &str, from, direction, wanted: &[&str], unwanted: &[&str]| {
-            let rules = rules(&records, node, from, direction);
+        let handle = ClusterHandle {
+            name: "x".into(),
+            root: "/x".into(),
+            size: ClusterSize { servers: 3, agents: 2 },
+        };
+        let check = |node: &str, from, direction, expected: &[&str], unexpected: &[&str]| {
+            let rules = rules(&handle, node, from, direction);
             assert!(
-                wanted.iter().all(|part| rules.contains(part))
-                    && !unwanted.iter().any(|part| rules.contains(part)),
+                expected.iter().all(|fragment| rules.contains(fragment))
+                    && !unexpected.iter().any(|fragment| rules.contains(fragment)),
                 "{rules}"
             );
         };
         check(
             "agent-1",
-            From::Servers,
+            PartitionFrom::Servers,
             Direction::Both,
             &["{ 10.89.0.11, 10.89.0.12, 10.89.0.13 }", "saddr", "daddr"],
             &["10.244"],
         );
         check(
             "agent-1",
-            From::Peers,
+            PartitionFrom::Peers,
             Direction::Both,
             &["{ 10.89.0.102, 10.244.0.0/16 }"],
             &["10.89.0.101", "10.89.0.11"],
         );
         check(
             "server-1",
-            From::All,
+            PartitionFrom::All,
             Direction::Inbound,
             &["iifname \"eth0\"  drop"],
             &["oifname", "saddr"],
         );
         check(
             "server-1",
-            From::All,
+            PartitionFrom::All,
             Direction::Outbound,
             &["oifname \"eth0\"  drop"],
             &["iifname", "daddr"],

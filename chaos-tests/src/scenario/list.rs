@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use super::faults::{
+    Component::{Agent, Node, Server, Supervisor},
     Direction::{Both, Flapping, Inbound, Outbound},
-    Fault::{self, CutOff, FullDisk, Kill, KillAll, Pause, PowerCut, Reboot, Replace, StalledDisk},
-    From,
-    Part::{Agent, Node, Server, Supervisor},
-    Where::{self, AServer, Agents, AnAgent, Cluster, Servers},
+    Fault::{
+        self, FullDisk, Kill, KillAll, Partition, Pause, PowerCut, Reboot, Replace, StalledDisk,
+    },
+    PartitionFrom,
+    Target::{self, Agents, Cluster, OneAgent, OneServer, Servers},
 };
 
 /// A workload and faults.
@@ -20,11 +22,11 @@ pub struct Scenario {
     /// Number of pods behind the Service. Zero disables Service requests and Jobs.
     pub replicas: u32,
     /// The faults to inject, with their targets.
-    pub faults: &'static [(Fault, Where)],
+    pub faults: &'static [(Fault, Target)],
     /// Number of times the faults are repeated.
     pub rounds: usize,
     /// The longest tolerated time without an acknowledged write.
-    pub silence_max: Duration,
+    pub write_gap_max: Duration,
     /// Whether the servers store their data on fault-injecting disks.
     pub disks: bool,
 }
@@ -35,7 +37,7 @@ const BASE: Scenario = Scenario {
     replicas: 4,
     faults: &[],
     rounds: 1,
-    silence_max: Duration::from_secs(12),
+    write_gap_max: Duration::from_secs(12),
     disks: false,
 };
 
@@ -43,17 +45,17 @@ const BASE: Scenario = Scenario {
 pub const SHORT: Scenario = Scenario {
     name: "short",
     faults: &[
-        (Kill(Server), AServer),
-        (Kill(Agent), AnAgent),
-        (Pause(Server), AServer),
-        (CutOff(From::All, Both), AServer),
-        (CutOff(From::Servers, Both), AnAgent),
-        (Replace, AServer),
+        (Kill(Server), OneServer),
+        (Kill(Agent), OneAgent),
+        (Pause(Server), OneServer),
+        (Partition(PartitionFrom::All, Both), OneServer),
+        (Partition(PartitionFrom::Servers, Both), OneAgent),
+        (Replace, OneServer),
         (KillAll(Server), Cluster),
         (Kill(Supervisor), Cluster),
         (Reboot, Cluster),
     ],
-    silence_max: Duration::from_secs(30),
+    write_gap_max: Duration::from_secs(30),
     ..BASE
 };
 
@@ -61,8 +63,8 @@ pub const SHORT: Scenario = Scenario {
 pub const SHORT_POWER: Scenario = Scenario {
     name: "short-power",
     replicas: 0,
-    faults: &[(PowerCut, Cluster), (FullDisk, AServer), (PowerCut, Cluster)],
-    silence_max: Duration::from_secs(25),
+    faults: &[(PowerCut, Cluster), (FullDisk, OneServer), (PowerCut, Cluster)],
+    write_gap_max: Duration::from_secs(25),
     disks: true,
     ..BASE
 };
@@ -84,19 +86,19 @@ pub const LONG: [Scenario; 10] = [
     Scenario {
         name: "servers-cut-off",
         faults: &[
-            (CutOff(From::All, Both), Servers),
-            (CutOff(From::All, Inbound), Servers),
-            (CutOff(From::All, Outbound), Servers),
-            (CutOff(From::All, Flapping), Servers),
+            (Partition(PartitionFrom::All, Both), Servers),
+            (Partition(PartitionFrom::All, Inbound), Servers),
+            (Partition(PartitionFrom::All, Outbound), Servers),
+            (Partition(PartitionFrom::All, Flapping), Servers),
         ],
         ..BASE
     },
     Scenario {
         name: "agents-cut-off",
         faults: &[
-            (CutOff(From::Servers, Both), Agents),
-            (CutOff(From::Peers, Both), Agents),
-            (CutOff(From::All, Flapping), Agents),
+            (Partition(PartitionFrom::Servers, Both), Agents),
+            (Partition(PartitionFrom::Peers, Both), Agents),
+            (Partition(PartitionFrom::All, Flapping), Agents),
         ],
         ..BASE
     },
@@ -110,7 +112,7 @@ pub const LONG: [Scenario; 10] = [
         name: "nodes",
 
         faults: &[(Kill(Node), Servers), (Kill(Node), Agents)],
-        silence_max: Duration::from_secs(15),
+        write_gap_max: Duration::from_secs(15),
         ..BASE
     },
     Scenario { name: "members", faults: &[(Replace, Servers)], rounds: 2, ..BASE },
@@ -119,7 +121,7 @@ pub const LONG: [Scenario; 10] = [
         name: "reboot",
         faults: &[(Reboot, Cluster)],
         rounds: 3,
-        silence_max: Duration::from_secs(45),
+        write_gap_max: Duration::from_secs(45),
         ..BASE
     },
     Scenario {
@@ -129,11 +131,11 @@ pub const LONG: [Scenario; 10] = [
         faults: &[
             (PowerCut, Cluster),
             (StalledDisk, Servers),
-            (FullDisk, AServer),
+            (FullDisk, OneServer),
             (PowerCut, Cluster),
         ],
         rounds: 3,
-        silence_max: Duration::from_secs(20),
+        write_gap_max: Duration::from_secs(20),
         disks: true,
         ..BASE
     },

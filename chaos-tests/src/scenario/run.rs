@@ -17,7 +17,7 @@ use super::{
     schedule::{Step, schedule},
 };
 use crate::{
-    api::{Api, Refused, version},
+    api::{Api, StatusError, version},
     check::{
         acknowledged, availability,
         converged::{self, Observed},
@@ -28,23 +28,23 @@ use crate::{
     cluster::{Cluster, eventually},
     disk::Disk,
     footprint::{self, footprint},
-    history::Disturbance,
+    history::FaultWindow,
     workload::{
         Clock,
         jobs::{self, Jobs},
         requests::Requests,
-        watches::{self, Follower},
+        watches::{self, ResumingWatch},
         writers::{self, Writers},
     },
 };
 
 /// Timeout for the cluster to converge.
-const SETTLED: Duration = Duration::from_secs(90);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for deleting the namespace: thousands of objects, one transaction each, on slow disks.
-const EMPTIED: Duration = Duration::from_secs(300);
+const NAMESPACE_DELETION_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time after convergence for endpoints to propagate to every node.
-const MARGIN: Duration = Duration::from_secs(1);
-const PERIOD: Duration = Duration::from_millis(100);
+const PROPAGATION_DELAY: Duration = Duration::from_secs(1);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 
 /// The result of a scenario.
@@ -69,9 +69,9 @@ struct Run<'a> {
 /// The running load generators and watches.
 struct Load {
     writers: Writers,
-    configmaps: Follower,
-    pods: Follower,
-    leases: Follower,
+    configmaps: ResumingWatch,
+    pods: ResumingWatch,
+    leases: ResumingWatch,
     requests: Requests,
     jobs: Option<Jobs>,
 }
@@ -88,36 +88,36 @@ pub fn run(
     let outcome = Outcome::default();
     let mut run =
         Run { runtime: runtime.clone(), api, cluster, scenario, clock: Clock::start(), outcome };
-    run.note(&format!("scenario {}, SEED={seed}", scenario.name));
-    let before = run.steady()?;
+    run.log(&format!("scenario {}, SEED={seed}", scenario.name));
+    let before = run.baseline_footprint()?;
     let mut load = run.start().context("start the load")?;
-    let mut disturbances = Vec::new();
-    let began = run.clock.now();
-    for step in schedule(scenario, &cluster.records(), seed) {
-        run.step(disks, &step, &load, &mut disturbances)
+    let mut fault_windows = Vec::new();
+    let started_at = run.clock.now();
+    for step in schedule(scenario, &cluster.handle(), seed) {
+        run.step(disks, &step, &load, &mut fault_windows)
             .with_context(|| format!("{} {}", step.fault, step.node))?;
     }
-    let ended = run.clock.now();
+    let ended_at = run.clock.now();
     load.jobs = None;
     load.writers.stop();
-    run.settle().context("after the last fault")?;
+    run.wait_for_convergence().context("after the last fault")?;
     load.requests.stop();
-    run.run_checkers(&load, &disturbances, (began, ended))?;
+    run.run_checkers(&load, &fault_windows, started_at..ended_at)?;
     drop(load);
     run.clean_up(&before)?;
     Ok(run.outcome)
 }
 
 impl Run<'_> {
-    fn note(&mut self, what: &str) {
-        let line = format!("{:7.1} s  {what}", self.clock.now().as_secs_f64());
+    fn log(&mut self, message: &str) {
+        let line = format!("{:7.1} s  {message}", self.clock.now().as_secs_f64());
         println!("{line}");
         self.outcome.timeline.push(line);
     }
 
-    fn find(&mut self, findings: Vec<String>) {
+    fn record_findings(&mut self, findings: Vec<String>) {
         for finding in findings {
-            self.note(&format!("FOUND: {finding}"));
+            self.log(&format!("FOUND: {finding}"));
             self.outcome.findings.push(finding);
         }
     }
@@ -133,12 +133,12 @@ impl Run<'_> {
     /// Creates an object, or reads it back if an earlier attempt's response was lost.
     fn create(&self, path: &str, object: &Value) -> Result<Value> {
         let name = object["metadata"]["name"].as_str().context("an object has a name")?;
-        eventually(SETTLED, &format!("{name} is created"), || {
+        eventually(CONVERGENCE_TIMEOUT, &format!("{name} is created"), || {
             match self.runtime.block_on(self.api.call(Method::POST, path, Some(object))) {
-                Err(error) if is_refused(&error, 409) => {
+                Err(error) if has_status(&error, 409) => {
                     self.get(&format!("{path}/{name}")).map(Some)
                 }
-                made => made.map(Some),
+                created => created.map(Some),
             }
         })
     }
@@ -158,8 +158,8 @@ impl Run<'_> {
     }
 
     /// Waits until the cluster has converged to its desired state.
-    fn settle(&self) -> Result<()> {
-        eventually(SETTLED, "the cluster is as declared", || {
+    fn wait_for_convergence(&self) -> Result<()> {
+        eventually(CONVERGENCE_TIMEOUT, "the cluster is as declared", || {
             let differences = converged::differences(&self.observe()?);
             ensure!(differences.is_empty(), differences.join("; "));
             Ok(Some(()))
@@ -172,7 +172,7 @@ impl Run<'_> {
             "/api/v1/namespaces",
             &json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}}),
         )?;
-        eventually(SETTLED, "a service account", || {
+        eventually(CONVERGENCE_TIMEOUT, "a service account", || {
             self.get(&format!("/api/v1/namespaces/{namespace}/serviceaccounts/default")).map(Some)
         })?;
         let paths = [
@@ -180,25 +180,31 @@ impl Run<'_> {
             format!("/api/v1/namespaces/{namespace}/pods"),
             LEASES.to_owned(),
         ];
-        let mut followers = Vec::new();
+        let mut started_watches = Vec::new();
         for path in &paths {
             let after = version(&self.get(path)?);
-            followers.push(watches::follow(&self.runtime, &self.api, path, after));
+            started_watches.push(watches::start(&self.runtime, &self.api, path, after));
         }
         let mut requests = Requests::new();
         if self.scenario.replicas > 0 {
-            let service = self.serve()?;
-            for node in self.cluster.records().agents() {
-                requests.from_node(&self.cluster.records(), self.clock, &node, service, PERIOD);
+            let service = self.deploy_service()?;
+            for node in self.cluster.handle().agents() {
+                requests.add_node(
+                    &self.cluster.handle(),
+                    self.clock,
+                    &node,
+                    service,
+                    REQUEST_INTERVAL,
+                );
             }
         }
         let [configmaps, pods, leases] =
-            <[Follower; 3]>::try_from(followers).ok().context("three watches")?;
+            <[ResumingWatch; 3]>::try_from(started_watches).ok().context("three watches")?;
         let writers =
             writers::start(&self.runtime, &self.api, self.clock, &namespace, self.scenario.writers);
         let jobs =
             (self.scenario.replicas > 0).then(|| jobs::start(&self.runtime, &self.api, &namespace));
-        self.note(&format!(
+        self.log(&format!(
             "{} writers, {} pods behind a Service",
             self.scenario.writers, self.scenario.replicas
         ));
@@ -207,7 +213,7 @@ impl Run<'_> {
 
     /// Creates a Deployment and a Service, waits for the endpoints to propagate, and returns the
     /// Service's address.
-    fn serve(&self) -> Result<SocketAddr> {
+    fn deploy_service(&self) -> Result<SocketAddr> {
         let namespace = self.namespace();
         let labels = json!({"app": "served"});
         let container = json!({
@@ -239,10 +245,11 @@ impl Run<'_> {
             "metadata": {"name": "served"},
             "spec": spec,
         });
-        let made = self.create(&format!("/api/v1/namespaces/{namespace}/services"), &service)?;
-        self.settle().context("before the first fault")?;
-        std::thread::sleep(MARGIN);
-        let address = made["spec"]["clusterIP"].as_str().context("the Service has no address")?;
+        let created = self.create(&format!("/api/v1/namespaces/{namespace}/services"), &service)?;
+        self.wait_for_convergence().context("before the first fault")?;
+        std::thread::sleep(PROPAGATION_DELAY);
+        let address =
+            created["spec"]["clusterIP"].as_str().context("the Service has no address")?;
         Ok(SocketAddr::new(address.parse()?, 80))
     }
 
@@ -251,27 +258,31 @@ impl Run<'_> {
         disks: &[(String, Disk)],
         step: &Step,
         load: &Load,
-        disturbances: &mut Vec<Disturbance>,
+        fault_windows: &mut Vec<FaultWindow>,
     ) -> Result<()> {
-        std::thread::sleep(step.calm);
-        let began = self.clock.now();
+        std::thread::sleep(step.delay);
+        let started_at = self.clock.now();
         let failed = failures(load);
-        let place = if step.node.is_empty() { "the cluster" } else { &step.node };
-        self.note(&format!("{place}: {}", step.fault));
+        let target = if step.node.is_empty() { "the cluster" } else { &step.node };
+        self.log(&format!("{target}: {}", step.fault));
         inject(self.cluster, disks, step)?;
-        let over = self.clock.now();
+        let fault_ended_at = self.clock.now();
         self.cluster.up().context("every server ready and every node Ready again")?;
-        self.settle()?;
-        let settled = self.clock.now();
-        if step.fault.disturbs_services(&step.node) {
-            let nodes: BTreeSet<String> = self.cluster.records().nodes().into_iter().collect();
-            disturbances.push(Disturbance { nodes, began, ended: settled + MARGIN });
-            std::thread::sleep(MARGIN);
+        self.wait_for_convergence()?;
+        let converged_at = self.clock.now();
+        if step.fault.disrupts_services(&step.node) {
+            let nodes: BTreeSet<String> = self.cluster.handle().nodes().into_iter().collect();
+            fault_windows.push(FaultWindow {
+                nodes,
+                started_at,
+                ended_at: converged_at + PROPAGATION_DELAY,
+            });
+            std::thread::sleep(PROPAGATION_DELAY);
         }
         let requests = failures(load) - failed;
-        self.note(&format!(
+        self.log(&format!(
             "as declared again {:.1} s after the fault; {requests} requests failed",
-            (settled - over).as_secs_f64()
+            (converged_at - fault_ended_at).as_secs_f64()
         ));
         Ok(())
     }
@@ -279,62 +290,68 @@ impl Run<'_> {
     fn run_checkers(
         &mut self,
         load: &Load,
-        disturbances: &[Disturbance],
-        span: (Duration, Duration),
+        fault_windows: &[FaultWindow],
+        span: std::ops::Range<Duration>,
     ) -> Result<()> {
         let list = self.get(&format!("/api/v1/namespaces/{}/configmaps", self.namespace()))?;
         let items = || list["items"].as_array().into_iter().flatten();
         let name = |item: &Value| item["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         let versions: BTreeMap<String, u64> =
             items().map(|item| (name(item), version(item))).collect();
-        let number = |item: &Value| item["data"]["number"].as_str()?.parse().ok();
-        let numbers: BTreeMap<String, u64> =
-            items().filter_map(|item| Some((name(item), number(item)?))).collect();
-        let created = load.writers.created.all();
-        let updated = load.writers.updated.all();
-        self.find(acknowledged::lost(&created, &versions));
-        self.find(acknowledged::gone_back(&updated, &numbers));
-        let ours: BTreeMap<String, u64> =
+        let counter = |item: &Value| item["data"]["number"].as_str()?.parse().ok();
+        let counters: BTreeMap<String, u64> =
+            items().filter_map(|item| Some((name(item), counter(item)?))).collect();
+        let created = load.writers.created.entries();
+        let updated = load.writers.updated.entries();
+        self.record_findings(acknowledged::lost_creates(&created, &versions));
+        self.record_findings(acknowledged::reverted_updates(&updated, &counters));
+        let written: BTreeMap<String, u64> =
             versions.into_iter().filter(|(name, _)| name != "kube-root-ca.crt").collect();
         // The last event may still be in flight.
-        let _ = eventually(SETTLED / 3, "the watch has told everything", || {
-            Ok(watched::missed(&load.configmaps.events.all(), &ours).is_empty().then_some(()))
+        let _ = eventually(CONVERGENCE_TIMEOUT / 3, "the watch has told everything", || {
+            Ok(watched::missed_events(&load.configmaps.events.entries(), &written)
+                .is_empty()
+                .then_some(()))
         });
-        let events = load.configmaps.events.all();
-        self.find(watched::disorder(&events));
-        self.find(watched::missed(&events, &ours));
-        self.find(watched::disorder(&load.pods.events.all()));
-        let leases = load.leases.events.all();
+        let events = load.configmaps.events.entries();
+        self.record_findings(watched::ordering_violations(&events));
+        self.record_findings(watched::missed_events(&events, &written));
+        self.record_findings(watched::ordering_violations(&load.pods.events.entries()));
+        let leases = load.leases.events.entries();
         let mut changes = 0;
         for lease in ["kube-controller-manager", "kube-scheduler"] {
-            let of: Vec<_> = leases.iter().filter(|event| event.name == lease).cloned().collect();
-            self.find(leadership::overlaps(&of));
-            changes += leadership::changes(&of);
+            let lease_events: Vec<_> =
+                leases.iter().filter(|event| event.name == lease).cloned().collect();
+            self.record_findings(leadership::early_takeovers(&lease_events));
+            changes += leadership::leader_changes(&lease_events);
         }
-        self.find(once::twice(&load.pods.events.all()));
-        let requests = load.requests.record.all();
-        self.find(availability::failures(&requests, disturbances));
-        let silence =
-            availability::longest_silence(&[created.as_slice(), &updated].concat(), span.0, span.1);
-        if silence > self.scenario.silence_max {
-            self.find(vec![format!(
+        self.record_findings(once::duplicate_pods(&load.pods.events.entries()));
+        let requests = load.requests.record.entries();
+        self.record_findings(availability::failures(&requests, fault_windows));
+        let write_gap = availability::longest_write_gap(
+            &[created.as_slice(), &updated].concat(),
+            span.start,
+            span.end,
+        );
+        if write_gap > self.scenario.write_gap_max {
+            self.record_findings(vec![format!(
                 "no write was acknowledged for {:.1} s",
-                silence.as_secs_f64()
+                write_gap.as_secs_f64()
             )]);
         }
         let failed = requests.iter().filter(|request| request.failure.is_some()).count();
-        self.note(&format!(
+        self.log(&format!(
             "{} creates and {} updates acknowledged, longest silence {:.1} s",
             created.len(),
             updated.len(),
-            silence.as_secs_f64()
+            write_gap.as_secs_f64()
         ));
-        self.note(&format!(
+        self.log(&format!(
             "{} events of {} objects, leadership changed {changes} times",
             events.len(),
-            ours.len()
+            written.len()
         ));
-        self.note(&format!(
+        self.log(&format!(
             "{failed} of {} requests failed, all of them where a fault explains it or listed above",
             requests.len()
         ));
@@ -343,19 +360,19 @@ impl Run<'_> {
 
     /// Returns the baseline footprint, once all servers are API endpoints, every node has Service
     /// rules, and the counts are stable.
-    fn steady(&self) -> Result<Footprint> {
-        let records = self.cluster.records();
-        eventually(SETTLED, "all servers are the API's endpoints", || {
+    fn baseline_footprint(&self) -> Result<Footprint> {
+        let handle = self.cluster.handle();
+        eventually(CONVERGENCE_TIMEOUT, "all servers are the API's endpoints", || {
             let slice =
                 self.get("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes")?;
-            Ok((slice["endpoints"].as_array().map_or(0, Vec::len) == records.servers().len())
+            Ok((slice["endpoints"].as_array().map_or(0, Vec::len) == handle.servers().len())
                 .then_some(()))
         })?;
         let mut last = Footprint::new();
-        eventually(SETTLED, "the nodes are set up", || {
-            let now = footprint(&records)?;
+        eventually(CONVERGENCE_TIMEOUT, "the nodes are set up", || {
+            let now = footprint(&handle)?;
             let has_rules =
-                now.iter().all(|((_, kind), count)| *kind != footprint::ELEMENTS || *count > 0);
+                now.iter().all(|((_, kind), count)| *kind != footprint::NFT_ELEMENTS || *count > 0);
             let is_steady = has_rules && now == last;
             last = now;
             Ok(is_steady.then(|| last.clone()))
@@ -365,30 +382,30 @@ impl Run<'_> {
     /// Deletes the workload and reports leaks relative to `before`.
     fn clean_up(&mut self, before: &Footprint) -> Result<()> {
         let path = format!("/api/v1/namespaces/{}", self.namespace());
-        eventually(EMPTIED, "the namespace is gone", || {
+        eventually(NAMESPACE_DELETION_TIMEOUT, "the namespace is gone", || {
             match self.runtime.block_on(self.api.call(Method::DELETE, &path, None)) {
                 // Deletion is in progress.
                 Ok(_) => Ok(None),
-                Err(error) if is_refused(&error, 409) => Ok(None),
-                Err(error) if is_refused(&error, 404) => Ok(Some(())),
+                Err(error) if has_status(&error, 409) => Ok(None),
+                Err(error) if has_status(&error, 404) => Ok(Some(())),
                 Err(error) => Err(error),
             }
         })?;
-        let records = self.cluster.records();
-        let clean = eventually(SETTLED / 3, "nothing is left", || {
-            Ok(leaks::left(before, &footprint(&records)?).is_empty().then_some(()))
+        let handle = self.cluster.handle();
+        let clean = eventually(CONVERGENCE_TIMEOUT / 3, "nothing is left", || {
+            Ok(leaks::leaked_resources(before, &footprint(&handle)?).is_empty().then_some(()))
         });
         if clean.is_err() {
-            self.find(leaks::left(before, &footprint(&records)?));
+            self.record_findings(leaks::leaked_resources(before, &footprint(&handle)?));
         }
         Ok(())
     }
 }
 
-fn is_refused(error: &anyhow::Error, code: u16) -> bool {
-    error.downcast_ref::<Refused>().is_some_and(|refused| refused.code == code)
+fn has_status(error: &anyhow::Error, code: u16) -> bool {
+    error.downcast_ref::<StatusError>().is_some_and(|status| status.code == code)
 }
 
 fn failures(load: &Load) -> usize {
-    load.requests.record.all().iter().filter(|request| request.failure.is_some()).count()
+    load.requests.record.entries().iter().filter(|request| request.failure.is_some()).count()
 }

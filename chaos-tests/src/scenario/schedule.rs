@@ -6,19 +6,19 @@ use std::time::Duration;
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
 use super::{
-    faults::{Fault, Where},
+    faults::{Fault, Target},
     list::Scenario,
 };
-use crate::cluster::Records;
+use crate::cluster::ClusterHandle;
 
 /// Range of the delay before a fault, in milliseconds.
-const CALM_MS: std::ops::Range<u64> = 500..2_500;
+const DELAY_MS: std::ops::Range<u64> = 500..2_500;
 
 /// One fault on one target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     /// Delay before the fault.
-    pub calm: Duration,
+    pub delay: Duration,
     pub fault: Fault,
     /// The target node; empty for the whole cluster.
     pub node: String,
@@ -26,34 +26,36 @@ pub struct Step {
     pub seed: u64,
 }
 
-fn places(at: Where, records: &Records, luck: &mut StdRng) -> Vec<String> {
-    let one = |mut nodes: Vec<String>, luck: &mut StdRng| {
-        let chosen = if nodes.is_empty() { 0 } else { luck.random_range(0..nodes.len()) };
+fn target_nodes(target: Target, handle: &ClusterHandle, rng: &mut StdRng) -> Vec<String> {
+    let choose_one = |mut nodes: Vec<String>, rng: &mut StdRng| {
+        let chosen = if nodes.is_empty() { 0 } else { rng.random_range(0..nodes.len()) };
         nodes.drain(..).skip(chosen).take(1).collect()
     };
-    match at {
-        Where::Servers => records.servers(),
-        Where::Agents => records.agents(),
-        Where::AServer => one(records.servers(), luck),
-        Where::AnAgent => one(records.agents(), luck),
-        Where::Cluster => vec![String::new()],
+    match target {
+        Target::Servers => handle.servers(),
+        Target::Agents => handle.agents(),
+        Target::OneServer => choose_one(handle.servers(), rng),
+        Target::OneAgent => choose_one(handle.agents(), rng),
+        Target::Cluster => vec![String::new()],
     }
 }
 
 /// Returns the steps of a scenario, shuffled within each round.
 #[must_use]
-pub fn schedule(scenario: &Scenario, records: &Records, seed: u64) -> Vec<Step> {
-    let mut luck = StdRng::seed_from_u64(seed);
+pub fn schedule(scenario: &Scenario, handle: &ClusterHandle, seed: u64) -> Vec<Step> {
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut steps = Vec::new();
     for _ in 0..scenario.rounds {
         let mut round: Vec<(Fault, String)> = Vec::new();
-        for (fault, at) in scenario.faults {
-            round.extend(places(*at, records, &mut luck).into_iter().map(|node| (*fault, node)));
+        for (fault, target) in scenario.faults {
+            round.extend(
+                target_nodes(*target, handle, &mut rng).into_iter().map(|node| (*fault, node)),
+            );
         }
-        round.shuffle(&mut luck);
+        round.shuffle(&mut rng);
         for (fault, node) in round {
-            let calm = Duration::from_millis(luck.random_range(CALM_MS));
-            steps.push(Step { calm, fault, node, seed: luck.random() });
+            let delay = Duration::from_millis(rng.random_range(DELAY_MS));
+            steps.push(Step { delay, fault, node, seed: rng.random() });
         }
     }
     steps
@@ -62,28 +64,31 @@ pub fn schedule(scenario: &Scenario, records: &Records, seed: u64) -> Vec<Step> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{cluster::Size, scenario::list::LONG};
+    use crate::{cluster::ClusterSize, scenario::list::LONG};
 
     #[test]
     fn schedule_is_reproducible_and_covers_every_target() {
-        let records =
-            Records { name: "x".into(), root: "/x".into(), size: Size { servers: 3, agents: 2 } };
+        let handle = ClusterHandle {
+            name: "x".into(),
+            root: "/x".into(),
+            size: ClusterSize { servers: 3, agents: 2 },
+        };
         for scenario in LONG {
-            let steps = schedule(&scenario, &records, 7);
-            assert_eq!(steps, schedule(&scenario, &records, 7));
-            let count = |at: &Where| match at {
-                Where::Servers => 3,
-                Where::Agents => 2,
+            let steps = schedule(&scenario, &handle, 7);
+            assert_eq!(steps, schedule(&scenario, &handle, 7));
+            let count = |target: &Target| match target {
+                Target::Servers => 3,
+                Target::Agents => 2,
                 _ => 1,
             };
-            let wanted: usize = scenario.faults.iter().map(|(_, at)| count(at)).sum();
-            assert_eq!(steps.len(), wanted * scenario.rounds, "{}", scenario.name);
+            let expected: usize = scenario.faults.iter().map(|(_, target)| count(target)).sum();
+            assert_eq!(steps.len(), expected * scenario.rounds, "{}", scenario.name);
             assert!(
                 steps
                     .iter()
-                    .all(|step| step.node.is_empty() || records.nodes().contains(&step.node))
+                    .all(|step| step.node.is_empty() || handle.nodes().contains(&step.node))
             );
         }
-        assert_ne!(schedule(&LONG[0], &records, 7), schedule(&LONG[0], &records, 8));
+        assert_ne!(schedule(&LONG[0], &handle, 7), schedule(&LONG[0], &handle, 8));
     }
 }

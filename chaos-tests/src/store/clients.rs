@@ -17,10 +17,10 @@ use kontiki_proto::etcdserverpb::{
 use rand::{Rng, rngs::StdRng};
 use tonic::{Status, transport::Channel};
 
-use super::records::{Records, reach};
+use super::records::{Records, received_revision};
 
 /// First key used for leases. Key-value callers use lower keys.
-const FIRST_KEY: Key = 1 << 16;
+const FIRST_LEASE_KEY: Key = 1 << 16;
 /// Range of request timeouts. The shorter timeouts expire before a new leader is elected, so a
 /// timed-out request may still be applied.
 const TIMEOUT_MS: Range<u64> = 300..3000;
@@ -33,30 +33,30 @@ pub struct Client {
     pub member: usize,
     pub channel: Channel,
     pub records: Arc<Records>,
-    pub random: StdRng,
+    pub rng: StdRng,
 }
 
 impl Client {
     async fn pause(&mut self, ms: Range<u64>) {
-        tokio::time::sleep(Duration::from_millis(self.random.random_range(ms))).await;
-        while self.records.has_enough(self.member) {
+        tokio::time::sleep(Duration::from_millis(self.rng.random_range(ms))).await;
+        while self.records.has_reached_limit(self.member) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    async fn wait_for<T>(
+    async fn with_timeout<T>(
         &mut self,
         request: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        let max_wait = Duration::from_millis(self.random.random_range(TIMEOUT_MS));
+        let max_wait = Duration::from_millis(self.rng.random_range(TIMEOUT_MS));
         tokio::time::timeout(max_wait, Box::pin(request))
             .await
             .unwrap_or_else(|_| Err(Status::deadline_exceeded("given up")))
     }
 
     /// Sends the request for `call`, and records the call and its outcome in the history.
-    async fn ask(&mut self, call: &Call, request: Request) -> Option<Answer> {
-        let number = self
+    async fn send(&mut self, call: &Call, request: Request) -> Option<Answer> {
+        let operation_id = self
             .records
             .history
             .begin(&format!("a client of member {}", self.member), call.clone());
@@ -77,25 +77,27 @@ impl Client {
                 }
             }))
         };
-        let answer = self.wait_for(sent_request).await;
-        match &answer {
-            Ok(answer) => self.records.history.answered(number, answer.clone()),
-            Err(status) if status.message() == NO_LEADER => self.records.history.refused(number),
-            Err(status) => self.records.history.unknown(number, status),
+        let response = self.with_timeout(sent_request).await;
+        match &response {
+            Ok(response) => self.records.history.answered(operation_id, response.clone()),
+            Err(status) if status.message() == NO_LEADER => {
+                self.records.history.refused(operation_id)
+            }
+            Err(status) => self.records.history.unknown(operation_id, status),
         }
-        answer.ok()
+        response.ok()
     }
 
     /// Issues random reads and writes forever.
-    pub async fn call(mut self) {
-        let mut next = Value::from(self.random.random::<u32>()) << 32;
+    pub async fn read_and_write(mut self) {
+        let mut next_value = Value::from(self.rng.random::<u32>()) << 32;
         let mut seen = Seen::new();
         loop {
             self.pause(0..40).await;
-            let call = draw(&mut self.random, &mut next, &seen);
-            if let Some(answer) = self.ask(&call, wire::to_request(&call)).await {
-                remember(&mut seen, &call, &answer);
-                self.records.answers[self.member].add();
+            let call = draw(&mut self.rng, &mut next_value, &seen);
+            if let Some(response) = self.send(&call, wire::to_request(&call)).await {
+                remember(&mut seen, &call, &response);
+                self.records.responses[self.member].increment();
             } else {
                 self.pause(50..150).await;
             }
@@ -108,70 +110,85 @@ impl Client {
         let mut leases = LeaseClient::new(self.channel.clone());
         loop {
             self.pause(50..500).await;
-            let Ok(bound) = Key::try_from(u64::from(FIRST_KEY) + self.records.grants.add()) else {
+            let Ok(lease_key) =
+                Key::try_from(u64::from(FIRST_LEASE_KEY) + self.records.grants.increment())
+            else {
                 return;
             };
-            let id = i64::from(bound);
+            let id = i64::from(lease_key);
             let renewed_ms = self.records.trace.now_ms();
             let Ok(granted) =
-                self.wait_for(leases.lease_grant(pb::LeaseGrantRequest { id, ttl: 2 })).await
+                self.with_timeout(leases.lease_grant(pb::LeaseGrantRequest { id, ttl: 2 })).await
             else {
                 continue;
             };
             let ttl_ms = u64::try_from(granted.get_ref().ttl).unwrap_or(0) * 1000;
-            self.records.leases.lock().insert(bound, Lease { ttl_ms, renewed_ms, revoked: false });
-            // Model the expiry as a delete that never gets a response.
             self.records
-                .history
-                .begin("a lease", Call { success: vec![Step::Delete(bound)], ..Call::default() });
+                .leases
+                .lock()
+                .insert(lease_key, Lease { ttl_ms, renewed_ms, revoked: false });
+            // Model the expiry as a delete that never gets a response.
+            self.records.history.begin(
+                "a lease",
+                Call { success: vec![Step::Delete(lease_key)], ..Call::default() },
+            );
             let put = pb::PutRequest {
-                key: wire::key(bound),
+                key: wire::key(lease_key),
                 value: wire::value(1),
                 lease: id,
                 ..Default::default()
             };
-            self.ask(
-                &Call { success: vec![Step::Put(bound, 1)], ..Call::default() },
+            self.send(
+                &Call { success: vec![Step::Put(lease_key, 1)], ..Call::default() },
                 Request::RequestPut(put),
             )
             .await;
-            for _ in 0..self.random.random_range(0..4) {
+            for _ in 0..self.rng.random_range(0..4) {
                 self.pause(50..1500).await;
-                self.renew(bound).await;
+                self.renew(lease_key).await;
             }
-            if self.random.random_bool(0.2) {
-                self.records.leases.lock().entry(bound).and_modify(|lease| lease.revoked = true);
-                drop(self.wait_for(leases.lease_revoke(pb::LeaseRevokeRequest { id })).await);
+            if self.rng.random_bool(0.2) {
+                self.records
+                    .leases
+                    .lock()
+                    .entry(lease_key)
+                    .and_modify(|lease| lease.revoked = true);
+                drop(self.with_timeout(leases.lease_revoke(pb::LeaseRevokeRequest { id })).await);
             }
         }
     }
 
-    async fn renew(&mut self, bound: Key) {
+    async fn renew(&mut self, lease_key: Key) {
         let mut leases = LeaseClient::new(self.channel.clone());
-        let requests =
-            stream::iter([pb::LeaseKeepAliveRequest { id: bound.into() }]).chain(stream::pending());
-        let begin = self.records.trace.now_ms();
-        let answer = self
-            .wait_for(async {
+        let requests = stream::iter([pb::LeaseKeepAliveRequest { id: lease_key.into() }])
+            .chain(stream::pending());
+        let started_ms = self.records.trace.now_ms();
+        let response = self
+            .with_timeout(async {
                 leases.lease_keep_alive(requests).await?.into_inner().message().await
             })
             .await;
-        if answer.is_ok_and(|answer| answer.is_some_and(|answer| answer.ttl > 0)) {
-            self.records.leases.lock().entry(bound).and_modify(|lease| lease.renewed_ms = begin);
-            self.records.renewals.add();
+        if response.is_ok_and(|response| response.is_some_and(|response| response.ttl > 0)) {
+            self.records
+                .leases
+                .lock()
+                .entry(lease_key)
+                .and_modify(|lease| lease.renewed_ms = started_ms);
+            self.records.renewals.increment();
         }
     }
 
     /// Issues serializable reads at past revisions, and occasionally compacts.
-    pub async fn look_back(mut self) {
+    pub async fn read_past_revisions(mut self) {
         let mut kv = KvClient::new(self.channel.clone());
         loop {
             self.pause(20..200).await;
             // Only compact revisions that some watcher has received, so that the watchers together
             // cover every revision.
-            let last_revision = self.records.of_all.iter().map(reach).max().unwrap_or(0);
-            let revision = (last_revision - self.random.random_range(0..60)).max(1);
-            if self.random.random_bool(0.05) {
+            let last_revision =
+                self.records.all_keys_watchers.iter().map(received_revision).max().unwrap_or(0);
+            let revision = (last_revision - self.rng.random_range(0..60)).max(1);
+            if self.rng.random_bool(0.05) {
                 self.compact(revision).await;
                 continue;
             }
@@ -184,9 +201,9 @@ impl Client {
                 serializable: true,
                 ..Default::default()
             };
-            let found = match self.wait_for(kv.range(request)).await {
-                Ok(answer) => Some(
-                    answer
+            let found = match self.with_timeout(kv.range(request)).await {
+                Ok(response) => Some(
+                    response
                         .get_ref()
                         .kvs
                         .iter()
@@ -196,20 +213,20 @@ impl Client {
                 Err(status) if status.message() == COMPACTED => None,
                 Err(_) => continue,
             };
-            self.records.past.lock().reads.push(HistoricalRead { revision, found });
+            self.records.historical_reads.lock().reads.push(HistoricalRead { revision, found });
         }
     }
 
     async fn compact(&mut self, revision: i64) {
         {
-            let past = &mut *self.records.past.lock();
+            let past = &mut *self.records.historical_reads.lock();
             past.compacted = past.compacted.max(revision);
         }
         let mut kv = KvClient::new(self.channel.clone());
-        let request = pb::CompactionRequest { revision, physical: self.random.random_bool(0.5) };
-        if self.wait_for(kv.compact(request)).await.is_ok() {
+        let request = pb::CompactionRequest { revision, physical: self.rng.random_bool(0.5) };
+        if self.with_timeout(kv.compact(request)).await.is_ok() {
             self.records.trace.note(format_args!("compacted up to {revision}"));
-            self.records.compactions.add();
+            self.records.compactions.increment();
         }
     }
 }

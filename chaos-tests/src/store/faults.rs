@@ -8,7 +8,7 @@ use super::MEMBERS;
 
 /// Which of a member's peer connections are blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cut {
+pub enum Direction {
     /// Connections from the member's peers.
     Inbound,
     /// Connections to the member's peers.
@@ -27,22 +27,22 @@ pub enum Fault {
     PowerCutOfAll,
     /// A power failure on all members after their disks ignored fsync. No store survives this; it
     /// verifies the checkers.
-    PowerCutOfLyingDisks,
+    PowerCutWithIgnoredFsync,
     /// SIGSTOP.
     Pause,
     /// Packets are dropped.
-    CutOff(Cut),
+    Partition(Direction),
 }
 
 /// The faults that a store must survive.
-const SURVIVED: [Fault; 7] = [
+const SURVIVABLE: [Fault; 7] = [
     Fault::Kill,
     Fault::PowerCut,
     Fault::PowerCutOfAll,
     Fault::Pause,
-    Fault::CutOff(Cut::Inbound),
-    Fault::CutOff(Cut::Outbound),
-    Fault::CutOff(Cut::Both),
+    Fault::Partition(Direction::Inbound),
+    Fault::Partition(Direction::Outbound),
+    Fault::Partition(Direction::Both),
 ];
 
 /// One fault at one member.
@@ -50,9 +50,9 @@ const SURVIVED: [Fault; 7] = [
 pub struct Step {
     pub fault: Fault,
     /// The target member, as an offset from the current leader.
-    pub after_leader: usize,
+    pub leader_offset: usize,
     /// How long the fault is held after it has taken effect.
-    pub longer: Duration,
+    pub extra_hold: Duration,
     /// Selects which unsynced data the disks lose.
     pub seed: u64,
 }
@@ -61,16 +61,16 @@ pub struct Step {
 /// Most faults target the leader.
 #[must_use]
 pub fn schedule(rounds: usize, seed: u64) -> Vec<Step> {
-    let mut luck = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut steps = Vec::new();
     for _ in 0..rounds {
-        let mut faults = SURVIVED;
-        faults.shuffle(&mut luck);
+        let mut faults = SURVIVABLE;
+        faults.shuffle(&mut rng);
         steps.extend(faults.map(|fault| Step {
             fault,
-            after_leader: if luck.random_bool(0.7) { 0 } else { luck.random_range(1..MEMBERS) },
-            longer: Duration::from_millis(luck.random_range(0..1500)),
-            seed: luck.random(),
+            leader_offset: if rng.random_bool(0.7) { 0 } else { rng.random_range(1..MEMBERS) },
+            extra_hold: Duration::from_millis(rng.random_range(0..1500)),
+            seed: rng.random(),
         }));
     }
     steps

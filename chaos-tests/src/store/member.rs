@@ -12,11 +12,11 @@ use super::{
     MEMBERS,
     network::{Namespace, client_url, peer_url},
 };
-use crate::{disk::Disk, node::signal, process::Running};
+use crate::{disk::Disk, node::signal, process::ChildGuard};
 
 /// Frequent snapshots and a short log force a returning member to install a snapshot. Idle watches
 /// get progress notifications.
-const SETTINGS: [&str; 3] = [
+const FLAGS: [&str; 3] = [
     "--snapshot-count=100",
     "--snapshot-catchup-entries=20",
     "--watch-progress-notify-interval=200ms",
@@ -25,39 +25,39 @@ const SETTINGS: [&str; 3] = [
 /// A member, running or not.
 pub struct Member {
     /// Declared before `disk`, so that the process is killed before the disk is unmounted.
-    process: Option<Running>,
+    process: Option<ChildGuard>,
     pub disk: Disk,
     pub network: Namespace,
-    number: usize,
+    index: usize,
     binary: PathBuf,
     directory: PathBuf,
 }
 
 impl Member {
     /// Creates a stopped member with an empty disk. Its mount point and log file are under `root`.
-    pub fn new(number: usize, binary: &Path, root: &Path, clients: &Namespace) -> Result<Self> {
-        let directory = root.join(format!("member-{number}"));
+    pub fn new(index: usize, binary: &Path, root: &Path, clients: &Namespace) -> Result<Self> {
+        let directory = root.join(format!("member-{index}"));
         let disk = Disk::mount(&directory)?;
-        let network = Namespace::of_member(number, clients)?;
-        Ok(Self { process: None, disk, network, number, binary: binary.to_owned(), directory })
+        let network = Namespace::for_member(index, clients)?;
+        Ok(Self { process: None, disk, network, index, binary: binary.to_owned(), directory })
     }
 
     /// Starts the process with the disk's current contents.
     pub fn start(&mut self) -> Result<()> {
-        let client = client_url(self.number);
-        let peer = peer_url(self.number);
-        let all: Vec<_> =
-            (0..MEMBERS).map(|number| format!("member-{number}={}", peer_url(number))).collect();
+        let client = client_url(self.index);
+        let peer = peer_url(self.index);
+        let peers: Vec<_> =
+            (0..MEMBERS).map(|index| format!("member-{index}={}", peer_url(index))).collect();
         let log =
             File::options().create(true).append(true).open(self.directory.with_extension("log"))?;
         let mut command = self.network.command(&self.binary);
         command
-            .args(["store", &format!("--name=member-{}", self.number), "--data-dir"])
+            .args(["store", &format!("--name=member-{}", self.index), "--data-dir"])
             .arg(self.directory.join("data"));
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-        command.args(["--initial-cluster", &all.join(",")]).args(SETTINGS);
-        self.process = Some(Running::start(command.stdout(log.try_clone()?).stderr(log))?);
+        command.args(["--initial-cluster", &peers.join(",")]).args(FLAGS);
+        self.process = Some(ChildGuard::start(command.stdout(log.try_clone()?).stderr(log))?);
         Ok(())
     }
 
@@ -70,8 +70,8 @@ impl Member {
         Ok(self.process.as_ref().context("the member does not run")?.0.id().try_into()?)
     }
 
-    pub fn signal(&self, what: Signal) -> Result<()> {
-        signal(self.pid()?, what)
+    pub fn signal(&self, signal_kind: Signal) -> Result<()> {
+        signal(self.pid()?, signal_kind)
     }
 
     /// Whether the process is in the stopped state (`T`).
@@ -80,14 +80,14 @@ impl Member {
     }
 
     /// Fails with the tail of the log if the process has exited unexpectedly.
-    pub fn ensure_it_has_not_ended(&mut self) -> Result<()> {
-        let Some(Running(child)) = &mut self.process else { return Ok(()) };
+    pub fn ensure_not_exited(&mut self) -> Result<()> {
+        let Some(ChildGuard(child)) = &mut self.process else { return Ok(()) };
         let Some(status) = child.try_wait()? else { return Ok(()) };
         let log = fs::read_to_string(self.directory.with_extension("log"))?;
         let lines: Vec<_> = log.lines().collect();
         bail!(
             "member {} has ended by itself, {status}:\n{}",
-            self.number,
+            self.index,
             lines[lines.len().saturating_sub(10)..].join("\n")
         )
     }

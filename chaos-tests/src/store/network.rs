@@ -6,8 +6,8 @@ use std::{ffi::OsStr, fs::File, os::fd::AsRawFd, process::Command};
 use anyhow::{Context, Result, anyhow};
 use nix::sched::{CloneFlags, setns, unshare};
 
-use super::faults::Cut;
-use crate::cluster::text;
+use super::faults::Direction;
+use crate::cluster::checked_stdout;
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
@@ -29,32 +29,32 @@ pub struct Namespace(File);
 
 impl Namespace {
     fn new() -> Result<Self> {
-        let make = || -> Result<Self> {
+        let create = || -> Result<Self> {
             unshare(CloneFlags::CLONE_NEWNET).context("make a network namespace")?;
             Ok(Self(File::open("/proc/thread-self/ns/net")?))
         };
-        std::thread::spawn(make).join().map_err(|_| anyhow!("no network namespace"))?
+        std::thread::spawn(create).join().map_err(|_| anyhow!("no network namespace"))?
     }
 
     /// Creates the clients' namespace, which holds the bridge.
-    pub fn of_clients() -> Result<Self> {
-        let own = Self::new()?;
-        own.run("ip link add members up type bridge")?;
-        own.run("ip address add 10.90.0.1/24 dev members")?;
-        Ok(own)
+    pub fn for_clients() -> Result<Self> {
+        let namespace = Self::new()?;
+        namespace.run("ip link add members up type bridge")?;
+        namespace.run("ip address add 10.90.0.1/24 dev members")?;
+        Ok(namespace)
     }
 
     /// Creates a member's namespace, attached to the bridge.
-    pub fn of_member(member: usize, clients: &Self) -> Result<Self> {
-        let own = Self::new()?;
+    pub fn for_member(member: usize, clients: &Self) -> Result<Self> {
+        let namespace = Self::new()?;
         clients.run(&format!(
             "ip link add member{member} up master members type veth peer name eth0 netns {}",
-            own.path()
+            namespace.path()
         ))?;
-        own.run(&format!("ip address add {}/24 dev eth0", address(member)))?;
-        own.run("ip link set eth0 up")?;
-        own.run("ip link set lo up")?;
-        Ok(own)
+        namespace.run(&format!("ip address add {}/24 dev eth0", address(member)))?;
+        namespace.run("ip link set eth0 up")?;
+        namespace.run("ip link set lo up")?;
+        Ok(namespace)
     }
 
     fn path(&self) -> String {
@@ -76,17 +76,19 @@ impl Namespace {
 
     fn run(&self, line: &str) -> Result<String> {
         let (program, arguments) = line.split_once(' ').unwrap_or((line, ""));
-        text(&self.command(program).args(arguments.split(' ')).output().context("run nsenter")?)
-            .with_context(|| line.to_owned())
+        checked_stdout(
+            &self.command(program).args(arguments.split(' ')).output().context("run nsenter")?,
+        )
+        .with_context(|| line.to_owned())
     }
 
     /// Drops peer traffic. Clients can still reach the partitioned member, which must not serve
     /// them stale data.
-    pub fn cut(&self, cut: Cut) -> Result<()> {
-        let dropped: &[(&str, &str)] = match cut {
-            Cut::Inbound => &[("inbound", "dport")],
-            Cut::Outbound => &[("outbound", "dport")],
-            Cut::Both => &[
+    pub fn partition(&self, direction: Direction) -> Result<()> {
+        let dropped: &[(&str, &str)] = match direction {
+            Direction::Inbound => &[("inbound", "dport")],
+            Direction::Outbound => &[("outbound", "dport")],
+            Direction::Both => &[
                 ("inbound", "dport"),
                 ("inbound", "sport"),
                 ("outbound", "dport"),
@@ -115,7 +117,7 @@ impl Namespace {
     }
 
     /// Heals the partition.
-    pub fn mend(&self) -> Result<()> {
+    pub fn heal(&self) -> Result<()> {
         self.run("nft delete table inet chaos").map(drop)
     }
 }

@@ -9,6 +9,7 @@ use std::{
     time::Instant,
 };
 
+use anyhow::{Context, Error, Result};
 use kontiki_judge::{
     check::{
         self, historical_reads::Past, indeterminate, leases::Lease, linearizability, watch::Watched,
@@ -22,11 +23,11 @@ use super::MEMBERS;
 
 /// An atomic counter.
 #[derive(Default)]
-pub struct Count(AtomicU64);
+pub struct Counter(AtomicU64);
 
-impl Count {
+impl Counter {
     /// Increments the counter and returns the previous value.
-    pub fn add(&self) -> u64 {
+    pub fn increment(&self) -> u64 {
         self.0.fetch_add(1, Ordering::SeqCst)
     }
 
@@ -40,25 +41,25 @@ pub struct Records {
     pub trace: Arc<Trace>,
     pub history: History,
     pub leases: Mutex<BTreeMap<Key, Lease>>,
-    pub past: Mutex<Past>,
+    pub historical_reads: Mutex<Past>,
     /// Watchers of the whole key range.
-    pub of_all: [Mutex<Watched>; MEMBERS],
+    pub all_keys_watchers: [Mutex<Watched>; MEMBERS],
     /// Watchers of a single key.
-    pub of_one_key: [Mutex<Watched>; MEMBERS],
+    pub one_key_watchers: [Mutex<Watched>; MEMBERS],
     /// Successful reads and writes per member.
-    pub answers: [Count; MEMBERS],
-    /// If set, a member's clients pause once its `answers` count reaches this value.
-    pub enough: Mutex<Option<[u64; MEMBERS]>>,
+    pub responses: [Counter; MEMBERS],
+    /// If set, a member's clients pause once its `responses` count reaches this value.
+    pub response_limits: Mutex<Option<[u64; MEMBERS]>>,
     /// Attempted lease grants.
-    pub grants: Count,
+    pub grants: Counter,
     /// Successful lease renewals.
-    pub renewals: Count,
+    pub renewals: Counter,
     /// Successful compactions.
-    pub compactions: Count,
+    pub compactions: Counter,
 }
 
 /// The revision up to which a watcher has received all events.
-pub fn reach(watched: &Mutex<Watched>) -> i64 {
+pub fn received_revision(watched: &Mutex<Watched>) -> i64 {
     let watched = watched.lock();
     watched.messages.last().map_or(watched.from - 1, |message| message.revision)
 }
@@ -67,9 +68,9 @@ impl Records {
     pub fn new() -> Self {
         let trace = Arc::new(Trace::since(Instant::now()));
         let watchers = |keys: &str| {
-            std::array::from_fn(|number| {
+            std::array::from_fn(|index| {
                 Mutex::new(Watched {
-                    name: format!("watcher {number} of {keys}"),
+                    name: format!("watcher {index} of {keys}"),
                     from: 2,
                     messages: vec![],
                 })
@@ -79,69 +80,79 @@ impl Records {
             history: History::new(trace.clone()),
             trace,
             leases: Mutex::default(),
-            past: Mutex::default(),
-            of_all: watchers("all keys"),
-            of_one_key: watchers("one key"),
-            answers: Default::default(),
-            enough: Mutex::default(),
-            grants: Count::default(),
-            renewals: Count::default(),
-            compactions: Count::default(),
+            historical_reads: Mutex::default(),
+            all_keys_watchers: watchers("all keys"),
+            one_key_watchers: watchers("one key"),
+            responses: Default::default(),
+            response_limits: Mutex::default(),
+            grants: Counter::default(),
+            renewals: Counter::default(),
+            compactions: Counter::default(),
         }
     }
 
     /// Whether a member's clients should pause.
-    pub fn has_enough(&self, member: usize) -> bool {
-        self.enough.lock().is_some_and(|enough| self.answers[member].get() >= enough[member])
+    pub fn has_reached_limit(&self, member: usize) -> bool {
+        self.response_limits
+            .lock()
+            .is_some_and(|response_limits| self.responses[member].get() >= response_limits[member])
     }
 
     /// Coverage counts. A count of zero means that the corresponding check passes vacuously.
     pub fn counts(&self) -> [(&'static str, u64); 6] {
         let leases = self.leases.lock().clone();
         let events = |watchers: &[Mutex<Watched>]| -> Vec<_> {
-            let of = |watched: &Watched| {
+            let events_of_watcher = |watched: &Watched| {
                 watched
                     .messages
                     .iter()
                     .flat_map(|message| message.events.clone())
                     .collect::<Vec<_>>()
             };
-            watchers.iter().flat_map(|watched| of(&watched.lock())).collect()
+            watchers.iter().flat_map(|watched| events_of_watcher(&watched.lock())).collect()
         };
-        let of_all = events(&self.of_all);
-        let ran_out =
-            |key: &&Key| of_all.iter().any(|event| event.key == **key && event.entry.is_none());
-        let ended = leases
+        let all_keys_watchers = events(&self.all_keys_watchers);
+        let has_expired = |key: &&Key| {
+            all_keys_watchers.iter().any(|event| event.key == **key && event.entry.is_none())
+        };
+        let expired = leases
             .iter()
             .filter(|(_, lease)| !lease.revoked)
             .map(|(key, _)| key)
-            .filter(ran_out)
+            .filter(has_expired)
             .count();
-        let looks = self.past.lock().reads.iter().filter(|look| look.found.is_some()).count();
+        let reads =
+            self.historical_reads.lock().reads.iter().filter(|read| read.found.is_some()).count();
         [
             (
                 "events with a previous value",
-                of_all.iter().filter(|event| event.previous.is_some()).count() as u64,
+                all_keys_watchers.iter().filter(|event| event.previous.is_some()).count() as u64,
             ),
-            ("events of one key", events(&self.of_one_key).len() as u64),
+            ("events of one key", events(&self.one_key_watchers).len() as u64),
             ("renewals", self.renewals.get()),
-            ("leases that ran out", ended as u64),
-            ("reads of the past", looks as u64),
+            ("leases that ran out", expired as u64),
+            ("reads of the past", reads as u64),
             ("compactions", self.compactions.get()),
         ]
     }
 
     /// Runs the checkers. Watchers must first have received all acknowledged writes.
-    pub fn judge(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<()> {
         let copy = |watchers: &[Mutex<Watched>]| -> Vec<Watched> {
             watchers.iter().map(|watched| watched.lock().clone()).collect()
         };
-        let of_all = copy(&self.of_all);
-        let truth = check::check_watches(&of_all, &copy(&self.of_one_key), &self.past.lock())?;
-        let settled = indeterminate::settle(&self.history.operations(), &truth);
+        let all_keys_watchers = copy(&self.all_keys_watchers);
+        let committed = check::check_watches(
+            &all_keys_watchers,
+            &copy(&self.one_key_watchers),
+            &self.historical_reads.lock(),
+        )
+        .map_err(Error::msg)?;
+        let settled = indeterminate::settle(&self.history.operations(), &committed);
         settled
             .and_then(|settled| linearizability::check(&settled))
-            .map_err(|error| format!("linearizability: {error}"))?;
-        check::leases::check(&self.leases.lock(), &of_all)
+            .map_err(Error::msg)
+            .context("linearizability")?;
+        check::leases::check(&self.leases.lock(), &all_keys_watchers).map_err(Error::msg)
     }
 }

@@ -20,21 +20,21 @@ use super::{
     faults::{Fault, Step},
     member::Member,
     network::{Namespace, client_url},
-    records::{Records, reach},
+    records::{Records, received_revision},
     watchers::watch,
 };
 use crate::cluster::eventually;
 
 /// Timeout for any condition that must eventually hold.
-const DEADLINE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for one maintenance request to a member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Key-value clients per member.
-const CALLERS: usize = 2;
-/// Progress thresholds: new revisions (`REVISIONS`) and responses per member (`ANSWERS`). Both
-/// exceed what requests already in flight could produce.
-const REVISIONS: i64 = 30;
-const ANSWERS: u64 = 30;
+const CLIENTS_PER_MEMBER: usize = 2;
+/// Progress thresholds: new revisions (`PROGRESS_REVISIONS`) and responses per member
+/// (`PROGRESS_RESPONSES`). Both exceed what requests already in flight could produce.
+const PROGRESS_REVISIONS: i64 = 30;
+const PROGRESS_RESPONSES: u64 = 30;
 
 /// The result of a run.
 pub struct Outcome {
@@ -49,67 +49,77 @@ pub struct Outcome {
 pub fn run(binary: &Path, directory: &Path, steps: &[Step], seed: u64) -> Result<Outcome> {
     let records = Arc::new(Records::new());
     // Use a dedicated thread, because it stays in the clients' network namespace.
-    let ran = std::thread::scope(|scope| {
-        scope.spawn(|| World::new(binary, directory, records.clone())?.live(steps, seed)).join()
+    let result = std::thread::scope(|scope| {
+        scope
+            .spawn(|| TestCluster::new(binary, directory, records.clone())?.run(steps, seed))
+            .join()
     });
     std::fs::write(directory.join("trace"), records.trace.text())?;
-    ran.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-struct World {
+struct TestCluster {
     runtime: Runtime,
     members: Vec<Member>,
     endpoints: Vec<Endpoint>,
     records: Arc<Records>,
 }
 
-impl World {
+impl TestCluster {
     fn new(binary: &Path, directory: &Path, records: Arc<Records>) -> Result<Self> {
-        let network = Namespace::of_clients()?;
+        let network = Namespace::for_clients()?;
         network.enter()?;
         let members = (0..MEMBERS)
-            .map(|number| Member::new(number, binary, directory, &network))
+            .map(|index| Member::new(index, binary, directory, &network))
             .collect::<Result<_>>()?;
         let endpoints = (0..MEMBERS)
-            .map(|number| Endpoint::from_shared(client_url(number)))
+            .map(|index| Endpoint::from_shared(client_url(index)))
             .collect::<Result<_, _>>()?;
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
         Ok(Self { runtime, members, endpoints, records })
     }
 
-    fn live(mut self, steps: &[Step], seed: u64) -> Result<Outcome> {
+    fn run(mut self, steps: &[Step], seed: u64) -> Result<Outcome> {
         self.members.iter_mut().try_for_each(Member::start)?;
-        let (mut clients, mut watchers) = self.begin(seed);
-        self.until_all_serve()?;
+        let (mut clients, mut watchers) = self.start_clients(seed);
+        self.wait_until_all_serve()?;
         for step in steps {
             self.inject(step)
-                .and_then(|()| self.until_all_serve())
+                .and_then(|()| self.wait_until_all_serve())
                 .with_context(|| format!("{step:?}"))?;
         }
-        for (place, (what, _)) in self.records.counts().into_iter().enumerate() {
-            self.until(&format!("there are {what}"), |world| {
-                Ok(world.records.counts()[place].1 > 0)
+        for (index, (description, _)) in self.records.counts().into_iter().enumerate() {
+            self.wait_until(&format!("there are {description}"), |cluster| {
+                Ok(cluster.records.counts()[index].1 > 0)
             })?;
         }
         self.runtime.block_on(clients.shutdown());
-        let (revision, hashes) = self.find("the members agree", |world| Ok(world.agreed()))?;
-        self.until("every watcher has heard everything", |world| {
-            Ok(world
+        let (revision, hashes) =
+            self.wait_for("the members agree", |cluster| Ok(cluster.converged_hashes()))?;
+        self.wait_until("every watcher has heard everything", |cluster| {
+            Ok(cluster
                 .records
-                .of_all
+                .all_keys_watchers
                 .iter()
-                .chain(&world.records.of_one_key)
-                .all(|watched| reach(watched) >= revision))
+                .chain(&cluster.records.one_key_watchers)
+                .all(|watched| received_revision(watched) >= revision))
         })?;
         self.runtime.block_on(watchers.shutdown());
-        let finding =
-            self.records.judge().and_then(|()| convergence::check_hashes(&hashes, revision)).err();
+        let finding = self
+            .records
+            .validate()
+            .and_then(|()| convergence::check_hashes(&hashes, revision).map_err(anyhow::Error::msg))
+            .err()
+            .map(|error| format!("{error:#}"));
         let operations = self.records.history.operations();
-        let answered = operations.iter().filter(|operation| operation.end.is_some()).count();
-        let counts =
-            self.records.counts().map(|(what, count)| format!("{count} {what}")).join(", ");
-        let requests = format!("{answered} of {} requests answered", operations.len());
+        let completed = operations.iter().filter(|operation| operation.end.is_some()).count();
+        let counts = self
+            .records
+            .counts()
+            .map(|(description, count)| format!("{count} {description}"))
+            .join(", ");
+        let requests = format!("{completed} of {} requests answered", operations.len());
         Ok(Outcome {
             finding,
             summary: format!("{} faults, {requests}, revision {revision}, {counts}", steps.len()),
@@ -118,15 +128,15 @@ impl World {
 
     /// Returns a channel that connects lazily and reconnects automatically.
     fn channel(&self, member: usize) -> Channel {
-        let _within = self.runtime.enter();
+        let _guard = self.runtime.enter();
         self.endpoints[member].connect_lazy()
     }
 
     /// Starts clients and watchers.
-    fn begin(&self, seed: u64) -> (JoinSet<()>, JoinSet<()>) {
-        let _within = self.runtime.enter();
-        let mut luck = StdRng::seed_from_u64(seed);
-        let mut random = || StdRng::from_rng(&mut luck);
+    fn start_clients(&self, seed: u64) -> (JoinSet<()>, JoinSet<()>) {
+        let _guard = self.runtime.enter();
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut new_rng = || StdRng::from_rng(&mut rng);
         let mut clients = JoinSet::new();
         let mut watchers = JoinSet::new();
         for member in 0..MEMBERS {
@@ -134,16 +144,16 @@ impl World {
                 member,
                 channel: self.channel(member),
                 records: self.records.clone(),
-                random: random(),
+                rng: new_rng(),
             };
-            for _ in 0..CALLERS {
-                clients.spawn(client().call());
+            for _ in 0..CLIENTS_PER_MEMBER {
+                clients.spawn(client().read_and_write());
             }
             clients.spawn(client().hold_leases());
-            clients.spawn(client().look_back());
+            clients.spawn(client().read_past_revisions());
             for one_key in [false, true] {
                 let channels = std::array::from_fn(|member| self.channel(member));
-                watchers.spawn(watch(self.records.clone(), member, one_key, channels, random()));
+                watchers.spawn(watch(self.records.clone(), member, one_key, channels, new_rng()));
             }
         }
         (clients, watchers)
@@ -151,41 +161,43 @@ impl World {
 
     /// Injects a fault, holds it until it has taken effect, and reverts it.
     fn inject(&mut self, step: &Step) -> Result<()> {
-        let leader = self.find("a member leads", |world| Ok(world.leader()))?;
-        let hit = (leader + step.after_leader) % MEMBERS;
-        self.records.trace.note(format_args!("fault {step:?} at member {hit}"));
+        let leader = self.wait_for("a member leads", |cluster| Ok(cluster.leader()))?;
+        let target = (leader + step.leader_offset) % MEMBERS;
+        self.records.trace.note(format_args!("fault {step:?} at member {target}"));
         match step.fault {
             Fault::Kill => {
-                self.members[hit].kill();
+                self.members[target].kill();
                 self.hold(step)?;
-                self.members[hit].start()
+                self.members[target].start()
             }
             Fault::PowerCut => {
-                cut_power(&mut self.members[hit..=hit], step.seed);
+                cut_power(&mut self.members[target..=target], step.seed);
                 self.hold(step)?;
-                self.members[hit].start()
+                self.members[target].start()
             }
-            Fault::PowerCutOfAll | Fault::PowerCutOfLyingDisks => {
-                if step.fault == Fault::PowerCutOfLyingDisks {
-                    self.members.iter().for_each(|member| member.disk.lie());
+            Fault::PowerCutOfAll | Fault::PowerCutWithIgnoredFsync => {
+                if step.fault == Fault::PowerCutWithIgnoredFsync {
+                    self.members.iter().for_each(|member| member.disk.ignore_fsync());
                 }
                 self.hold(step)?;
                 cut_power(&mut self.members, step.seed);
                 self.members.iter_mut().try_for_each(Member::start)
             }
             Fault::Pause => {
-                self.members[hit].signal(Signal::SIGSTOP)?;
-                self.until("the member stands still", |world| world.members[hit].is_stopped())?;
-                self.hold(step)?;
-                self.members[hit].signal(Signal::SIGCONT)
-            }
-            Fault::CutOff(cut) => {
-                self.members[hit].network.cut(cut)?;
-                self.until("packets are dropped", |world| {
-                    world.members[hit].network.has_dropped()
+                self.members[target].signal(Signal::SIGSTOP)?;
+                self.wait_until("the member stands still", |cluster| {
+                    cluster.members[target].is_stopped()
                 })?;
                 self.hold(step)?;
-                self.members[hit].network.mend()
+                self.members[target].signal(Signal::SIGCONT)
+            }
+            Fault::Partition(direction) => {
+                self.members[target].network.partition(direction)?;
+                self.wait_until("packets are dropped", |cluster| {
+                    cluster.members[target].network.has_dropped()
+                })?;
+                self.hold(step)?;
+                self.members[target].network.heal()
             }
         }
     }
@@ -193,43 +205,52 @@ impl World {
     /// Holds the fault until writes progress, which may require an election, and then for
     /// `step.longer`.
     fn hold(&mut self, step: &Step) -> Result<()> {
-        self.until_writes_go_on()?;
-        std::thread::sleep(step.longer);
-        self.members.iter_mut().try_for_each(Member::ensure_it_has_not_ended)
+        self.wait_for_write_progress()?;
+        std::thread::sleep(step.extra_hold);
+        self.members.iter_mut().try_for_each(Member::ensure_not_exited)
     }
 
-    fn until_writes_go_on(&mut self) -> Result<()> {
-        let wanted = self.records.history.last_revision() + REVISIONS;
-        self.until("writes are acknowledged", |world| {
-            Ok(world.records.history.last_revision() >= wanted)
+    fn wait_for_write_progress(&mut self) -> Result<()> {
+        let target_revision = self.records.history.last_revision() + PROGRESS_REVISIONS;
+        self.wait_until("writes are acknowledged", |cluster| {
+            Ok(cluster.records.history.last_revision() >= target_revision)
         })
     }
 
-    fn until_all_serve(&mut self) -> Result<()> {
+    fn wait_until_all_serve(&mut self) -> Result<()> {
         self.records.trace.note(format_args!("everything is whole"));
         // Pause each member's clients once it has served enough requests. Otherwise, on a slow
         // machine, a lagging member would keep falling behind and needing another snapshot.
-        *self.records.enough.lock() =
-            Some(self.records.answers.each_ref().map(|answers| answers.get() + ANSWERS));
+        *self.records.response_limits.lock() = Some(
+            self.records.responses.each_ref().map(|responses| responses.get() + PROGRESS_RESPONSES),
+        );
         for member in 0..MEMBERS {
-            self.until(&format!("member {member} answers"), |world| {
-                Ok(world.records.has_enough(member))
+            self.wait_until(&format!("member {member} answers"), |cluster| {
+                Ok(cluster.records.has_reached_limit(member))
             })?;
         }
-        *self.records.enough.lock() = None;
-        self.until_writes_go_on()
+        *self.records.response_limits.lock() = None;
+        self.wait_for_write_progress()
     }
 
-    fn until(&mut self, what: &str, holds: impl Fn(&Self) -> Result<bool>) -> Result<()> {
-        self.find(what, |world| Ok(holds(world)?.then_some(())))
+    fn wait_until(
+        &mut self,
+        description: &str,
+        condition: impl Fn(&Self) -> Result<bool>,
+    ) -> Result<()> {
+        self.wait_for(description, |cluster| Ok(condition(cluster)?.then_some(())))
     }
 
-    /// Polls until `look` returns a value. Fails early if a member exits.
-    fn find<T>(&mut self, what: &str, look: impl Fn(&Self) -> Result<Option<T>>) -> Result<T> {
-        eventually(DEADLINE, what, || {
-            match self.members.iter_mut().try_for_each(Member::ensure_it_has_not_ended) {
-                Ok(()) => Ok(look(self)?.map(Ok)),
-                Err(ended) => Ok(Some(Err(ended))),
+    /// Polls until `poll` returns a value. Fails early if a member exits.
+    fn wait_for<T>(
+        &mut self,
+        description: &str,
+        poll: impl Fn(&Self) -> Result<Option<T>>,
+    ) -> Result<T> {
+        eventually(WAIT_TIMEOUT, description, || {
+            match self.members.iter_mut().try_for_each(Member::ensure_not_exited) {
+                Ok(()) => Ok(poll(self)?.map(Ok)),
+                Err(exit_error) => Ok(Some(Err(exit_error))),
             }
         })?
     }
@@ -237,27 +258,32 @@ impl World {
     /// Sends a maintenance request to each member. A failure or timeout yields `None`.
     fn query_all<T>(
         &self,
-        ask: impl AsyncFn(MaintenanceClient<Channel>) -> Result<Response<T>, Status>,
+        query: impl AsyncFn(MaintenanceClient<Channel>) -> Result<Response<T>, Status>,
     ) -> Vec<Option<T>> {
-        let one = async |member| {
-            tokio::time::timeout(REQUEST_TIMEOUT, ask(MaintenanceClient::new(self.channel(member))))
-                .await
+        let query_member = async |member| {
+            tokio::time::timeout(
+                REQUEST_TIMEOUT,
+                query(MaintenanceClient::new(self.channel(member))),
+            )
+            .await
         };
         (0..MEMBERS)
-            .map(|member| Some(self.runtime.block_on(one(member)).ok()?.ok()?.into_inner()))
+            .map(|member| {
+                Some(self.runtime.block_on(query_member(member)).ok()?.ok()?.into_inner())
+            })
             .collect()
     }
 
     fn leader(&self) -> Option<usize> {
-        let leads = |status: &pb::StatusResponse| {
+        let is_leader = |status: &pb::StatusResponse| {
             status.header.as_ref().is_some_and(|header| header.member_id == status.leader)
         };
         let statuses = self.query_all(async |mut member| member.status(pb::StatusRequest {}).await);
-        statuses.iter().position(|status| status.as_ref().is_some_and(leads))
+        statuses.iter().position(|status| status.as_ref().is_some_and(is_leader))
     }
 
     /// Returns the common revision and each member's hash, once the members have converged.
-    fn agreed(&self) -> Option<(i64, Vec<Option<pb::HashKvResponse>>)> {
+    fn converged_hashes(&self) -> Option<(i64, Vec<Option<pb::HashKvResponse>>)> {
         let hashes = self
             .query_all(async |mut member| member.hash_kv(pb::HashKvRequest { revision: 0 }).await);
         Some((convergence::comparable(&hashes, self.records.history.last_revision())?, hashes))
@@ -269,7 +295,7 @@ impl World {
 fn cut_power(members: &mut [Member], seed: u64) {
     members.iter().for_each(|member| member.disk.power_off());
     members.iter_mut().for_each(Member::kill);
-    for (number, member) in (0..).zip(members) {
-        member.disk.power_on(seed.wrapping_add(number));
+    for (index, member) in (0..).zip(members) {
+        member.disk.power_on(seed.wrapping_add(index));
     }
 }

@@ -18,23 +18,23 @@ use tonic::{Status, transport::Channel};
 
 use super::{
     MEMBERS,
-    records::{Records, reach},
+    records::{Records, received_revision},
 };
 
 /// Runs one watcher, of the whole key range or of a single key.
 pub async fn watch(
     records: Arc<Records>,
-    number: usize,
+    index: usize,
     one_key: bool,
     members: [Channel; MEMBERS],
-    mut random: StdRng,
+    mut rng: StdRng,
 ) {
     let (watched, key, range_end) = if one_key {
-        (&records.of_one_key[number], wire::key(ONE_KEY), "".into())
+        (&records.one_key_watchers[index], wire::key(ONE_KEY), "".into())
     } else {
-        (&records.of_all[number], "key/".into(), "key0".into())
+        (&records.all_keys_watchers[index], "key/".into(), "key0".into())
     };
-    let wanted = pb::WatchCreateRequest {
+    let template = pb::WatchCreateRequest {
         key,
         range_end,
         prev_kv: true,
@@ -42,24 +42,26 @@ pub async fn watch(
         ..Default::default()
     };
     loop {
-        let member = random.random_range(0..MEMBERS);
-        let request =
-            pb::WatchCreateRequest { start_revision: reach(watched) + 1, ..wanted.clone() };
+        let member = rng.random_range(0..MEMBERS);
+        let request = pb::WatchCreateRequest {
+            start_revision: received_revision(watched) + 1,
+            ..template.clone()
+        };
         records.trace.note(format_args!(
             "{} resumes at {} on member {member}",
             watched.lock().name,
             request.start_revision
         ));
-        let stay = Duration::from_millis(random.random_range(500..3000));
+        let duration = Duration::from_millis(rng.random_range(500..3000));
         // The result is ignored: the next iteration resumes the watch on a random member.
         drop(
             tokio::time::timeout(
-                stay,
+                duration,
                 Box::pin(listen(members[member].clone(), request, watched, &records.trace)),
             )
             .await,
         );
-        tokio::time::sleep(Duration::from_millis(random.random_range(0..100))).await;
+        tokio::time::sleep(Duration::from_millis(rng.random_range(0..100))).await;
     }
 }
 

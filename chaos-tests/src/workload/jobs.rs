@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use crate::api::Api;
 
 /// Interval between Jobs.
-const PAUSE: Duration = Duration::from_secs(5);
+const JOB_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A task that creates Jobs until it is dropped.
 pub struct Jobs(JoinHandle<()>);
@@ -21,7 +21,7 @@ pub fn start(runtime: &tokio::runtime::Handle, api: &Api, namespace: &str) -> Jo
     let api = api.clone();
     let path = format!("/apis/batch/v1/namespaces/{namespace}/jobs");
     Jobs(runtime.spawn(async move {
-        for number in 0_u64.. {
+        for index in 0_u64.. {
             let container = json!({
                 "name": "main",
                 "image": "nginx:1.21",
@@ -33,12 +33,12 @@ pub fn start(runtime: &tokio::runtime::Handle, api: &Api, namespace: &str) -> Jo
             let job = json!({
                 "apiVersion": "batch/v1",
                 "kind": "Job",
-                "metadata": {"name": format!("once-{number}")},
+                "metadata": {"name": format!("once-{index}")},
                 "spec": {"template": {"spec": pod}},
             });
             // The result is ignored: the checker uses the Pod watch.
             let _ = api.call(Method::POST, &path, Some(&job)).await;
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(JOB_INTERVAL).await;
         }
     }))
 }

@@ -30,26 +30,26 @@ impl Clock {
 
 /// An append-only log shared between threads.
 #[derive(Clone, Debug)]
-pub struct Record<T>(Arc<Mutex<Vec<T>>>);
+pub struct SharedLog<T>(Arc<Mutex<Vec<T>>>);
 
-impl<T> Default for Record<T> {
+impl<T> Default for SharedLog<T> {
     fn default() -> Self {
         Self(Arc::default())
     }
 }
 
-impl<T: Clone> Record<T> {
+impl<T: Clone> SharedLog<T> {
     fn locked(&self) -> MutexGuard<'_, Vec<T>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn push(&self, one: T) {
-        self.locked().push(one);
+    pub fn push(&self, entry: T) {
+        self.locked().push(entry);
     }
 
     /// Returns a copy of the entries so far.
     #[must_use]
-    pub fn all(&self) -> Vec<T> {
+    pub fn entries(&self) -> Vec<T> {
         self.locked().clone()
     }
 

@@ -7,23 +7,23 @@ use http::Method;
 use serde_json::json;
 use tokio::task::JoinHandle;
 
-use super::{Clock, Record};
+use super::{Clock, SharedLog};
 use crate::{
     api::{Api, version},
     history::Write,
 };
 
 /// Delay between writes, to limit the load on the machine.
-const PAUSE: Duration = Duration::from_millis(60);
+const WRITE_INTERVAL: Duration = Duration::from_millis(60);
 /// Delay after a failed write.
-const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Tasks that write until they are stopped.
 pub struct Writers {
     /// Acknowledged creates.
-    pub created: Record<Write>,
+    pub created: SharedLog<Write>,
     /// Acknowledged updates. Each writer updates its own counter object.
-    pub updated: Record<Write>,
+    pub updated: SharedLog<Write>,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -36,8 +36,8 @@ pub fn start(
     namespace: &str,
     count: usize,
 ) -> Writers {
-    let created = Record::default();
-    let updated = Record::default();
+    let created = SharedLog::default();
+    let updated = SharedLog::default();
     let tasks = (0..count).map(|writer| {
         let work = write(
             api.clone(),
@@ -70,12 +70,13 @@ async fn write(
     clock: Clock,
     path: String,
     writer: usize,
-    created: Record<Write>,
-    updated: Record<Write>,
+    created: SharedLog<Write>,
+    updated: SharedLog<Write>,
 ) {
     let register = format!("register-{writer}");
-    for number in 0_u64.. {
-        let name = if number == 0 { register.clone() } else { format!("write-{writer}-{number}") };
+    for sequence in 0_u64.. {
+        let name =
+            if sequence == 0 { register.clone() } else { format!("write-{writer}-{sequence}") };
         let object = json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",
@@ -84,21 +85,24 @@ async fn write(
         });
         let mut failed = false;
         match api.call(Method::POST, &path, Some(&object)).await {
-            Ok(object) if number > 0 => {
-                created.push(Write { name, version: version(&object), number, at: clock.now() })
-            }
-            answer => failed |= answer.is_err(),
+            Ok(object) if sequence > 0 => created.push(Write {
+                name,
+                version: version(&object),
+                sequence,
+                acknowledged_at: clock.now(),
+            }),
+            result => failed |= result.is_err(),
         }
-        let patch = json!({"data": {"number": number.to_string()}});
+        let patch = json!({"data": {"number": sequence.to_string()}});
         match api.call(Method::PATCH, &format!("{path}/{register}"), Some(&patch)).await {
             Ok(object) => updated.push(Write {
                 name: register.clone(),
                 version: version(&object),
-                number,
-                at: clock.now(),
+                sequence,
+                acknowledged_at: clock.now(),
             }),
             Err(_) => failed = true,
         }
-        tokio::time::sleep(if failed { PAUSE_AFTER_FAILURE } else { PAUSE }).await;
+        tokio::time::sleep(if failed { RETRY_DELAY } else { WRITE_INTERVAL }).await;
     }
 }

@@ -11,8 +11,8 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::text,
-    host::{DEADLINE, Host},
+    cluster::checked_stdout,
+    host::{Host, WAIT_TIMEOUT},
     kubectl::{Kubectl, program},
     machine::Machine,
     registry::test_files,
@@ -81,7 +81,7 @@ pub fn rotation(host: &Host) -> Result<()> {
             contains(&server.kontiki(CONFIRM)?, "The CAs were replaced")
         })
     };
-    without_failures(&network, || get(WEB, DEADLINE).map(drop), rotate)?;
+    without_failures(&network, || get(WEB, WAIT_TIMEOUT).map(drop), rotate)?;
 
     let first = &fleet.machines[0];
     let new_token = token(first)?;
@@ -119,9 +119,9 @@ pub fn rotation(host: &Host) -> Result<()> {
         &restore(&new_backup, &first.data("server/backup-secret")),
         "servers of this cluster are running",
     )?;
-    let kept =
+    let saved_secret =
         host.write("kept", first.shell("cat /var/lib/kontiki/server/backup-secret-until-*")?)?;
-    spare.kontiki(&restore(&old_backup, &kept))?;
+    spare.kontiki(&restore(&old_backup, &saved_secret))?;
 
     // Their commands have tokens that pin the old CA.
     for machine in [1, AGENT] {
@@ -178,9 +178,10 @@ fn under_writes(
     };
     let written = thread::scope(|scope| -> Result<Vec<String>> {
         let writer = scope.spawn(write);
-        let worked = work();
+        let work_result = work();
         is_done.store(true, Ordering::Relaxed);
-        worked.and(writer.join().ok().context("the writer panicked")?.context("a write failed"))
+        work_result
+            .and(writer.join().ok().context("the writer panicked")?.context("a write failed"))
     })?;
     ensure!(!written.is_empty(), "no write succeeded");
     let listed = kubectl.run(&["get", "secrets", "-o=name"])?;
@@ -221,7 +222,7 @@ fn access(
         Command::new(test_files().context("no test files")?.join("tools/usr/bin/etcdctl"));
     etcdctl.current_dir(pki).arg(format!("--endpoints=https://{}:2379", server.address));
     etcdctl.arg("--cacert").arg(server.data("server/pki/store-ca.crt"));
-    results.push(text(
+    results.push(checked_stdout(
         &etcdctl
             .args(["--cert=store.pem", "--key=store.pem", "--command-timeout=3s", "get", "key"])
             .output()?,

@@ -20,7 +20,7 @@ const FULL: &str = "database space exceeded";
 const BOUND: &str = r#"{"spec":{"nodeName":"agent"}}"#;
 const FINALIZER: &str = r#"{"metadata":{"finalizers":["example.com/inventory"]}}"#;
 
-pub fn withdrawal(host: &Host) -> Result<()> {
+pub fn revoke_access(host: &Host) -> Result<()> {
     let mut server = Machine::new(host, "server", 1)?;
     let mut agent = Machine::new(host, "agent", 2)?;
     agent.start(

@@ -4,8 +4,8 @@ use std::{fs, process::Command};
 
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{eventually, text},
-    host::{DEADLINE, Host},
+    cluster::{checked_stdout, eventually},
+    host::{Host, WAIT_TIMEOUT},
 };
 use serde_json::json;
 
@@ -35,9 +35,9 @@ pub fn hardened_cluster(host: &Host) -> Result<()> {
         "hardened",
         "--enable-process-runtime",
     ]);
-    text(&up.env("KONTIKI_TOKEN_AUTH_FILE", "/opt/files/tokens.csv").output()?)?;
+    checked_stdout(&up.env("KONTIKI_TOKEN_AUTH_FILE", "/opt/files/tokens.csv").output()?)?;
     fails(host.kontiki(&["up", "--profile", "default"]), "is running with --profile=hardened")?;
-    eventually(DEADLINE, "the cluster is healthy", || host.kontiki(&["status"]).map(Some))?;
+    eventually(WAIT_TIMEOUT, "the cluster is healthy", || host.kontiki(&["status"]).map(Some))?;
 
     let kubectl = host.kubectl()?;
     let url = kubectl.run(&[
@@ -58,7 +58,7 @@ pub fn hardened_cluster(host: &Host) -> Result<()> {
             "--raw",
             "/version",
         ]);
-        text(&command.args(credentials).output()?)
+        checked_stdout(&command.args(credentials).output()?)
     };
     version(&["--token=static-token"])?;
     // kubectl prompts without credentials. The server ignores basic authentication, so this request
@@ -68,8 +68,8 @@ pub fn hardened_cluster(host: &Host) -> Result<()> {
     let admit = |namespace: &str| {
         kubectl.run(&["run", "root", "--image=none", "--dry-run=server", "-n", namespace])
     };
-    eventually(DEADLINE, "kube-system admits any pod", || admit("kube-system").map(Some))?;
-    eventually(DEADLINE, "default is restricted", || {
+    eventually(WAIT_TIMEOUT, "kube-system admits any pod", || admit("kube-system").map(Some))?;
+    eventually(WAIT_TIMEOUT, "default is restricted", || {
         fails(admit("default"), "violates PodSecurity \"restricted").map(Some)
     })?;
     kubectl.run(&[
@@ -78,7 +78,7 @@ pub fn hardened_cluster(host: &Host) -> Result<()> {
         "default",
         "pod-security.kubernetes.io/enforce=privileged",
     ])?;
-    eventually(DEADLINE, "the label overrides the profile", || admit("default").map(Some))?;
+    eventually(WAIT_TIMEOUT, "the label overrides the profile", || admit("default").map(Some))?;
 
     let class = json!({
         "apiVersion": "node.k8s.io/v1",
@@ -91,7 +91,7 @@ pub fn hardened_cluster(host: &Host) -> Result<()> {
     let output = host.run_pod(INSPECT, &pod, &json!({ "image": "none" }))?;
     ensure!(output == "visible\n", "{output}");
 
-    eventually(DEADLINE, "the audit log has the static token's request", || {
+    eventually(WAIT_TIMEOUT, "the audit log has the static token's request", || {
         let log = fs::read_to_string(host.state().join("nodes/server-1/log/kontiki/audit.log"))?;
         Ok(log.contains("\"tester\"").then_some(()))
     })

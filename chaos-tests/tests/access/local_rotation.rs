@@ -52,7 +52,7 @@ pub fn rotation(host: &Host) -> Result<()> {
     has_data(host, "db-0")?;
 
     let report = run(host, "down")?;
-    let kept = Path::new(report.split_whitespace().last().context("no path")?)
+    let saved = Path::new(report.split_whitespace().last().context("no path")?)
         .join(backup.file_name().context("no name")?);
-    restore(&kept, &kept.with_extension("secret")).map(drop)
+    restore(&saved, &saved.with_extension("secret")).map(drop)
 }

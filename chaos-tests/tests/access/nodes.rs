@@ -13,7 +13,7 @@ use crate::{
     wait,
 };
 
-pub fn expulsion(host: &Host) -> Result<()> {
+pub fn node_removal(host: &Host) -> Result<()> {
     let mut server = Machine::new(host, "server", 1)?;
     let mut agent = Machine::new(host, "agent", 2)?;
     import(host, &agent)?;
@@ -72,8 +72,8 @@ fn only_a_node_with_current_information_is_held(server: &Machine<'_>, as_node: &
         let info: Value = serde_json::from_str(&poll(as_node, "outdated")?)?;
         let digest = info["digest"].as_str().context("no digest")?;
         contains(&poll("", digest)?, "servers")?;
-        let held = poll(&format!("{as_node} -w '%{{http_code}}'"), digest)?;
-        ensure!(held == "200", "{held}");
+        let long_poll = poll(&format!("{as_node} -w '%{{http_code}}'"), digest)?;
+        ensure!(long_poll == "200", "{long_poll}");
         Ok(())
     })
 }

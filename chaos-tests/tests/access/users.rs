@@ -10,10 +10,10 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use kontiki_chaos_tests::{
-    cluster::text,
-    host::{Host, TINY},
+    cluster::checked_stdout,
+    host::{Host, TINY_IMAGE},
     kubectl::{Kubectl, program},
-    process::Running,
+    process::ChildGuard,
 };
 use serde_json::{Value, json};
 
@@ -24,16 +24,17 @@ const UNAUTHORIZED: &str = "You must be logged in";
 const IDLE: &str = "echo started; sleep 1000";
 
 pub fn revocation(host: &Host) -> Result<()> {
-    let run = |line: &str| host.kontiki(&words(line));
+    let run = |line: &str| host.kontiki(&split_arguments(line));
     let up = || run("up --servers 2 --agents 0");
     up()?;
     host.import_tiny()?;
     let admin = host.kubectl()?;
     let overrides = r#"{"spec":{"nodeName":"server-1","terminationGracePeriodSeconds":0}}"#;
-    let pod = format!("run idle --image={TINY} --overrides={overrides} --command -- sh -c");
-    wait("the pod is created", || admin.run(&[words(&pod), vec![IDLE]].concat()))?;
-    admin
-        .run(&words("create clusterrolebinding carol --clusterrole=cluster-admin --user=carol"))?;
+    let pod = format!("run idle --image={TINY_IMAGE} --overrides={overrides} --command -- sh -c");
+    wait("the pod is created", || admin.run(&[split_arguments(&pod), vec![IDLE]].concat()))?;
+    admin.run(&split_arguments(
+        "create clusterrolebinding carol --clusterrole=cluster-admin --user=carol",
+    ))?;
     let create =
         |user: &str, file: &str| host.write(file, run(&format!("kubeconfig create {user}"))?);
     let carol = create("carol", "carol")?;
@@ -53,7 +54,7 @@ pub fn revocation(host: &Host) -> Result<()> {
         ])?;
         endpoints.extend([6443, 10250].map(|port| format!("https://{}:{port}", address.trim())));
     }
-    let works = |file: &Path| {
+    let check_access = |file: &Path| {
         endpoints.iter().try_for_each(|endpoint| probe(host, file, endpoint).map(drop))
     };
     let is_refused = |file: &Path, endpoints: &[String]| {
@@ -61,20 +62,21 @@ pub fn revocation(host: &Host) -> Result<()> {
             endpoints.iter().try_for_each(|one| fails(probe(host, file, one), UNAUTHORIZED))
         })
     };
-    works(&carol)?;
-    admin.run(&words("wait pod/idle --for=condition=Ready --timeout=120s"))?;
+    check_access(&carol)?;
+    admin.run(&split_arguments("wait pod/idle --for=condition=Ready --timeout=120s"))?;
     let mut streams = open_streams(host, &carol, &endpoints[1])?;
-    let of_robot = open_streams(host, &service_account_kubeconfig(host, &dave)?, &endpoints[1])?;
-    admin.run(&words("delete serviceaccount robot"))?;
-    wait_for_ends(of_robot)?;
+    let robot_streams =
+        open_streams(host, &service_account_kubeconfig(host, &dave)?, &endpoints[1])?;
+    admin.run(&split_arguments("delete serviceaccount robot"))?;
+    wait_for_exits(robot_streams)?;
     for (name, stream) in &mut streams {
         ensure!(stream.0.try_wait()?.is_none(), "{name} ended with another user's token");
     }
     run("kubeconfig revoke carol")?;
-    let carol_again = create("carol", "carol-again")?;
-    works(&carol_again)?;
+    let new_carol = create("carol", "carol-again")?;
+    check_access(&new_carol)?;
     is_refused(&carol, &endpoints)?;
-    wait_for_ends(streams)?;
+    wait_for_exits(streams)?;
     probe(host, &dave, &endpoints[0])?;
     let list = run("kubeconfig list")?;
     let revoked: Vec<bool> = list
@@ -84,9 +86,9 @@ pub fn revocation(host: &Host) -> Result<()> {
         .collect();
     ensure!(revoked == [true, false], "{list}");
 
-    let own = host.directory().join("kubeconfig");
-    let of_server = host.state().join("nodes/server-1/etc/admin.kubeconfig");
-    for kubeconfig in [&own, &of_server, &host.directory().join("dave")] {
+    let admin_kubeconfig = host.directory().join("kubeconfig");
+    let server_kubeconfig = host.state().join("nodes/server-1/etc/admin.kubeconfig");
+    for kubeconfig in [&admin_kubeconfig, &server_kubeconfig, &host.directory().join("dave")] {
         let view = ["config", "view", "--raw", "-o", "jsonpath={.users[0].user.client-key-data}"];
         let key =
             BASE64_STANDARD.decode(Kubectl::new(&program()?, kubeconfig).run(&view)?.trim())?;
@@ -96,55 +98,55 @@ pub fn revocation(host: &Host) -> Result<()> {
             kubeconfig.display()
         );
     }
-    let copy = host.write("copy", fs::read(&own)?)?;
-    let copy_of_server = host.write("copy-of-server", fs::read(&of_server)?)?;
+    let copy = host.write("copy", fs::read(&admin_kubeconfig)?)?;
+    let server_kubeconfig_copy = host.write("copy-of-server", fs::read(&server_kubeconfig)?)?;
     run("kubeconfig revoke kubernetes-admin")?;
     is_refused(&copy, &endpoints)?;
-    is_refused(&copy_of_server, &endpoints)?;
-    works(&of_server)?;
+    is_refused(&server_kubeconfig_copy, &endpoints)?;
+    check_access(&server_kubeconfig)?;
     up()?;
-    works(&own)?;
+    check_access(&admin_kubeconfig)?;
     wait("the servers and the supervisor keep their access", || run("status"))?;
 
     // Without a quorum, the restarted server and kubelet have only their saved lists.
-    let before_restart = fs::read(&of_server)?;
+    let before_restart = fs::read(&server_kubeconfig)?;
     run("node kill server-2 --stay-down")?;
     run("node crash server-1")?;
     wait("the server restarts", || {
-        (fs::read(&of_server)? != before_restart).then_some(()).context("no new kubeconfig")
+        (fs::read(&server_kubeconfig)? != before_restart).then_some(()).context("no new kubeconfig")
     })?;
     for endpoint in &endpoints[..2] {
-        wait("the new admin kubeconfig works", || probe(host, &of_server, endpoint))?;
+        wait("the new admin kubeconfig works", || probe(host, &server_kubeconfig, endpoint))?;
         fails(probe(host, &copy, endpoint), UNAUTHORIZED)?;
     }
-    fails(probe(host, &carol_again, &endpoints[0]), "ServiceUnavailable")
+    fails(probe(host, &new_carol, &endpoints[0]), "ServiceUnavailable")
 }
 
 /// Creates the ServiceAccount `robot` as a cluster administrator, and returns a copy of a
 /// kubeconfig with its token.
 fn service_account_kubeconfig(host: &Host, template: &Path) -> Result<PathBuf> {
     let admin = host.kubectl()?;
-    admin.run(&words("create serviceaccount robot"))?;
-    admin.run(&words(
+    admin.run(&split_arguments("create serviceaccount robot"))?;
+    admin.run(&split_arguments(
         "create clusterrolebinding robot --clusterrole=cluster-admin \
          --serviceaccount=default:robot",
     ))?;
     let mut config: Value = serde_json::from_str(
-        &Kubectl::new(&program()?, template).run(&words("config view --raw -o json"))?,
+        &Kubectl::new(&program()?, template).run(&split_arguments("config view --raw -o json"))?,
     )?;
     config["users"][0]["user"] =
-        json!({ "token": admin.run(&words("create token robot"))?.trim() });
+        json!({ "token": admin.run(&split_arguments("create token robot"))?.trim() });
     host.write("robot", config.to_string())
 }
 
-fn wait_for_ends(streams: Vec<(String, Running)>) -> Result<()> {
+fn wait_for_exits(streams: Vec<(String, ChildGuard)>) -> Result<()> {
     for (name, mut stream) in streams {
         wait(&format!("{name} ends"), || stream.0.try_wait()?.context("it still runs"))?;
     }
     Ok(())
 }
 
-fn words(line: &str) -> Vec<&str> {
+fn split_arguments(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
@@ -161,7 +163,7 @@ fn fails(result: Result<String>, expected: &str) -> Result<()> {
 fn probe(host: &Host, kubeconfig: &Path, endpoint: &str) -> Result<String> {
     let path = if endpoint.ends_with(":6443") { "/version" } else { "/healthz" };
     let mut command = get_raw(host, endpoint, path)?;
-    text(&command.arg("--request-timeout=60s").env("KUBECONFIG", kubeconfig).output()?)
+    checked_stdout(&command.arg("--request-timeout=60s").env("KUBECONFIG", kubeconfig).output()?)
         .with_context(|| endpoint.to_owned())
 }
 
@@ -174,7 +176,11 @@ fn get_raw(host: &Host, endpoint: &str, path: &str) -> Result<Command> {
 
 /// Starts long-running requests over REST, over gRPC and to the pod's kubelet, and waits for the
 /// first output of each.
-fn open_streams(host: &Host, kubeconfig: &Path, kubelet: &str) -> Result<Vec<(String, Running)>> {
+fn open_streams(
+    host: &Host,
+    kubeconfig: &Path,
+    kubelet: &str,
+) -> Result<Vec<(String, ChildGuard)>> {
     let kubectl = Kubectl::new(&program()?, kubeconfig);
     let watch = ["get", "pods", "--watch"];
     let exec = ["exec", "idle", "--", "sh", "-c", IDLE];
@@ -200,7 +206,7 @@ fn open_streams(host: &Host, kubeconfig: &Path, kubelet: &str) -> Result<Vec<(St
             .env("KUBECONFIG", kubeconfig)
             .stdout(File::create(&log)?)
             .stderr(File::create(log.with_extension("err"))?);
-        let mut stream = Running::start(&mut command)?;
+        let mut stream = ChildGuard::start(&mut command)?;
         wait(&format!("{name} starts"), || {
             (!fs::read(&log)?.is_empty()).then_some(()).context("no output")
         })?;

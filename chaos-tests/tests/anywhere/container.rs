@@ -8,9 +8,9 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::text,
+    cluster::checked_stdout,
     host::{Host, ip},
-    process::Running,
+    process::ChildGuard,
     suites::Test,
 };
 use nix::{
@@ -39,7 +39,7 @@ fn foreground(host: &Host) -> Result<()> {
             "up --foreground --listen 0.0.0.0 --tls-san 192.0.2.1,192.0.2.2 --servers 1 --agents 0";
         let mut command = host.command(&flags.split(' ').collect::<Vec<_>>());
         let file = File::create(&log)?;
-        let mut up = Running(command.stdout(file.try_clone()?).stderr(file).spawn()?);
+        let mut up = ChildGuard(command.stdout(file.try_clone()?).stderr(file).spawn()?);
         wait("the cluster is up", || contains(&fs::read_to_string(&log)?, "current context"))?;
         host.write("outside", run(host, "config view --raw")?.replace("127.0.0.1", address))?;
         run(host, "apply -f counter.yaml --kubeconfig outside")?;
@@ -50,7 +50,7 @@ fn foreground(host: &Host) -> Result<()> {
         let count = Command::new("curl")
             .args(["-fsS", "--noproxy", "*", &format!("http://{address}/count")])
             .output()?;
-        contains(&text(&count)?, &format!("{number} from counter"))?;
+        contains(&checked_stdout(&count)?, &format!("{number} from counter"))?;
 
         kill(Pid::from_raw(i32::try_from(up.0.id())?), Signal::SIGTERM)?;
         let status = wait("it exits", || up.0.try_wait()?.context("it runs"))?;
@@ -66,7 +66,7 @@ fn failing_pull(host: &Host) -> Result<()> {
     run(host, "up --servers 1 --agents 0")?;
     run(host, "create deployment web --image registry.invalid/web:1")?;
     let log = host.directory().join("log");
-    let _status = Running(
+    let _status = ChildGuard(
         host.command(&["rollout", "status", "deployment/web"])
             .stderr(File::create(&log)?)
             .spawn()?,
@@ -81,8 +81,9 @@ fn without_capabilities(host: &Host) -> Result<()> {
         let mut confined = Command::new("setpriv");
         confined.args(["--bounding-set", "-sys_admin"]).arg(kontiki.get_program()).arg(command);
         confined.envs(kontiki.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        let error =
-            text(&confined.output()?).err().with_context(|| format!("{command} succeeded"))?;
+        let error = checked_stdout(&confined.output()?)
+            .err()
+            .with_context(|| format!("{command} succeeded"))?;
         contains(&format!("{error:#}"), "CAP_SYS_ADMIN")?;
     }
     Ok(())

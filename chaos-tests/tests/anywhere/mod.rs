@@ -8,7 +8,7 @@ mod user;
 
 use anyhow::Result;
 use kontiki_chaos_tests::{
-    host::DEADLINE,
+    host::WAIT_TIMEOUT,
     suites::{self, Case},
 };
 
@@ -30,5 +30,5 @@ pub fn cases() -> Vec<Case> {
 }
 
 fn responds(address: &str, expected: &str) -> Result<()> {
-    wait(&format!("{address} responds"), || contains(&get(address, DEADLINE)?, expected))
+    wait(&format!("{address} responds"), || contains(&get(address, WAIT_TIMEOUT)?, expected))
 }

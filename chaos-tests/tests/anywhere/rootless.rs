@@ -16,7 +16,7 @@ use crate::{safety::contains, wait};
 pub const TESTS: &[(&str, Test)] = &[
     ("cluster_survives_faults_and_leaves_nothing", lifecycle),
     ("images_with_opaque_directories_and_devices_run", layers),
-    ("missing_requirements_are_named_and_roots_cluster_needs_sudo", refusals),
+    ("missing_requirements_are_named_and_roots_cluster_needs_sudo", unsupported_setups),
 ];
 
 fn user(host: &Host) -> Result<User<'_>> {
@@ -52,7 +52,7 @@ fn lifecycle(host: &Host) -> Result<()> {
         "compose.yaml",
         "services: {web: {image: 'localhost/kontiki/demo:1', ports: ['81:8080']}}",
     )?;
-    contains(&user.refused("kontiki compose up")?, "only root may listen on TCP port 81")?;
+    contains(&user.expect_failure("kontiki compose up")?, "only root may listen on TCP port 81")?;
     user.shell(
         "kontiki expose deployment demo --name public --type LoadBalancer --port 81 --target-port \
          8080",
@@ -147,25 +147,25 @@ fn layers(host: &Host) -> Result<()> {
     contains(&output, "/opaque/new /kept/other\n/kept*\n")
 }
 
-fn refusals(host: &Host) -> Result<()> {
+fn unsupported_setups(host: &Host) -> Result<()> {
     let user = User::new(host)?;
     for command in ["kontiki doctor", "kontiki up"] {
-        let output = user.refused(command)?;
+        let output = user.expect_failure(command)?;
         contains(&output, "usermod --add-subuids")?;
         contains(&output, "a cgroup that is delegated")?;
     }
-    contains(&user.refused("kontiki up")?, "--simulate-nodes")?;
+    contains(&user.expect_failure("kontiki up")?, "--simulate-nodes")?;
     ensure!(user.shell("ls -A home")?.is_empty(), "a refused start has written files");
 
     let as_root = |arguments: &[&str]| {
-        kontiki_chaos_tests::cluster::text(
+        kontiki_chaos_tests::cluster::checked_stdout(
             &host.command(arguments).env_remove("KONTIKI_STATE").output()?,
         )
     };
     as_root(&["up", "--servers", "1", "--agents", "0"])?;
     let checked = ["up", "down", "status"].into_iter().try_for_each(|command| {
         contains(
-            &user.refused(&format!("kontiki {command}"))?,
+            &user.expect_failure(&format!("kontiki {command}"))?,
             "belongs to root: run this command with sudo",
         )
     });

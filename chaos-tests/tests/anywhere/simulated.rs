@@ -40,19 +40,19 @@ fn servers_are_real(host: &Host) -> Result<()> {
     )?;
     host.write("counter.yaml", COUNTER)?;
     user.shell("kontiki apply -f counter.yaml --wait")?;
-    contains(&user.refused("kontiki exec counter -- true")?, "is simulated")?;
+    contains(&user.expect_failure("kontiki exec counter -- true")?, "is simulated")?;
     user.shell("kontiki delete -f counter.yaml")?;
     wait("the volume is deleted", || contains(&user.shell("kontiki get pv")?, "No resources"))?;
     user.shell(kill)?;
-    let status = user.refused(result)?;
+    let status = user.expect_failure(result)?;
     contains(&status, "simulated nodes")?;
     contains(&status, "agent-1")?;
     user.shell("kontiki node start agent-1")?;
     wait("the cluster recovers", || user.shell("kontiki status"))?;
 
-    contains(&user.refused("kontiki node isolate server-1")?, "simulated")?;
+    contains(&user.expect_failure("kontiki node isolate server-1")?, "simulated")?;
     contains(
-        &user.refused("kontiki up --failover-after 5s")?,
+        &user.expect_failure("kontiki up --failover-after 5s")?,
         "--failover-after needs real nodes",
     )?;
     let timeline = user.shell("kontiki chaos run blackout --seed 1")?;
@@ -60,7 +60,7 @@ fn servers_are_real(host: &Host) -> Result<()> {
     user.shell("kontiki delete deployment demo --cascade=foreground")?;
     user.shell(&format!("bash local-cluster.sh {PROGRAM} down"))?;
     ensure!(user.shell("ls -A home/.local/share/kontiki/clusters")?.is_empty(), "files are left");
-    user.refused(&format!("pgrep -f -- '[-]-cluster {}'", host.name)).map(drop)
+    user.expect_failure(&format!("pgrep -f -- '[-]-cluster {}'", host.name)).map(drop)
 }
 
 fn eight_clusters(host: &Host) -> Result<()> {
@@ -107,10 +107,11 @@ fn envtest(host: &Host) -> Result<()> {
          --service-cluster-ip-range=10.0.0.0/24"
     );
     let log = || fs::File::create(host.directory().join("log"));
-    let _store = kontiki_chaos_tests::process::Running::start(user.command(&store).stderr(log()?))?;
+    let _store =
+        kontiki_chaos_tests::process::ChildGuard::start(user.command(&store).stderr(log()?))?;
     wait("the store is healthy", || user.shell(&format!("curl -fsS {STORE}/health")))?;
     let _api_server =
-        kontiki_chaos_tests::process::Running::start(user.command(&api_server).stderr(log()?))?;
+        kontiki_chaos_tests::process::ChildGuard::start(user.command(&api_server).stderr(log()?))?;
     wait("the API server is healthy", || user.shell("curl -fksS https://127.0.0.1:4003/healthz"))
         .map(drop)
 }

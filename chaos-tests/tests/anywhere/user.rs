@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use kontiki_chaos_tests::{
-    cluster::{binary, text},
+    cluster::{binary, checked_stdout},
     host::Host,
 };
 use nix::mount::{MsFlags, mount};
@@ -78,7 +78,7 @@ impl<'a> User<'a> {
             if cgroup.join("cpu.shares").exists() {
                 fs::write(cgroup.join("cpu.shares"), "16384")?;
             }
-            text(
+            checked_stdout(
                 &Command::new("chown")
                     .args(["-R", &format!("{UID}:{UID}")])
                     .arg(&cgroup)
@@ -111,12 +111,12 @@ impl<'a> User<'a> {
 
     /// Runs a script, and returns its output and its errors together.
     pub fn shell(&self, script: &str) -> Result<String> {
-        text(&self.command(&format!("exec 2>&1; {script}")).output()?)
+        checked_stdout(&self.command(&format!("exec 2>&1; {script}")).output()?)
             .with_context(|| script.to_owned())
     }
 
     /// The output of a script that must fail.
-    pub fn refused(&self, script: &str) -> Result<String> {
+    pub fn expect_failure(&self, script: &str) -> Result<String> {
         Ok(format!(
             "{:#}",
             self.shell(script).err().with_context(|| format!("{script} succeeded"))?.root_cause()

@@ -4,24 +4,24 @@ use std::{net::TcpStream, time::Duration};
 
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{Cluster, Size, eventually},
+    cluster::{Cluster, ClusterSize, StatusOutput, eventually},
     kubectl::{Kubectl, program},
     node::init,
 };
 
 /// Must match the kind configuration in the test.
-pub const SIZE: Size = Size { servers: 1, agents: 1 };
-const DEADLINE: Duration = Duration::from_secs(120);
+pub const SIZE: ClusterSize = ClusterSize { servers: 1, agents: 1 };
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts a cluster from a kind configuration, then checks its labels, mounts, port mappings and
 /// `kontiki status`.
 pub fn kind_config_is_applied_and_status_is_reported(cluster: &Cluster) -> Result<()> {
-    let shown = cluster.folder().join("shown");
-    std::fs::create_dir(&shown)?;
-    std::fs::write(shown.join("note"), "seen")?;
-    let place = format!("/srv/{}-test/shown", cluster.name);
+    let host_path = cluster.directory().join("shown");
+    std::fs::create_dir(&host_path)?;
+    std::fs::write(host_path.join("note"), "seen")?;
+    let container_path = format!("/srv/{}-test/shown", cluster.name);
     let port = cluster.port() + 1;
-    let file = cluster.folder().join("kind.yaml");
+    let file = cluster.directory().join("kind.yaml");
     std::fs::write(
         &file,
         format!(
@@ -31,49 +31,50 @@ pub fn kind_config_is_applied_and_status_is_reported(cluster: &Cluster) -> Resul
              - role: control-plane\n\
              - role: worker\n  labels: {{tier: front}}\n  extraPortMappings: [{{containerPort: \
              10250, hostPort: {port}, listenAddress: 127.0.0.1}}]\n  extraMounts: [{{hostPath: {}, \
-             containerPath: {place}, readOnly: true}}]\n",
-            shown.display()
+             containerPath: {container_path}, readOnly: true}}]\n",
+            host_path.display()
         ),
     )?;
-    cluster.up_by(&file)?;
+    cluster.up_with_config(&file)?;
     let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);
     let labelled = kubectl.run(&["get", "nodes", "-l", "tier=front", "-o", "name"])?;
     ensure!(labelled.trim() == "node/agent-1", "{labelled}");
-    let seen = format!("/proc/{}/root{place}", init(&cluster.records(), "agent-1")?);
+    let path_in_node =
+        format!("/proc/{}/root{container_path}", init(&cluster.handle(), "agent-1")?);
     ensure!(
-        std::fs::read_to_string(format!("{seen}/note"))? == "seen",
+        std::fs::read_to_string(format!("{path_in_node}/note"))? == "seen",
         "the extra mount is not visible on the node"
     );
     ensure!(
-        std::fs::write(format!("{seen}/other"), "").is_err(),
+        std::fs::write(format!("{path_in_node}/other"), "").is_err(),
         "the read-only mount is writable"
     );
-    eventually(DEADLINE, "the port leads to the kubelet", || {
+    eventually(WAIT_TIMEOUT, "the port leads to the kubelet", || {
         Ok(TcpStream::connect(("127.0.0.1", port)).ok())
     })?;
 
-    let (is_well, output) = cluster.status()?;
+    let StatusOutput { succeeded, stdout: output } = cluster.status()?;
     ensure!(
-        is_well && output.contains(": healthy") && output.contains("nodes    2 of 2 Ready"),
+        succeeded && output.contains(": healthy") && output.contains("nodes    2 of 2 Ready"),
         "{output}"
     );
     run_chaos_scenario(cluster, &kubectl)?;
-    cluster.act("pause", "agent-1")?;
-    let (_, output) = cluster.status()?;
+    cluster.node_command("pause", "agent-1")?;
+    let output = cluster.status()?.stdout;
     ensure!(
         output.contains("nodes    2 of 2") && output.contains("kontiki node resume agent-1"),
         "{output}"
     );
-    cluster.act("resume", "agent-1")?;
-    cluster.act("stop", "agent-1")?;
+    cluster.node_command("resume", "agent-1")?;
+    cluster.node_command("stop", "agent-1")?;
     let refused = cluster.run(&["chaos", "run", "crashes", "--name", &cluster.name]);
     ensure!(
         refused.as_ref().is_err_and(|error| error.to_string().contains("is not healthy")),
         "{refused:?}"
     );
-    let (is_well, output) = cluster.status()?;
+    let StatusOutput { succeeded, stdout: output } = cluster.status()?;
     ensure!(
-        !is_well && output.contains("agent-1 was stopped: `kontiki node start agent-1"),
+        !succeeded && output.contains("agent-1 was stopped: `kontiki node start agent-1"),
         "{output}"
     );
     ensure!(
@@ -85,7 +86,7 @@ pub fn kind_config_is_applied_and_status_is_reported(cluster: &Cluster) -> Resul
         "no bash completion script was printed"
     );
     cluster.down()?;
-    ensure!(!std::path::Path::new(&place).exists(), "{place} was not removed");
+    ensure!(!std::path::Path::new(&container_path).exists(), "{container_path} was not removed");
     Ok(())
 }
 
@@ -114,7 +115,7 @@ fn run_chaos_scenario(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     ] {
         ensure!(output.contains(part), "{part:?} is not in\n{output}");
     }
-    let left = kubectl.run(&["get", "namespace", "kontiki-chaos", "--ignore-not-found"])?;
-    ensure!(left.trim().is_empty(), "{left}");
+    let leftovers = kubectl.run(&["get", "namespace", "kontiki-chaos", "--ignore-not-found"])?;
+    ensure!(leftovers.trim().is_empty(), "{leftovers}");
     Ok(())
 }

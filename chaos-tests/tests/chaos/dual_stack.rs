@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{Cluster, Size, eventually},
+    cluster::{Cluster, ClusterSize, eventually},
     kubectl::{Kubectl, program},
 };
 
 /// Two nodes, to test cross-node traffic.
-pub const SIZE: Size = Size { servers: 1, agents: 1 };
+pub const SIZE: ClusterSize = ClusterSize { servers: 1, agents: 1 };
 /// Equivalent to `kontiki up --ip-family dual`.
 pub const SETTINGS: [(&str, &str); 1] = [("KONTIKI_IP_FAMILY", "dual")];
-const DEADLINE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for the nodes to pull the image.
-const PULLED: Duration = Duration::from_secs(120);
+const PULL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A web server on one node and a client on the other.
 const PODS: &str = r#"
@@ -64,7 +64,7 @@ pub fn pods_communicate_over_ipv4_and_ipv6(cluster: &Cluster) -> Result<()> {
     let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);
     kubectl.run_with(&["apply", "-f", "-"], PODS)?;
     let wait = ["wait", "--for=condition=Ready", "pod", "--all", "--timeout=10s"];
-    eventually(PULLED, "both pods are ready", || kubectl.run(&wait).map(Some))?;
+    eventually(PULL_TIMEOUT, "both pods are ready", || kubectl.run(&wait).map(Some))?;
     let pod = lines(&kubectl, "pod/web", ".status.podIPs[*].ip")?;
     let node =
         lines(&kubectl, "node/agent-1", ".status.addresses[?(@.type==\"InternalIP\")].address")?;
@@ -72,7 +72,7 @@ pub fn pods_communicate_over_ipv4_and_ipv6(cluster: &Cluster) -> Result<()> {
         pod.len() == 2 && node.len() == 2 && pod[1].contains(':') && node[1].contains(':'),
         "{pod:?} on {node:?}"
     );
-    let is_answered = |family: &str, url: &str| {
+    let is_reachable = |family: &str, url: &str| {
         kubectl
             .run(&[
                 "exec",
@@ -97,17 +97,17 @@ pub fn pods_communicate_over_ipv4_and_ipv6(cluster: &Cluster) -> Result<()> {
         format!("http://[{node}]:8080"),
         "http://web".into(),
     ] {
-        eventually(DEADLINE, &format!("{url} answers over IPv6"), || {
-            Ok(is_answered("-6", &url).then_some(()))
+        eventually(WAIT_TIMEOUT, &format!("{url} answers over IPv6"), || {
+            Ok(is_reachable("-6", &url).then_some(()))
         })?;
     }
-    eventually(DEADLINE, "http://web answers over IPv4", || {
-        Ok(is_answered("-4", "http://web").then_some(()))
+    eventually(WAIT_TIMEOUT, "http://web answers over IPv4", || {
+        Ok(is_reachable("-4", "http://web").then_some(()))
     })?;
     kubectl.run_with(&["apply", "-f", "-"], DENY_INGRESS)?;
     for family in ["-4", "-6"] {
-        eventually(DEADLINE, "the policy holds", || {
-            Ok((!is_answered(family, "http://web")).then_some(()))
+        eventually(WAIT_TIMEOUT, "the policy holds", || {
+            Ok((!is_reachable(family, "http://web")).then_some(()))
         })?;
     }
     Ok(())

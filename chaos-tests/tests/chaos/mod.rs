@@ -14,7 +14,7 @@ mod store_alone;
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{Cluster, Size, binary},
+    cluster::{Cluster, ClusterSize, binary},
     disk::{self, Disk},
     host::Host,
     registry::{self, Registry},
@@ -25,17 +25,17 @@ use kontiki_chaos_tests::{
     suites::{Case, Test},
 };
 
-const SIZE: Size = Size { servers: 3, agents: 2 };
+const SIZE: ClusterSize = ClusterSize { servers: 3, agents: 2 };
 /// Cluster size for the short scenario with in-memory disks.
-const ALONE: Size = Size { servers: 1, agents: 0 };
-const SERVERS: Size = Size { servers: 3, agents: 0 };
+const SINGLE_SERVER: ClusterSize = ClusterSize { servers: 1, agents: 0 };
+const SERVERS: ClusterSize = ClusterSize { servers: 3, agents: 0 };
 
 pub fn cases() -> Vec<Case> {
     let scenario = |scenario: Scenario| {
-        Case::new(scenario.name, move |host| try_one(host, &scenario))
-            .skip_if(disk::lacking().filter(|_| scenario.disks))
+        Case::new(scenario.name, move |host| run_scenario(host, &scenario))
+            .skip_if(disk::skip_reason().filter(|_| scenario.disks))
     };
-    let with_disks = |name: &str, test: Test| Case::new(name, test).skip_if(disk::lacking());
+    let with_disks = |name: &str, test: Test| Case::new(name, test).skip_if(disk::skip_reason());
     let mut cases = vec![
         scenario(SHORT),
         scenario(SHORT_POWER),
@@ -46,7 +46,7 @@ pub fn cases() -> Vec<Case> {
             store_alone::disks_that_ignore_fsync_are_detected(seed()?)
         }),
         with_disks("flushed_data_survives_a_power_cut", |host| {
-            one_member::flushed_data_survives_a_power_cut(&host.place())
+            one_member::flushed_data_survives_a_power_cut(&host.cluster_address())
         }),
         Case::new("a_lost_node_is_replaced_and_cleans_up", lose_a_node),
         Case::new("node_resyncs_after_store_restore", restore),
@@ -55,7 +55,7 @@ pub fn cases() -> Vec<Case> {
         Case::new("cluster_survives_replacement_of_its_binary", |host| {
             host_changes::cluster_survives_replacement_of_its_binary(
                 &binary().context("no binary")?,
-                &host.place(),
+                &host.cluster_address(),
             )
         }),
     ];
@@ -74,11 +74,11 @@ pub fn cases() -> Vec<Case> {
 fn lose_a_node(host: &Host) -> Result<()> {
     let cluster = Cluster::prepare(
         &binary().context("no binary")?,
-        &host.place(),
+        &host.cluster_address(),
         node_loss::SIZE,
         &registry::mirrors(),
     )?;
-    let cluster = cluster.with(&node_loss::SETTINGS);
+    let cluster = cluster.with_env(&node_loss::SETTINGS);
     cluster.up()?;
     let _registry = start_registry(&cluster)?;
     node_loss::lost_node_pods_are_replaced_and_cleaned_up_on_rejoin(&cluster)
@@ -87,11 +87,11 @@ fn lose_a_node(host: &Host) -> Result<()> {
 fn run_dual_stack(host: &Host) -> Result<()> {
     let cluster = Cluster::prepare(
         &binary().context("no binary")?,
-        &host.place(),
+        &host.cluster_address(),
         dual_stack::SIZE,
         &registry::mirrors(),
     )?;
-    let cluster = cluster.with(&dual_stack::SETTINGS);
+    let cluster = cluster.with_env(&dual_stack::SETTINGS);
     cluster.up()?;
     let _registry = start_registry(&cluster)?;
     dual_stack::pods_communicate_over_ipv4_and_ipv6(&cluster)
@@ -100,7 +100,7 @@ fn run_dual_stack(host: &Host) -> Result<()> {
 fn commands(host: &Host) -> Result<()> {
     let cluster = Cluster::prepare(
         &binary().context("no binary")?,
-        &host.place(),
+        &host.cluster_address(),
         commands::SIZE,
         &registry::mirrors(),
     )?;
@@ -110,7 +110,7 @@ fn commands(host: &Host) -> Result<()> {
 fn restore(host: &Host) -> Result<()> {
     let cluster = Cluster::start(
         &binary().context("no binary")?,
-        &host.place(),
+        &host.cluster_address(),
         restored::SIZE,
         &registry::mirrors(),
     )?;
@@ -119,7 +119,7 @@ fn restore(host: &Host) -> Result<()> {
 
 fn start_registry(cluster: &Cluster) -> Result<Registry> {
     let files = registry::test_files().context("no test files")?;
-    Registry::start(&files, &cluster.name, cluster.folder()).context("start the registry")
+    Registry::start(&files, &cluster.name, cluster.directory()).context("start the registry")
 }
 
 fn seed() -> Result<u64> {
@@ -130,34 +130,34 @@ fn seed() -> Result<u64> {
 }
 
 /// Runs a scenario on its own cluster, so that leftovers cannot affect other scenarios.
-fn try_one(host: &Host, scenario: &Scenario) -> Result<()> {
+fn run_scenario(host: &Host, scenario: &Scenario) -> Result<()> {
     let seed = seed()?;
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let size = match (scenario.disks, scenario.name.starts_with("short")) {
-        (true, true) => ALONE,
+        (true, true) => SINGLE_SERVER,
         (true, false) => SERVERS,
         _ => SIZE,
     };
     let cluster = Cluster::prepare(
         &binary().context("no binary")?,
-        &host.place(),
+        &host.cluster_address(),
         size,
         &registry::mirrors(),
     )?;
     let mut disks = Vec::new();
     if scenario.disks {
-        for server in cluster.records().servers() {
-            let directory = cluster.node(&server).join("store");
+        for server in cluster.handle().servers() {
+            let directory = cluster.node_directory(&server).join("store");
             disks.push((server, Disk::mount(&directory)?));
         }
     }
-    let ran = run_on(&runtime, &cluster, &disks, scenario, seed);
+    let result = run_on(&runtime, &cluster, &disks, scenario, seed);
     // Stop first: the servers' namespaces keep the disks mounted, which prevents removing the
     // cluster's directory.
     let stopped = cluster.stop();
     drop(disks);
-    let outcome = ran.with_context(|| format!("SEED={seed}"))?;
+    let outcome = result.with_context(|| format!("SEED={seed}"))?;
     ensure!(outcome.findings.is_empty(), "SEED={seed}\n{}", outcome.timeline.join("\n"));
     stopped.map(drop)
 }

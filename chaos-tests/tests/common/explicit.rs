@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use anyhow::{Context, Result};
 use kontiki_chaos_tests::{
     cluster::eventually,
-    host::{DEADLINE, Host},
+    host::{Host, WAIT_TIMEOUT},
     kubectl::{Kubectl, program},
     machine::{Machine, NO_DISK_EVICTION},
 };
@@ -25,13 +25,13 @@ resources:
 
 /// The cluster's machines. Their files, such as `ca.crt`, `store-ca.crt`, `s1-store.crt` and
 /// `s1.kubeconfig`, are in the host's directory.
-pub struct Explicit<'a> {
+pub struct ExplicitCluster<'a> {
     host: &'a Host,
     pub servers: [Machine<'a>; 3],
     pub agent: Machine<'a>,
 }
 
-impl<'a> Explicit<'a> {
+impl<'a> ExplicitCluster<'a> {
     /// Boots the machines and writes their certificates and configuration, without starting a
     /// server or agent.
     pub fn new(host: &'a Host, kubelet_configuration: &str) -> Result<Self> {
@@ -41,14 +41,32 @@ impl<'a> Explicit<'a> {
             Machine::new(host, "s3", 3)?,
         ];
         let agent = Machine::new(host, "agent", 4)?;
-        let ca = authority(host, "ca")?;
-        let store_ca = authority(host, "store-ca")?;
-        leaf(host, &ca, "admin", ("admin", "system:masters"), &[])?;
-        leaf(host, &ca, "agent", ("system:node:agent", "system:nodes"), &[&agent.address])?;
+        let ca = write_ca(host, "ca")?;
+        let store_ca = write_ca(host, "store-ca")?;
+        write_certificate(host, &ca, "admin", ("admin", "system:masters"), &[])?;
+        write_certificate(
+            host,
+            &ca,
+            "agent",
+            ("system:node:agent", "system:nodes"),
+            &[&agent.address],
+        )?;
         for server in &servers {
             let name = server.name.as_str();
-            leaf(host, &ca, name, ("kube-apiserver", "servers"), &[&server.address, "10.96.0.1"])?;
-            leaf(host, &store_ca, &format!("{name}-store"), (name, "store"), &[&server.address])?;
+            write_certificate(
+                host,
+                &ca,
+                name,
+                ("kube-apiserver", "servers"),
+                &[&server.address, "10.96.0.1"],
+            )?;
+            write_certificate(
+                host,
+                &store_ca,
+                &format!("{name}-store"),
+                (name, "store"),
+                &[&server.address],
+            )?;
             let kubeconfig = json!({
                 "apiVersion": "v1",
                 "kind": "Config",
@@ -117,7 +135,7 @@ impl<'a> Explicit<'a> {
     /// Waits for a server's `/readyz`.
     pub fn wait_ready(&self, index: usize) -> Result<()> {
         let kubectl = self.kubectl(index)?;
-        let ready = eventually(DEADLINE, "the server is ready", || {
+        let ready = eventually(WAIT_TIMEOUT, "the server is ready", || {
             kubectl.run(&["get", "--raw", "/readyz"]).map(Some)
         });
         ready.map(drop).with_context(|| self.servers[index].log())
@@ -132,7 +150,7 @@ fn parameters(common_name: &str) -> CertificateParams {
     parameters
 }
 
-fn authority(host: &Host, name: &str) -> Result<Issuer<'static, KeyPair>> {
+fn write_ca(host: &Host, name: &str) -> Result<Issuer<'static, KeyPair>> {
     let key = KeyPair::generate()?;
     let mut parameters = parameters(name);
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -140,7 +158,7 @@ fn authority(host: &Host, name: &str) -> Result<Issuer<'static, KeyPair>> {
     Ok(Issuer::new(parameters, key))
 }
 
-fn leaf(
+fn write_certificate(
     host: &Host,
     ca: &Issuer<'_, KeyPair>,
     file: &str,

@@ -3,7 +3,7 @@
 use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
-use kontiki_chaos_tests::cluster::text;
+use kontiki_chaos_tests::cluster::checked_stdout;
 
 use super::Fixture;
 
@@ -37,7 +37,7 @@ const SCRIPT: &str = include_str!("python.py");
 pub fn python_client_works(fixture: &Fixture) -> Result<()> {
     let mut command = Command::new("timeout");
     command.args(["180", "python3", "-c", SCRIPT]).arg(&fixture.cluster.kubeconfig);
-    text(
+    checked_stdout(
         &command
             .env("PYTHONPATH", fixture.files.join("tools/python"))
             .output()
@@ -59,7 +59,7 @@ pub fn helm_installs_upgrades_and_uninstalls_a_chart(fixture: &Fixture) -> Resul
         let mut command = Command::new("timeout");
         command.arg("180").arg(fixture.files.join("tools/helm/helm")).args(arguments);
         command.env("KUBECONFIG", &fixture.cluster.kubeconfig).env("HOME", directory.path());
-        text(&command.output().context("run helm")?)
+        checked_stdout(&command.output().context("run helm")?)
     };
     let chart = Path::to_str(&chart).context("a path without text")?;
     let kubectl = fixture.kubectl()?;

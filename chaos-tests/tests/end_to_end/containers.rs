@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
 use serde_json::{Value, json};
 
-use super::{DEADLINE, Fixture, features::USER_NAMESPACES};
+use super::{Fixture, WAIT_TIMEOUT, features::USER_NAMESPACES};
 
 const IMAGE: &str = "nginx:1.21";
 
@@ -43,7 +43,7 @@ pub fn container_defaults_match_other_runtimes(fixture: &Fixture) -> Result<()> 
             "terminationGracePeriodSeconds": 1,
         });
         run(&kubectl, "plain", &spec)?;
-        eventually(DEADLINE, "a plain user serves port 80", || {
+        eventually(WAIT_TIMEOUT, "a plain user serves port 80", || {
             let output =
                 kubectl.run(&["exec", "plain", "--", "wget", "-qO-", "http://127.0.0.1/hostname"]);
             Ok(output.ok().filter(|name| name.trim() == "plain"))
@@ -63,9 +63,9 @@ pub fn container_defaults_match_other_runtimes(fixture: &Fixture) -> Result<()> 
 /// ignore SIGTERM share the pod's grace period.
 pub fn image_changes_in_place_and_sidecars_share_grace_period(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    let deaf = "trap '' TERM; while true; do sleep 1; done";
+    let ignores_sigterm = "trap '' TERM; while true; do sleep 1; done";
     let sidecars = ["first", "second", "third"].map(|name| {
-        let mut sidecar = container(name, deaf);
+        let mut sidecar = container(name, ignores_sigterm);
         sidecar["restartPolicy"] = json!("Always");
         sidecar
     });
@@ -85,7 +85,7 @@ pub fn image_changes_in_place_and_sidecars_share_grace_period(fixture: &Fixture)
     let before = ready_since()?;
     let other = format!("docker.io/library/{IMAGE}");
     kubectl.run(&["set", "image", "pod/changed", &format!("c={other}")])?;
-    eventually(DEADLINE, "another container runs", || {
+    eventually(WAIT_TIMEOUT, "another container runs", || {
         let pod = kubectl.get(&["pod", "changed"])?;
         let status = &pod["status"]["containerStatuses"][0];
         Ok((status["restartCount"] == 1 && status["ready"] == true).then_some(()))

@@ -3,11 +3,11 @@
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{
     cluster::eventually,
-    device_driver::{RESOURCE, Vendor},
+    device_driver::{DeviceDrivers, RESOURCE},
 };
 use serde_json::Value;
 
-use super::{DEADLINE, Fixture, features::CDI_DEVICES};
+use super::{Fixture, WAIT_TIMEOUT, features::CDI_DEVICES};
 
 const NODE: &str = "agent-1";
 /// Three pods that compete for two healthy plugin devices, and one pod with a DRA claim.
@@ -71,12 +71,12 @@ spec:
 /// `/dev/zero`. The devices are released when their pods are deleted.
 pub fn device_plugin_and_dra_driver_allocate_devices(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    let vendor = Vendor::start(&fixture.cluster.records(), NODE)?;
+    let drivers = DeviceDrivers::start(&fixture.cluster.handle(), NODE)?;
     let amounts = || -> Result<(Value, Value)> {
         let status = kubectl.get(&["node", NODE])?["status"].clone();
         Ok((status["capacity"][RESOURCE].clone(), status["allocatable"][RESOURCE].clone()))
     };
-    eventually(DEADLINE, "the node has devices", || {
+    eventually(WAIT_TIMEOUT, "the node has devices", || {
         Ok((amounts()? == ("3".into(), "2".into())).then_some(()))
     })?;
 
@@ -90,15 +90,15 @@ pub fn device_plugin_and_dra_driver_allocate_devices(fixture: &Fixture) -> Resul
     let pods = || kubectl.get(&["pods", "-l", "app=zeroes"]);
     let names = |phase: &str| -> Result<Vec<String>> {
         let pods = pods()?["items"].as_array().cloned().unwrap_or_default();
-        let wanted = pods.into_iter().filter(|pod| {
+        let matching = pods.into_iter().filter(|pod| {
             pod["status"]["phase"] == phase && pod["metadata"]["deletionTimestamp"].is_null()
         });
-        Ok(wanted.filter_map(|pod| pod["metadata"]["name"].as_str().map(str::to_owned)).collect())
+        Ok(matching.filter_map(|pod| pod["metadata"]["name"].as_str().map(str::to_owned)).collect())
     };
     let read = "echo $ZEROES; busybox head -c 4 /dev/zeroes | busybox od -A n -t d1";
-    let seen = |pod: &str| kubectl.run(&["exec", pod, "--", "sh", "-c", read]);
+    let read_devices = |pod: &str| kubectl.run(&["exec", pod, "--", "sh", "-c", read]);
     let running = names("Running")?;
-    let mut devices = running.iter().map(|pod| seen(pod)).collect::<Result<Vec<_>>>()?;
+    let mut devices = running.iter().map(|pod| read_devices(pod)).collect::<Result<Vec<_>>>()?;
     devices.sort();
     ensure!(devices[0].starts_with("first\n") && devices[1].starts_with("second\n"), "{devices:?}");
     ensure!(
@@ -125,7 +125,7 @@ pub fn device_plugin_and_dra_driver_allocate_devices(fixture: &Fixture) -> Resul
     let claim = kubectl.get(&["resourceclaims"])?["items"][0].clone();
     ensure!(claim["status"]["allocation"]["devices"]["results"][0]["device"] == "large", "{claim}");
     let name = claim["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-    ensure!(vendor.asked() == [format!("prepare {name}")], "{:?}", vendor.asked());
+    ensure!(drivers.calls() == [format!("prepare {name}")], "{:?}", drivers.calls());
 
     kubectl.run(&["delete", "pod", "claiming", &running[0]])?;
     kubectl.run(&[
@@ -134,16 +134,16 @@ pub fn device_plugin_and_dra_driver_allocate_devices(fixture: &Fixture) -> Resul
         "deployment/zeroes",
         "--timeout=120s",
     ])?;
-    eventually(DEADLINE, "the claim goes with its pod", || {
+    eventually(WAIT_TIMEOUT, "the claim goes with its pod", || {
         Ok(kubectl.get(&["resourceclaims"])?["items"]
             .as_array()
             .is_some_and(Vec::is_empty)
             .then_some(()))
     })?;
     ensure!(
-        vendor.asked() == [format!("prepare {name}"), format!("unprepare {name}")],
+        drivers.calls() == [format!("prepare {name}"), format!("unprepare {name}")],
         "{:?}",
-        vendor.asked()
+        drivers.calls()
     );
 
     let health = || -> Result<Vec<Value>> {
@@ -159,11 +159,11 @@ pub fn device_plugin_and_dra_driver_allocate_devices(fixture: &Fixture) -> Resul
             .collect())
     };
     ensure!(health()? == ["Healthy"; 2], "{:?}", health()?);
-    drop(vendor);
-    eventually(DEADLINE, "its pods know that their devices are gone", || {
+    drop(drivers);
+    eventually(WAIT_TIMEOUT, "its pods know that their devices are gone", || {
         Ok((health()? == ["Unhealthy"; 2]).then_some(()))
     })?;
-    eventually(DEADLINE, "the devices go with the vendor", || {
+    eventually(WAIT_TIMEOUT, "the devices go with the vendor", || {
         Ok((amounts()?.1 == "0").then_some(()))
     })?;
     kubectl.run(&[
@@ -176,7 +176,7 @@ pub fn device_plugin_and_dra_driver_allocate_devices(fixture: &Fixture) -> Resul
 }
 
 /// A pod that requests a device as an extended resource, and exits once `/shared/end` exists.
-const ASKING: &str = r#"
+const EXTENDED_RESOURCE_POD: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: asking}
@@ -196,7 +196,7 @@ spec:
   volumes: [{name: shared, emptyDir: {}}]
 "#;
 /// The DeviceClass and ResourceSlice that back the extended resource.
-const THINGS: &str = r#"
+const DRA_OBJECTS: &str = r#"
 apiVersion: resource.k8s.io/v1
 kind: DeviceClass
 metadata: {name: things}
@@ -218,22 +218,22 @@ spec:
 /// which is released when the pod terminates. The class is created after the pod.
 pub fn dra_device_satisfies_extended_resource_request(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    let vendor = Vendor::start(&fixture.cluster.records(), NODE)?;
-    kubectl.run_with(&["apply", "-f", "-"], ASKING)?;
+    let drivers = DeviceDrivers::start(&fixture.cluster.handle(), NODE)?;
+    kubectl.run_with(&["apply", "-f", "-"], EXTENDED_RESOURCE_POD)?;
     kubectl.run(&["wait", "--for=condition=PodScheduled=False", "pod/asking", "--timeout=120s"])?;
-    kubectl.run_with(&["apply", "-f", "-"], THINGS)?;
+    kubectl.run_with(&["apply", "-f", "-"], DRA_OBJECTS)?;
     if CDI_DEVICES.is_refused(&kubectl, "asking")? {
         kubectl.run(&["delete", "pod/asking", "deviceclass/things"])?;
-        drop(vendor);
+        drop(drivers);
         return kubectl.run(&["delete", "resourceslice/things", "--ignore-not-found"]).map(drop);
     }
     kubectl.run(&["wait", "--for=condition=Ready", "pod/asking", "--timeout=120s"])?;
 
-    let seen = |container: &str| {
+    let read_devices = |container: &str| {
         kubectl.run(&["exec", "asking", "-c", container, "--", "sh", "-c", "echo $CLAIMED"])
     };
     ensure!(
-        (seen("with")?.as_str(), seen("without")?.as_str()) == ("one\n", "\n"),
+        (read_devices("with")?.as_str(), read_devices("without")?.as_str()) == ("one\n", "\n"),
         "only the requesting container should have the device"
     );
     let claim = kubectl.get(&["resourceclaims"])?["items"][0].clone();
@@ -260,18 +260,18 @@ pub fn dra_device_satisfies_extended_resource_request(fixture: &Fixture) -> Resu
         "pod/asking",
         "--timeout=120s",
     ])?;
-    eventually(DEADLINE, "the claim goes when its pod is over", || {
+    eventually(WAIT_TIMEOUT, "the claim goes when its pod is over", || {
         Ok(kubectl.get(&["resourceclaims"])?["items"]
             .as_array()
             .is_some_and(Vec::is_empty)
             .then_some(()))
     })?;
     ensure!(
-        vendor.asked() == [format!("prepare {name}"), format!("unprepare {name}")],
+        drivers.calls() == [format!("prepare {name}"), format!("unprepare {name}")],
         "{:?}",
-        vendor.asked()
+        drivers.calls()
     );
     kubectl.run(&["delete", "pod/asking", "deviceclass/things"])?;
-    drop(vendor);
+    drop(drivers);
     kubectl.run(&["delete", "resourceslice/things", "--ignore-not-found"]).map(drop)
 }

@@ -9,16 +9,16 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use kontiki_chaos_tests::{cluster::eventually, etcd::Etcdctl, process::Running};
+use kontiki_chaos_tests::{cluster::eventually, etcd::Etcdctl, process::ChildGuard};
 
-use super::{DEADLINE, Fixture, SERVERS};
+use super::{Fixture, SERVERS, WAIT_TIMEOUT};
 
 /// Number of writes to check. Members also sync in the background, so a single write proves little.
 const WRITES: usize = 12;
 
 /// strace attached to one member. Detaches on drop.
 struct Tracer {
-    _process: Running,
+    _process: ChildGuard,
     log: PathBuf,
 }
 
@@ -41,7 +41,7 @@ impl Tracer {
             ])
             .arg(&log)
             .stderr(File::create(log.with_extension("err"))?);
-        Ok(Self { _process: Running::start(&mut command)?, log })
+        Ok(Self { _process: ChildGuard::start(&mut command)?, log })
     }
 
     /// Start and end times of successful syncs, in seconds since the epoch.
@@ -52,12 +52,12 @@ impl Tracer {
 
 /// Parses `PID TIME fdatasync(7) = 0 <DURATION>`, or the `<... resumed>` line of a split call.
 fn span(line: &str) -> Option<(f64, f64)> {
-    let mut words = line.split_whitespace();
-    let at: f64 = words.nth(1)?.parse().ok()?;
-    let call = words.next()?;
-    let took: f64 = line.rsplit_once('<')?.1.strip_suffix('>')?.parse().ok()?;
+    let mut fields = line.split_whitespace();
+    let at: f64 = fields.nth(1)?.parse().ok()?;
+    let call = fields.next()?;
+    let duration: f64 = line.rsplit_once('<')?.1.strip_suffix('>')?.parse().ok()?;
     let succeeded = line.contains("= 0 ");
-    let span = if call.starts_with("<...") { (at - took, at) } else { (at, at + took) };
+    let span = if call.starts_with("<...") { (at - duration, at) } else { (at, at + duration) };
     (succeeded && (call.starts_with("<...") || call.starts_with('f') || call.starts_with("sync")))
         .then_some(span)
 }
@@ -77,10 +77,10 @@ pub fn writes_are_acknowledged_after_quorum_fsync(fixture: &Fixture) -> Result<(
         tracers.push(Tracer::start(
             &fixture.files,
             running[0],
-            fixture.cluster.folder().join(format!("{node}.strace")),
+            fixture.cluster.directory().join(format!("{node}.strace")),
         )?);
     }
-    eventually(DEADLINE, "every member is traced", || {
+    eventually(WAIT_TIMEOUT, "every member is traced", || {
         etcdctl.run(0, &["put", "test/traced", "begin"])?;
         for tracer in &tracers {
             if tracer.syncs()?.is_empty() {
@@ -91,21 +91,24 @@ pub fn writes_are_acknowledged_after_quorum_fsync(fixture: &Fixture) -> Result<(
     })?;
     let mut writes = Vec::new();
     for number in 0..WRITES {
-        let began = now();
+        let started_at = now();
         etcdctl.run(number % SERVERS.len(), &["put", "test/traced", &number.to_string()])?;
-        writes.push((began, now()));
+        writes.push((started_at, now()));
     }
-    for (began, answered) in writes {
+    for (started_at, responded_at) in writes {
         let mut synced = 0;
         for tracer in &tracers {
             synced += usize::from(
-                tracer.syncs()?.iter().any(|(begin, end)| *begin >= began && *end <= answered),
+                tracer
+                    .syncs()?
+                    .iter()
+                    .any(|(begin, end)| *begin >= started_at && *end <= responded_at),
             );
         }
         ensure!(
             synced >= 2,
-            "{synced} of three members synced between the request at {began} and the response at \
-             {answered}"
+            "{synced} of three members synced between the request at {started_at} and the \
+             response at {responded_at}"
         );
     }
     etcdctl.run(0, &["del", "test/traced"]).map(drop)

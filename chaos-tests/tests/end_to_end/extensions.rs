@@ -7,10 +7,10 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
 use serde_json::Value;
 
-use super::{DEADLINE, Fixture};
+use super::{Fixture, WAIT_TIMEOUT};
 
 /// Allows for two kubelet scrapes and two autoscaler syncs.
-const SCALING: Duration = Duration::from_secs(180);
+const SCALING_TIMEOUT: Duration = Duration::from_secs(180);
 
 const EXTENSIONS: &str = r#"
 apiVersion: v1
@@ -107,17 +107,17 @@ fn custom_resources_own_and_are_owned(kubectl: &Kubectl) -> Result<()> {
             kubectl,
             &["delete", "widget", "owner", &format!("--cascade={policy}"), "--timeout=120s"],
         )?;
-        let left = ["widget/owned", "configmap/owned"];
-        eventually(DEADLINE, policy, || {
-            let found = left.map(|name| run(kubectl, &["get", name, "-o", "json"]).ok());
-            let as_wanted = |found: &Option<String>| match (remain, found) {
+        let remaining = ["widget/owned", "configmap/owned"];
+        eventually(WAIT_TIMEOUT, policy, || {
+            let found = remaining.map(|name| run(kubectl, &["get", name, "-o", "json"]).ok());
+            let is_expected = |found: &Option<String>| match (remain, found) {
                 (true, Some(text)) => !text.contains("ownerReferences"),
                 (remain, found) => remain == found.is_some(),
             };
-            Ok(found.iter().all(as_wanted).then_some(()))
+            Ok(found.iter().all(is_expected).then_some(()))
         })?;
         if remain {
-            run(kubectl, &["delete", left[0], left[1]])?;
+            run(kubectl, &["delete", remaining[0], remaining[1]])?;
         }
     }
     // Leave one Widget for the namespace deletion to remove.
@@ -126,7 +126,7 @@ fn custom_resources_own_and_are_owned(kubectl: &Kubectl) -> Result<()> {
 
 fn resource_metrics_are_served(kubectl: &Kubectl) -> Result<()> {
     run(kubectl, &["rollout", "status", "deployment/busy", "--timeout=120s"])?;
-    let pods = eventually(DEADLINE, "the busy pod is measured", || {
+    let pods = eventually(WAIT_TIMEOUT, "the busy pod is measured", || {
         let Ok(pods) = run(kubectl, &["top", "pods", "--no-headers", "-l", "app=busy"]) else {
             return Ok(None);
         };
@@ -139,7 +139,7 @@ fn resource_metrics_are_served(kubectl: &Kubectl) -> Result<()> {
     ensure!(pods.starts_with("busy-") && pods.contains("Mi"), "{pods}");
     let nodes = kubectl.run(&["top", "nodes", "--no-headers"])?;
     ensure!(nodes.lines().count() >= 2 && nodes.contains('%'), "{nodes}");
-    eventually(SCALING, "the autoscaler scales", || {
+    eventually(SCALING_TIMEOUT, "the autoscaler scales", || {
         let replicas =
             run(kubectl, &["get", "deployment", "busy", "-o", "jsonpath={.spec.replicas}"])?;
         Ok((replicas == "2").then_some(()))

@@ -11,13 +11,13 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{binary, eventually, text},
-    process::Running,
+    cluster::{binary, checked_stdout, eventually},
+    process::ChildGuard,
 };
 
 use super::Fixture;
 
-const DEADLINE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn store(directory: &Path, client: &str, peer: &str) -> Result<Command> {
     let mut command = Command::new(binary().context("no binary")?);
@@ -30,7 +30,7 @@ fn store(directory: &Path, client: &str, peer: &str) -> Result<Command> {
 }
 
 /// Sets a failpoint as etcd's suite does. Returns the HTTP status line.
-fn set(address: &str, point: &str, term: &str) -> Result<String> {
+fn set_failpoint(address: &str, point: &str, term: &str) -> Result<String> {
     let mut connection = TcpStream::connect(address)?;
     let length = term.len();
     write!(
@@ -42,9 +42,9 @@ fn set(address: &str, point: &str, term: &str) -> Result<String> {
          \r\n\
          {term}"
     )?;
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer)?;
-    Ok(answer.lines().next().unwrap_or_default().to_owned())
+    let mut response = String::new();
+    connection.read_to_string(&mut response)?;
+    Ok(response.lines().next().unwrap_or_default().to_owned())
 }
 
 /// With `GOFAIL_HTTP` set, a member crashes at the requested failpoint and keeps its acknowledged
@@ -61,30 +61,30 @@ pub fn member_crashes_at_failpoint_and_keeps_its_writes(fixture: &Fixture) -> Re
             .env("ETCDCTL_API", "3")
             .args(["--endpoints", &client, "--command-timeout", "2s"])
             .args(arguments);
-        text(&command.output().context("run etcdctl")?)
+        checked_stdout(&command.output().context("run etcdctl")?)
     };
-    let mut member = Running::start_quietly(
+    let mut member = ChildGuard::start_quietly(
         store(directory.path(), &client, &peer)?.env("GOFAIL_HTTP", &points),
     )?;
-    eventually(DEADLINE, "the member takes writes", || Ok(etcdctl(&["put", "a", "one"]).ok()))?;
-    let answer = set(&points, "nowhere", "panic")?;
-    ensure!(answer.contains("400"), "{answer}");
-    let answer = set(&points, "beforeCommit", "panic")?;
-    ensure!(answer.contains("204"), "{answer}");
+    eventually(WAIT_TIMEOUT, "the member takes writes", || Ok(etcdctl(&["put", "a", "one"]).ok()))?;
+    let response = set_failpoint(&points, "nowhere", "panic")?;
+    ensure!(response.contains("400"), "{response}");
+    let response = set_failpoint(&points, "beforeCommit", "panic")?;
+    ensure!(response.contains("204"), "{response}");
     ensure!(
         etcdctl(&["put", "b", "two"]).is_err(),
         "the write was acknowledged although the member should have crashed"
     );
-    let ended = eventually(DEADLINE, "the member ends", || Ok(member.0.try_wait()?))?;
+    let ended = eventually(WAIT_TIMEOUT, "the member ends", || Ok(member.0.try_wait()?))?;
     ensure!(ended.signal().is_some(), "{ended}");
 
-    let _member = Running::start_quietly(&mut store(directory.path(), &client, &peer)?)?;
-    let value = eventually(DEADLINE, "the member is back", || {
+    let _member = ChildGuard::start_quietly(&mut store(directory.path(), &client, &peer)?)?;
+    let value = eventually(WAIT_TIMEOUT, "the member is back", || {
         Ok(etcdctl(&["get", "a", "--print-value-only"]).ok())
     })?;
     ensure!(value.trim() == "one", "{value}");
     ensure!(
-        set(&points, "beforeCommit", "panic").is_err(),
+        set_failpoint(&points, "beforeCommit", "panic").is_err(),
         "failpoints are served without being enabled"
     );
     Ok(())

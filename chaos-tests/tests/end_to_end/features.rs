@@ -4,7 +4,7 @@
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
 
-use super::DEADLINE;
+use super::WAIT_TIMEOUT;
 
 /// A feature's name in event messages, and the first containerd version that supports it.
 pub struct Feature(&'static str, (u32, u32));
@@ -35,7 +35,7 @@ impl Feature {
         if !self.is_missing(kubectl)? {
             return Ok(false);
         }
-        eventually(DEADLINE, "an event about the missing feature", || {
+        eventually(WAIT_TIMEOUT, "an event about the missing feature", || {
             let events = kubectl.run(&["events", &format!("--for=pod/{pod}")])?;
             ensure!(events.contains(&format!("does not support {}", self.0)), "{events}");
             Ok(Some(true))

@@ -33,7 +33,7 @@ pub fn read_commands_work_with_every_kubectl_version(fixture: &Fixture) -> Resul
     let nodes = fixture.kubectl()?.run(&["get", "nodes", "--no-headers"])?;
     ensure!(nodes.lines().filter(|line| line.contains(" Ready ")).count() == 5, "{nodes}");
     explain(fixture)?;
-    may_i(fixture)
+    can_i(fixture)
 }
 
 /// kubectl before 1.29 reads OpenAPI v2 in protobuf; later versions read OpenAPI v3.
@@ -47,7 +47,7 @@ fn explain(fixture: &Fixture) -> Result<()> {
 }
 
 /// kubectl 1.32 and later sends access reviews and creates in protobuf; earlier versions use JSON.
-fn may_i(fixture: &Fixture) -> Result<()> {
+fn can_i(fixture: &Fixture) -> Result<()> {
     for (number, program) in versions()?.iter().enumerate() {
         let kubectl = Kubectl::new(program, &fixture.cluster.kubeconfig);
         let output = kubectl.run(&["auth", "can-i", "create", "pods"])?;
@@ -66,8 +66,8 @@ pub fn objects_are_created_changed_and_deleted(fixture: &Fixture) -> Result<()> 
     let apply = |manifest: &str| kubectl.run_with(&["apply", "-f", "-"], manifest);
     let output = apply(DEPLOYMENT)?;
     ensure!(output.contains("deployment.apps/nginx created"), "{output}");
-    let again = apply(DEPLOYMENT)?;
-    ensure!(again.contains("deployment.apps/nginx unchanged"), "{again}");
+    let reapplied = apply(DEPLOYMENT)?;
+    ensure!(reapplied.contains("deployment.apps/nginx unchanged"), "{reapplied}");
     let changed = apply(&DEPLOYMENT.replace("replicas: 3", "replicas: 4"))?;
     ensure!(changed.contains("deployment.apps/nginx configured"), "{changed}");
     let read = kubectl.run(&["get", "deployment", "nginx", "-o", "json"])?;
@@ -130,9 +130,9 @@ pub fn invalid_requests_get_kubernetes_error_messages(fixture: &Fixture) -> Resu
         .run(&["--user=nobody", "get", "secrets"])
         .err()
         .context("an unauthorized user can read Secrets")?;
-    let words = "secrets is forbidden: User \"system:serviceaccount:default:default\" cannot list \
-                 resource \"secrets\" in API group \"\" in the namespace \"default\"";
-    ensure!(refused.to_string().contains(words), "{refused}");
+    let message = "secrets is forbidden: User \"system:serviceaccount:default:default\" cannot \
+                   list resource \"secrets\" in API group \"\" in the namespace \"default\"";
+    ensure!(refused.to_string().contains(message), "{refused}");
     let missing =
         kubectl.run(&["get", "pod", "nobody"]).err().context("found a pod that is not there")?;
     ensure!(missing.to_string().contains("pods \"nobody\" not found"), "{missing}");

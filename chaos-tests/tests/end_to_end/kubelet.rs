@@ -10,7 +10,7 @@ use nix::{
 };
 use serde_json::{Value, json};
 
-use super::{DEADLINE, Fixture};
+use super::{Fixture, WAIT_TIMEOUT};
 
 /// The node whose settings are changed.
 const NODE: &str = "agent-2";
@@ -18,8 +18,8 @@ const NODE: &str = "agent-2";
 const WRITER: &str =
     "i=0; while true; do i=$((i+1)); echo line-$i; [ $((i % 200)) -gt 0 ] || sleep 0.3; done";
 
-fn get(kubectl: &Kubectl, what: &[&str]) -> Result<Value> {
-    let text = kubectl.run(&[&["get"], what, &["-o", "json"]].concat())?;
+fn get(kubectl: &Kubectl, arguments: &[&str]) -> Result<Value> {
+    let text = kubectl.run(&[&["get"], arguments, &["-o", "json"]].concat())?;
     serde_json::from_str(&text).context("parse what kubectl printed")
 }
 
@@ -43,18 +43,18 @@ fn apply(kubectl: &Kubectl, pods: &[Value]) -> Result<()> {
 }
 
 /// Appends to the node's KubeletConfiguration and restarts its agent. Containers keep running.
-fn set(fixture: &Fixture, lines: &str) -> Result<()> {
-    let before = fs::read_to_string(fixture.cluster.node(NODE).join("etc/kubelet.yaml"))
+fn append_settings(fixture: &Fixture, lines: &str) -> Result<()> {
+    let before = fs::read_to_string(fixture.cluster.node_directory(NODE).join("etc/kubelet.yaml"))
         .context("read the kubelet's settings")?;
     replace_settings(fixture, NODE, &format!("{before}{lines}"))
 }
 
 fn replace_settings(fixture: &Fixture, node: &str, text: &str) -> Result<()> {
-    fs::write(fixture.cluster.node(node).join("etc/kubelet.yaml"), text)
+    fs::write(fixture.cluster.node_directory(node).join("etc/kubelet.yaml"), text)
         .context("change the kubelet's settings")?;
     let running = fixture.cluster.processes(node, "agent")?;
     running.iter().try_for_each(|pid| kill(Pid::from_raw(*pid), Signal::SIGKILL))?;
-    eventually(DEADLINE, "the agent comes back", || {
+    eventually(WAIT_TIMEOUT, "the agent comes back", || {
         let now = fixture.cluster.processes(node, "agent")?;
         Ok((!now.is_empty() && now.iter().all(|pid| !running.contains(pid))).then_some(()))
     })
@@ -64,7 +64,7 @@ fn replace_settings(fixture: &Fixture, node: &str, text: &str) -> Result<()> {
 /// patches the status as the node lifecycle controller would.
 pub fn node_marked_unknown_becomes_ready_again(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    let dead = r#"{"status": {"conditions": [{"type": "Ready", "status": "Unknown", "reason": "NodeStatusUnknown"}]}}"#;
+    let unknown_status = r#"{"status": {"conditions": [{"type": "Ready", "status": "Unknown", "reason": "NodeStatusUnknown"}]}}"#;
     kubectl.run(&[
         "patch",
         "node",
@@ -72,7 +72,7 @@ pub fn node_marked_unknown_becomes_ready_again(fixture: &Fixture) -> Result<()> 
         "--subresource=status",
         "--type=strategic",
         "-p",
-        dead,
+        unknown_status,
     ])?;
     kubectl.run(&["wait", "--for=condition=Ready", "node", NODE, "--timeout=120s"]).map(drop)
 }
@@ -80,9 +80,9 @@ pub fn node_marked_unknown_becomes_ready_again(fixture: &Fixture) -> Result<()> 
 /// Nodes that start concurrently do not conflict: no init log shows a failure to create an
 /// interface.
 pub fn nodes_start_together(fixture: &Fixture) -> Result<()> {
-    let records = fixture.cluster.records();
-    for node in records.nodes() {
-        let log = fs::read_to_string(records.node(&node).join("init.log"))
+    let handle = fixture.cluster.handle();
+    for node in handle.nodes() {
+        let log = fs::read_to_string(handle.node_directory(&node).join("init.log"))
             .context("read what a node's init said")?;
         ensure!(
             !log.contains("create interface"),
@@ -115,7 +115,7 @@ pub fn restart_all_containers_rule_restarts_the_pod(fixture: &Fixture) -> Result
     let more = json!({"initContainers": [container("first", "true")], "containers": containers,
         "volumes": [{"name": "kept", "emptyDir": {}}]});
     apply(&kubectl, &[pod("anew", "", &more)])?;
-    let pod = eventually(DEADLINE, "all containers restart", || {
+    let pod = eventually(WAIT_TIMEOUT, "all containers restart", || {
         let pod = get(&kubectl, &["pod", "anew"])?;
         let statuses =
             ["initContainerStatuses", "containerStatuses"].map(|list| pod["status"][list].clone());
@@ -161,35 +161,36 @@ pub fn log_rotation_loses_no_lines(fixture: &Fixture) -> Result<()> {
     collect_logs(&kubectl)?;
     apply(&kubectl, &[pod("writer", WRITER, &json!({}))])?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/writer", "--timeout=120s"])?;
-    set(
+    append_settings(
         fixture,
         "containerLogMaxSize: 32Ki\ncontainerLogMaxFiles: 3\ncontainerLogMonitorInterval: 3s\n",
     )?;
-    eventually(DEADLINE, "the kubelet answers again", || {
+    eventually(WAIT_TIMEOUT, "the kubelet answers again", || {
         kubectl.run(&["logs", "writer", "--tail=1"]).map(Some)
     })?;
-    let mut follower =
+    let mut log_stream =
         kubectl.command(&["logs", "-f", "writer"]).stdout(std::process::Stdio::piped()).spawn()?;
-    let output = follower.stdout.take().context("no output")?;
+    let output = log_stream.stdout.take().context("no output")?;
     let followed = std::thread::spawn(move || std::io::read_to_string(output));
     let uid = get(&kubectl, &["pod", "writer"])?["metadata"]["uid"]
         .as_str()
         .context("no UID")?
         .to_owned();
-    let directory = fixture.cluster.node(NODE).join(format!("log/pods/default_writer_{uid}/c"));
+    let directory =
+        fixture.cluster.node_directory(NODE).join(format!("log/pods/default_writer_{uid}/c"));
     let names = || -> Result<Vec<String>> {
         let entries = fs::read_dir(&directory)?
             .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
         entries.collect()
     };
-    eventually(DEADLINE, "files that went before, packed and not", || {
+    eventually(WAIT_TIMEOUT, "files that went before, packed and not", || {
         let names = names()?;
-        let packed = names.iter().filter(|name| name.ends_with(".gz")).count();
-        Ok((names.len() == 3 && packed == 1).then_some(()))
+        let compressed = names.iter().filter(|name| name.ends_with(".gz")).count();
+        Ok((names.len() == 3 && compressed == 1).then_some(()))
     })?;
     let newest = kubectl.run(&["logs", "writer", "--tail=1"])?;
     kubectl.run(&["delete", "pod", "writer", "--grace-period=1"])?;
-    follower.wait()?;
+    log_stream.wait()?;
     let followed = followed.join().map_err(|_| anyhow::anyhow!("the reader panicked"))??;
     let numbers: Vec<u64> = followed
         .lines()
@@ -205,19 +206,20 @@ pub fn log_rotation_loses_no_lines(fixture: &Fixture) -> Result<()> {
 /// forks too many processes.
 pub fn system_reserved_and_pod_pids_limit_apply(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    set(fixture, "systemReserved: {memory: 1Mi}\npodPidsLimit: 200\n")?;
-    eventually(DEADLINE, "the node says what it keeps", || {
+    append_settings(fixture, "systemReserved: {memory: 1Mi}\npodPidsLimit: 200\n")?;
+    eventually(WAIT_TIMEOUT, "the node says what it keeps", || {
         let status = get(&kubectl, &["node", NODE])?["status"].clone();
-        let kibibytes =
-            |what: &str| status[what]["memory"].as_str()?.strip_suffix("Ki")?.parse::<u64>().ok();
-        let kept =
+        let kibibytes = |arguments: &str| {
+            status[arguments]["memory"].as_str()?.strip_suffix("Ki")?.parse::<u64>().ok()
+        };
+        let reserved =
             kibibytes("capacity").zip(kibibytes("allocatable")).map(|(all, left)| all - left);
         // Includes the 100Mi hard eviction threshold.
-        ensure!(kept == Some(101 << 10), "unexpected reserved memory: {kept:?} Ki");
+        ensure!(reserved == Some(101 << 10), "unexpected reserved memory: {reserved:?} Ki");
         Ok(Some(()))
     })?;
-    let many = "i=0; while [ $i -lt 300 ]; do sleep 600 & i=$((i+1)); done; echo all";
-    apply(&kubectl, &[pod("many", many, &json!({}))])?;
+    let fork_script = "i=0; while [ $i -lt 300 ]; do sleep 600 & i=$((i+1)); done; echo all";
+    apply(&kubectl, &[pod("many", fork_script, &json!({}))])?;
     kubectl.run(&[
         "wait",
         "--for=jsonpath={.status.phase}=Failed",
@@ -231,13 +233,14 @@ pub fn system_reserved_and_pod_pids_limit_apply(fixture: &Fixture) -> Result<()>
 /// That CPU is removed from an already running pod's cpuset until the exclusive container is
 /// deleted.
 pub fn static_cpu_policy_assigns_exclusive_cpu(fixture: &Fixture) -> Result<()> {
-    set(fixture, "cpuManagerPolicy: static\nkubeReserved: {cpu: 1}\n")?;
+    append_settings(fixture, "cpuManagerPolicy: static\nkubeReserved: {cpu: 1}\n")?;
     check_exclusive_cpu(&fixture.kubectl()?)
 }
 
 fn check_exclusive_cpu(kubectl: &Kubectl) -> Result<()> {
-    let mut alone = pod("alone", "sleep 100000", &json!({}));
-    alone["spec"]["containers"][0]["resources"] = json!({"limits": {"cpu": "1", "memory": "32Mi"}});
+    let mut exclusive = pod("alone", "sleep 100000", &json!({}));
+    exclusive["spec"]["containers"][0]["resources"] =
+        json!({"limits": {"cpu": "1", "memory": "32Mi"}});
     let cpus = |name: &str| -> Result<String> {
         let found = kubectl.run(&[
             "exec",
@@ -252,16 +255,18 @@ fn check_exclusive_cpu(kubectl: &Kubectl) -> Result<()> {
     apply(kubectl, &[pod("shares", "sleep 100000", &json!({}))])?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/shares", "--timeout=120s"])?;
     let all = cpus("shares")?;
-    apply(kubectl, &[alone])?;
+    apply(kubectl, &[exclusive])?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/alone", "--timeout=120s"])?;
-    let own = cpus("alone")?;
-    let left = cpus("shares")?;
+    let exclusive_cpus = cpus("alone")?;
+    let shared_cpus = cpus("shares")?;
     ensure!(
-        own.parse::<u32>().is_ok() && left != all && !left.split([',', '-']).any(|cpu| cpu == own),
-        "exclusive CPU: {own}, all CPUs: {all}, shared CPUs: {left}"
+        exclusive_cpus.parse::<u32>().is_ok()
+            && shared_cpus != all
+            && !shared_cpus.split([',', '-']).any(|cpu| cpu == exclusive_cpus),
+        "exclusive CPU: {exclusive_cpus}, all CPUs: {all}, shared CPUs: {shared_cpus}"
     );
     kubectl.run(&["delete", "pod", "alone"])?;
-    eventually(DEADLINE, "the CPU returns to the shared pool", || {
+    eventually(WAIT_TIMEOUT, "the CPU returns to the shared pool", || {
         Ok((cpus("shares")? == all).then_some(()))
     })?;
     kubectl.run(&["delete", "pod", "shares"]).map(drop)
@@ -271,30 +276,30 @@ fn check_exclusive_cpu(kubectl: &Kubectl) -> Result<()> {
 /// `NoNewPrivs`.
 pub fn seccomp_profiles_block_system_calls(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    let directory = fixture.cluster.node(NODE).join("agent/kubelet/seccomp");
+    let directory = fixture.cluster.node_directory(NODE).join("agent/kubelet/seccomp");
     fs::create_dir_all(&directory)?;
     let profile = json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [
         {"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO", "errnoRet": 28},
     ]});
     fs::write(directory.join("own.json"), profile.to_string())?;
-    let with = |name: &str, profile: Value, more: Value| {
+    let pod_with_profile = |name: &str, profile: Value, more: Value| {
         let mut pod =
             pod(name, "sleep 100000", &json!({"securityContext": {"seccompProfile": profile}}));
         pod["spec"]["containers"][0]["securityContext"] = more;
         pod
     };
-    let own = json!({"type": "Localhost", "localhostProfile": "own.json"});
+    let localhost_profile = json!({"type": "Localhost", "localhostProfile": "own.json"});
     let pods = [
-        with("seccomp-default", json!({"type": "RuntimeDefault"}), json!({})),
-        with(
+        pod_with_profile("seccomp-default", json!({"type": "RuntimeDefault"}), json!({})),
+        pod_with_profile(
             "seccomp-user",
             json!({"type": "RuntimeDefault"}),
             json!({"runAsUser": 1000, "allowPrivilegeEscalation": false}),
         ),
-        with("seccomp-own", own.clone(), json!({})),
-        with("seccomp-none", json!({"type": "Unconfined"}), json!({})),
-        with("seccomp-privileged", own, json!({"privileged": true})),
-        with(
+        pod_with_profile("seccomp-own", localhost_profile.clone(), json!({})),
+        pod_with_profile("seccomp-none", json!({"type": "Unconfined"}), json!({})),
+        pod_with_profile("seccomp-privileged", localhost_profile, json!({"privileged": true})),
+        pod_with_profile(
             "seccomp-missing",
             json!({"type": "Localhost", "localhostProfile": "none.json"}),
             json!({}),
@@ -314,8 +319,8 @@ pub fn seccomp_profiles_block_system_calls(fixture: &Fixture) -> Result<()> {
         .contains("Seccomp:\t2");
     for (name, filtered) in ready.iter().zip([true, true, true, false, false]) {
         let found = sh(name, modes)?;
-        let wanted = if filtered || outside { "Seccomp:\t2" } else { "Seccomp:\t0" };
-        ensure!(found.matches(wanted).count() == 2, "{name}: {found}");
+        let expected_status = if filtered || outside { "Seccomp:\t2" } else { "Seccomp:\t0" };
+        ensure!(found.matches(expected_status).count() == 2, "{name}: {found}");
         let bits: Vec<_> =
             found.lines().filter_map(|line| line.strip_prefix("CapEff:")).map(str::trim).collect();
         let admin = bits
@@ -338,7 +343,7 @@ pub fn seccomp_profiles_block_system_calls(fixture: &Fixture) -> Result<()> {
     ensure!(refused.contains("No space left"), "{refused}");
     sh("seccomp-privileged", "busybox mkdir /new")
         .context("a privileged container has no profile")?;
-    eventually(DEADLINE, "a profile that is missing", || {
+    eventually(WAIT_TIMEOUT, "a profile that is missing", || {
         let pod = get(&kubectl, &["pod", "seccomp-missing"])?;
         let waiting = &pod["status"]["containerStatuses"][0]["state"]["waiting"];
         ensure!(waiting["reason"] == "CreateContainerError", "{waiting}");
@@ -358,13 +363,14 @@ pub fn seccomp_profiles_block_system_calls(fixture: &Fixture) -> Result<()> {
 /// recovers on restart. One pod exits on SIGTERM; the other ignores it.
 pub fn graceful_node_shutdown_terminates_pods(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    let leave =
+    let exits_on_sigterm =
         "trap 'echo leaving; exit 0' TERM QUIT; echo waiting; while true; do sleep 0.1; done";
-    let stubborn = "trap '' TERM QUIT; echo waiting; while true; do sleep 0.1; done";
+    let ignores_sigterm = "trap '' TERM QUIT; echo waiting; while true; do sleep 0.1; done";
     let always = json!({"restartPolicy": "Always"});
     let uid =
         kubectl.run(&["create", "configmap", "shutdown-owner", "-o=jsonpath={.metadata.uid}"])?;
-    let mut pods = [pod("leaves", leave, &always), pod("stays", stubborn, &always)];
+    let mut pods =
+        [pod("leaves", exits_on_sigterm, &always), pod("stays", ignores_sigterm, &always)];
     for pod in &mut pods {
         pod["metadata"]["ownerReferences"] = json!([{
             "apiVersion": "v1",
@@ -378,23 +384,26 @@ pub fn graceful_node_shutdown_terminates_pods(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["wait", "--for=condition=Ready", "pod/leaves", "pod/stays", "--timeout=120s"])?;
     for name in ["leaves", "stays"] {
         // The trap is installed once the script prints "waiting".
-        eventually(DEADLINE, "the program waits for its signal", || {
+        eventually(WAIT_TIMEOUT, "the program waits for its signal", || {
             Ok(kubectl.run(&["logs", name])?.contains("waiting").then_some(()))
         })?;
     }
-    fixture.cluster.act("stop", NODE)?;
+    fixture.cluster.node_command("stop", NODE)?;
     for name in ["leaves", "stays"] {
         let pod = get(&kubectl, &["pod", name])?;
         let status = &pod["status"];
         // A pod that exits with code 0 on SIGTERM is `Succeeded`.
         let expected = "Pod was terminated in response to imminent node shutdown.";
-        let wanted = if name == "leaves" {
+        let expected_status = if name == "leaves" {
             ("Succeeded", "", "")
         } else {
             ("Failed", "Terminated", expected)
         };
         let text = |field: &str| status[field].as_str().unwrap_or_default();
-        ensure!((text("phase"), text("reason"), text("message")) == wanted, "{name}: {status}");
+        ensure!(
+            (text("phase"), text("reason"), text("message")) == expected_status,
+            "{name}: {status}"
+        );
         let conditions = status["conditions"].as_array().cloned().unwrap_or_default();
         ensure!(conditions.iter().any(
             |one| one["type"] == "DisruptionTarget" && one["reason"] == "TerminationByKubelet"
@@ -406,9 +415,9 @@ pub fn graceful_node_shutdown_terminates_pods(fixture: &Fixture) -> Result<()> {
     let conditions = node["status"]["conditions"].as_array().cloned().unwrap_or_default();
     let ready = conditions.iter().find(|one| one["type"] == "Ready").context("no condition")?;
     ensure!(ready["status"] == "False" && ready["message"] == "node is shutting down", "{ready}");
-    fixture.cluster.act("start", NODE)?;
+    fixture.cluster.node_command("start", NODE)?;
     kubectl.run(&["wait", "--for=condition=Ready", "node", NODE, "--timeout=120s"])?;
-    eventually(DEADLINE, "the node takes pods again", || {
+    eventually(WAIT_TIMEOUT, "the node takes pods again", || {
         let node = get(&kubectl, &["node", NODE])?;
         Ok(node["spec"]["taints"].is_null().then_some(()))
     })?;
@@ -419,29 +428,29 @@ pub fn graceful_node_shutdown_terminates_pods(fixture: &Fixture) -> Result<()> {
 /// pod does not restart the static pod.
 pub fn static_pods_run_and_have_mirror_pods(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    let file = fixture.cluster.node(NODE).join("etc/manifests/fixed.yaml");
+    let file = fixture.cluster.node_directory(NODE).join("etc/manifests/fixed.yaml");
     let name = format!("fixed-{NODE}");
     let always = json!({"restartPolicy": "Always"});
-    let write = |says: &str| {
-        let text = pod("fixed", &format!("echo {says}; sleep 100000"), &always).to_string();
+    let write = |output_line: &str| {
+        let text = pod("fixed", &format!("echo {output_line}; sleep 100000"), &always).to_string();
         // Replace the file atomically.
         fs::write(file.with_file_name(".fixed"), text)?;
         fs::rename(file.with_file_name(".fixed"), &file)
     };
-    let running = |says: &str| {
-        eventually(DEADLINE, "the static pod runs and is shown", || {
-            let shown = get(&kubectl, &["pod", &name])?;
+    let running = |output_line: &str| {
+        eventually(WAIT_TIMEOUT, "the static pod runs and is shown", || {
+            let observed = get(&kubectl, &["pod", &name])?;
             ensure!(
-                shown["status"]["phase"] == "Running"
-                    && shown["metadata"]["deletionTimestamp"].is_null(),
-                "{shown}"
+                observed["status"]["phase"] == "Running"
+                    && observed["metadata"]["deletionTimestamp"].is_null(),
+                "{observed}"
             );
-            ensure!(kubectl.run(&["logs", &name])? == format!("{says}\n"));
-            Ok(Some(shown))
+            ensure!(kubectl.run(&["logs", &name])? == format!("{output_line}\n"));
+            Ok(Some(observed))
         })
     };
     let container =
-        |shown: &Value| shown["status"]["containerStatuses"][0]["containerID"].to_string();
+        |observed: &Value| observed["status"]["containerStatuses"][0]["containerID"].to_string();
     write("first")?;
     let first = running("first")?;
     let annotations = &first["metadata"]["annotations"];
@@ -453,22 +462,22 @@ pub fn static_pods_run_and_have_mirror_pods(fixture: &Fixture) -> Result<()> {
     ensure!(first["metadata"]["ownerReferences"][0]["kind"] == "Node", "{first}");
     // Do not wait: kubectl waits by name, and the mirror pod is recreated immediately.
     kubectl.run(&["delete", "pod", &name, "--grace-period=1", "--wait=false"])?;
-    let again = eventually(DEADLINE, "the mirror is made again", || {
-        let again = running("first")?;
-        Ok((again["metadata"]["uid"] != first["metadata"]["uid"]).then_some(again))
+    let recreated = eventually(WAIT_TIMEOUT, "the mirror is made again", || {
+        let recreated = running("first")?;
+        Ok((recreated["metadata"]["uid"] != first["metadata"]["uid"]).then_some(recreated))
     })?;
     ensure!(
-        container(&again) == container(&first),
+        container(&recreated) == container(&first),
         "deleting the mirror pod restarted the container"
     );
     write("second")?;
     // The old mirror pod remains until the old static pod has terminated, so the new pod's logs can
     // appear shortly before its status.
-    eventually(DEADLINE, "another text is another pod", || {
+    eventually(WAIT_TIMEOUT, "another text is another pod", || {
         Ok((container(&running("second")?) != container(&first)).then_some(()))
     })?;
     fs::remove_file(&file)?;
-    eventually(DEADLINE, "the static pod is gone", || {
+    eventually(WAIT_TIMEOUT, "the static pod is gone", || {
         Ok(kubectl
             .run(&["get", "pod", &name])
             .is_err_and(|error| error.to_string().contains("not found"))
@@ -494,21 +503,21 @@ pub fn pods_over_ephemeral_storage_limit_are_evicted(fixture: &Fixture) -> Resul
     );
     layer["spec"]["containers"][0]["resources"] = json!({"limits": {"ephemeral-storage": "1Mi"}});
     apply(&kubectl, &[directory, layer])?;
-    let words = [
+    let messages = [
         ("too-much", "Usage of EmptyDir volume \"cache\" exceeds the limit \"1Mi\". "),
         (
             "too-much-alone",
             "Pod ephemeral local storage usage exceeds the total limit of containers 1Mi. ",
         ),
     ];
-    for (name, wanted) in words {
-        eventually(DEADLINE, "an eviction", || {
+    for (name, expected_status) in messages {
+        eventually(WAIT_TIMEOUT, "an eviction", || {
             let status = get(&kubectl, &["pod", name])?["status"].clone();
             ensure!(
                 status["phase"] == "Failed" && status["reason"] == "Evicted",
                 "{name}: {status}"
             );
-            ensure!(status["message"] == wanted, "{name}: {status}");
+            ensure!(status["message"] == expected_status, "{name}: {status}");
             Ok(Some(()))
         })?;
     }

@@ -75,7 +75,7 @@ const CADVISOR: [&str; 12] = [
     "machine_memory_bytes",
 ];
 
-const PROBED: &str = r#"
+const PROBED_POD: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: measured}
@@ -91,7 +91,7 @@ spec:
 
 pub fn metrics_have_kubernetes_names(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    kubectl.run_with(&["apply", "-f", "-"], PROBED)?;
+    kubectl.run_with(&["apply", "-f", "-"], PROBED_POD)?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/measured", "--timeout=120s"])?;
     for (path, names) in [
         ("/metrics", SERVER.as_slice()),
@@ -100,8 +100,8 @@ pub fn metrics_have_kubernetes_names(fixture: &Fixture) -> Result<()> {
         ("/api/v1/nodes/agent-1/proxy/metrics/probes", &["prober_probe_total"]),
         ("/metrics/resources", &["kube_pod_resource_request"]),
     ] {
-        let page = kubectl.run(&["get", "--raw", path])?;
-        let types: Vec<&str> = page
+        let metrics = kubectl.run(&["get", "--raw", path])?;
+        let types: Vec<&str> = metrics
             .lines()
             .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next())
             .collect();
@@ -109,11 +109,11 @@ pub fn metrics_have_kubernetes_names(fixture: &Fixture) -> Result<()> {
         ensure!(missing.is_empty(), "{path} lacks {missing:?}; it has {types:?}");
     }
     cadvisor_series_have_its_labels(&kubectl)?;
-    let page = kubectl.run(&["get", "--raw", "/api/v1/nodes/agent-1/proxy/metrics/probes"])?;
-    let probed = page.lines().find(|line| {
+    let metrics = kubectl.run(&["get", "--raw", "/api/v1/nodes/agent-1/proxy/metrics/probes"])?;
+    let probed = metrics.lines().find(|line| {
         line.starts_with("prober_probe_total{container=\"web\"") && line.contains("successful")
     });
-    ensure!(probed.is_some(), "the probe metric is missing: {page}");
+    ensure!(probed.is_some(), "the probe metric is missing: {metrics}");
     // Monitoring scrapes the scheduler and controller manager on their own ports.
     let server = kubectl.run(&[
         "get",
@@ -124,35 +124,35 @@ pub fn metrics_have_kubernetes_names(fixture: &Fixture) -> Result<()> {
     ])?;
     let token = kubectl.run(&["create", "token", "default"])?;
     let authorization = format!("Authorization: Bearer {token}");
-    let ask = |port: u16, path: &str| {
+    let scrape = |port: u16, path: &str| {
         let url = format!("https://{server}:{port}{path}");
         kubectl.run(&["exec", "measured", "--", "curl", "-sk", "-H", &authorization, &url])
     };
     for port in [10257, 10259] {
-        ensure!(ask(port, "/healthz")? == "ok", "/healthz on port {port} did not return ok");
+        ensure!(scrape(port, "/healthz")? == "ok", "/healthz on port {port} did not return ok");
         ensure!(
-            ask(port, "/metrics")?.contains("Forbidden"),
+            scrape(port, "/metrics")?.contains("Forbidden"),
             "the metrics on port {port} are readable without authorization"
         );
     }
     let reader = ["clusterrolebinding", "measuring"];
-    let rights = ["--clusterrole=system:monitoring", "--serviceaccount=default:default"];
-    kubectl.run(&[&["create"], &reader[..], &rights].concat())?;
+    let binding_flags = ["--clusterrole=system:monitoring", "--serviceaccount=default:default"];
+    kubectl.run(&[&["create"], &reader[..], &binding_flags].concat())?;
     for (port, name) in [
         (10257, "cronjob_controller_job_creation_skew_duration_seconds"),
         (10259, "scheduler_pod_scheduling_attempts"),
     ] {
-        let page = ask(port, "/metrics")?;
-        ensure!(page.contains(name), "port {port} does not expose the metric {name}: {page}");
+        let metrics = scrape(port, "/metrics")?;
+        ensure!(metrics.contains(name), "port {port} does not expose the metric {name}: {metrics}");
     }
     kubectl.run(&[&["delete"], &reader[..]].concat())?;
     // Tools that ignore fields owned by system components rely on these field manager names.
     let managers = "jsonpath={.metadata.managedFields[*].manager}";
     let managers =
         kubectl.run(&["get", "node", "agent-1", "--show-managed-fields", "-o", managers])?;
-    let own = |name: &str| managers.split(' ').any(|manager| manager == name);
+    let has_manager = |name: &str| managers.split(' ').any(|manager| manager == name);
     ensure!(
-        own("kubelet") && own("kube-controller-manager"),
+        has_manager("kubelet") && has_manager("kube-controller-manager"),
         "unexpected field managers of the node: {managers}"
     );
     kubectl.run(&["delete", "pod", "measured"]).map(drop)
@@ -162,7 +162,7 @@ fn cadvisor_series_have_its_labels(kubectl: &Kubectl) -> Result<()> {
     let script =
         "cat /sys/fs/cgroup/io.stat /sys/fs/cgroup/blkio/*throttle.io_service_bytes || true";
     let counts_io = kubectl.run(&["exec", "measured", "--", "sh", "-c", script])?.contains(':');
-    let page = kubectl
+    let metrics = kubectl
         .run(&["get", "--raw", "/api/v1/nodes/agent-1/proxy/metrics/cadvisor"])?
         .replace('"', "");
     let expected = [
@@ -182,8 +182,8 @@ fn cadvisor_series_have_its_labels(kubectl: &Kubectl) -> Result<()> {
         .then_some("container_fs_writes_bytes_total{ container=web, device=/dev/ pod=measured");
     for parts in expected.into_iter().chain(disk) {
         ensure!(
-            page.lines().any(|line| parts.split(' ').all(|part| line.contains(part))),
-            "no series has {parts}: {page}"
+            metrics.lines().any(|line| parts.split(' ').all(|part| line.contains(part))),
+            "no series has {parts}: {metrics}"
         );
     }
     Ok(())

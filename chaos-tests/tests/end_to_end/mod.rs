@@ -31,15 +31,15 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{Cluster, Size, binary},
-    host::{DEADLINE, Host},
+    cluster::{Cluster, ClusterSize, binary},
+    host::{Host, WAIT_TIMEOUT},
     kubectl::{Kubectl, program},
     registry::{self, Registry},
     suites::Case,
 };
 
-const FULL_SIZE: Size = Size { servers: 3, agents: 2 };
-const ONE_SERVER: Size = Size { servers: 1, ..FULL_SIZE };
+const FULL_SIZE: ClusterSize = ClusterSize { servers: 3, agents: 2 };
+const ONE_SERVER: ClusterSize = ClusterSize { servers: 1, ..FULL_SIZE };
 const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
 const DEPLOYMENT: &str = include_str!("../../../examples/nginx.yaml");
 
@@ -130,21 +130,22 @@ impl Fixture {
 
 /// Runs a test on a new cluster, then checks that `kontiki down` removes the cluster in whatever
 /// state the test left it.
-fn run(host: &Host, size: Size, test: fn(&Fixture) -> Result<()>) -> Result<()> {
+fn run(host: &Host, size: ClusterSize, test: fn(&Fixture) -> Result<()>) -> Result<()> {
     let files = registry::test_files().context("no test files")?;
     let cluster = Cluster::prepare(
         &binary().context("no binary")?,
-        &host.place(),
+        &host.cluster_address(),
         size,
         &registry::mirrors(),
     )?;
     let provider =
-        registry::provider(cluster.folder()).context("write a provider of credentials")?;
-    let cluster = cluster
-        .with(&provider.iter().map(|(name, value)| (*name, value.as_str())).collect::<Vec<_>>());
+        registry::provider(cluster.directory()).context("write a provider of credentials")?;
+    let cluster = cluster.with_env(
+        &provider.iter().map(|(name, value)| (*name, value.as_str())).collect::<Vec<_>>(),
+    );
     cluster.up().context("kontiki up")?;
-    let registry =
-        Registry::start(&files, &cluster.name, cluster.folder()).context("start the registry")?;
+    let registry = Registry::start(&files, &cluster.name, cluster.directory())
+        .context("start the registry")?;
     let fixture = Fixture { registry, cluster, files };
     test(&fixture)?;
     down_leaves_nothing_behind(&fixture)

@@ -13,7 +13,7 @@ use kontiki_chaos_tests::{
 };
 use serde_json::Value;
 
-use super::{DEADLINE, Fixture, features::IMAGE_VOLUMES};
+use super::{Fixture, WAIT_TIMEOUT, features::IMAGE_VOLUMES};
 
 /// The node that one test labels with a zone.
 const NODE: &str = "agent-1";
@@ -104,9 +104,9 @@ pub fn volumes_update_when_their_sources_change(fixture: &Fixture) -> Result<()>
     kubectl.run_with(&["apply", "-f", "-"], PODS)?;
     let image_file = if IMAGE_VOLUMES.is_refused(&kubectl, "volumes")? {
         kubectl.run(&["delete", "pod", "volumes"])?;
-        let without: Vec<&str> =
+        let without_image: Vec<&str> =
             PODS.lines().filter(|line| !line.contains("{name: image,")).collect();
-        kubectl.run_with(&["apply", "-f", "-"], &without.join("\n"))?;
+        kubectl.run_with(&["apply", "-f", "-"], &without_image.join("\n"))?;
         "/etc/passwd"
     } else {
         "/image/etc/passwd"
@@ -130,22 +130,26 @@ pub fn volumes_update_when_their_sources_change(fixture: &Fixture) -> Result<()>
             Ok(())
         },
     )?;
-    for place in ["/image/etc/passwd", "/map/own", "/labels/own"] {
+    for path in ["/image/etc/passwd", "/map/own", "/labels/own"] {
         ensure!(
-            sh(&format!("echo x > {place}")).is_err(),
-            "the container can write to the read-only path {place}"
+            sh(&format!("echo x > {path}")).is_err(),
+            "the container can write to the read-only path {path}"
         );
     }
-    let of_token = sh("busybox stat -f -c %T /var/run/secrets/kubernetes.io/serviceaccount/")?;
-    ensure!(of_token == "tmpfs\n", "a token was written to the disk: {of_token}");
+    let token_filesystem =
+        sh("busybox stat -f -c %T /var/run/secrets/kubernetes.io/serviceaccount/")?;
+    ensure!(token_filesystem == "tmpfs\n", "a token was written to the disk: {token_filesystem}");
     kubectl.run(&["patch", "configmap", "changing", "-p", r#"{"data":{"color":"green"}}"#])?;
     kubectl.run(&["label", "--overwrite", "pod", "volumes", "stage=second"])?;
-    eventually(DEADLINE, "volumes that show what has changed", || {
-        let shown = sh("cat /map/color; echo; cat /labels/labels")?;
-        ensure!(shown.starts_with("green\n") && shown.contains("stage=\"second\""), "{shown}");
+    eventually(WAIT_TIMEOUT, "volumes that show what has changed", || {
+        let contents = sh("cat /map/color; echo; cat /labels/labels")?;
+        ensure!(
+            contents.starts_with("green\n") && contents.contains("stage=\"second\""),
+            "{contents}"
+        );
         Ok(Some(()))
     })?;
-    eventually(DEADLINE, "refusals", || {
+    eventually(WAIT_TIMEOUT, "refusals", || {
         let waiting =
             status(&kubectl, "no-root")?["containerStatuses"][0]["state"]["waiting"].clone();
         ensure!(waiting["reason"] == "CreateContainerConfigError", "{waiting}");
@@ -188,7 +192,7 @@ pub fn exec_attach_port_forward_cp_and_debug_work(fixture: &Fixture) -> Result<(
         );
         let error = output.err().context("a command that fails must not succeed")?.to_string();
         ensure!(error.contains("through") && error.contains("exit code 4"), "{program}: {error}");
-        forwarded(kubectl).with_context(|| format!("{program} port-forward"))?;
+        check_port_forward(kubectl).with_context(|| format!("{program} port-forward"))?;
         let attached = [
             "run",
             "attached",
@@ -206,7 +210,7 @@ pub fn exec_attach_port_forward_cp_and_debug_work(fixture: &Fixture) -> Result<(
             .with_context(|| format!("{program} attach"))?;
         ensure!(output.contains("two\none\n"), "{program}: {output}");
     }
-    let file = fixture.cluster.folder().join("carried");
+    let file = fixture.cluster.directory().join("carried");
     std::fs::write(&file, "over there")?;
     // `kubectl cp` runs tar in the container.
     kubectl.run(&[
@@ -222,8 +226,8 @@ pub fn exec_attach_port_forward_cp_and_debug_work(fixture: &Fixture) -> Result<(
         "/usr/local/bin/tar",
     ])?;
     kubectl.run(&["cp", file.to_str().context("a name")?, "shared:/tmp/carried", "-c", "other"])?;
-    let there = kubectl.run(&["exec", "shared", "-c", "other", "--", "cat", "/tmp/carried"])?;
-    ensure!(there == "over there", "{there}");
+    let copied = kubectl.run(&["exec", "shared", "-c", "other", "--", "cat", "/tmp/carried"])?;
+    ensure!(copied == "over there", "{copied}");
     let processes = kubectl.run(&["exec", "shared", "-c", "other", "--", "busybox", "ps"])?;
     ensure!(
         processes.contains("httpd"),
@@ -241,7 +245,7 @@ pub fn exec_attach_port_forward_cp_and_debug_work(fixture: &Fixture) -> Result<(
         "echo looked",
     ];
     kubectl.run(&debug)?;
-    eventually(DEADLINE, "what an ephemeral container printed", || {
+    eventually(WAIT_TIMEOUT, "what an ephemeral container printed", || {
         let log = kubectl.run(&["logs", "shared", "-c", "look"])?;
         ensure!(log == "looked\n", "{log}");
         let state = status(&kubectl, "shared")?["ephemeralContainerStatuses"][0]["state"].clone();
@@ -251,7 +255,7 @@ pub fn exec_attach_port_forward_cp_and_debug_work(fixture: &Fixture) -> Result<(
 }
 
 /// Fetches a page from the pod's web server through `kubectl port-forward`.
-fn forwarded(kubectl: &Kubectl) -> Result<()> {
+fn check_port_forward(kubectl: &Kubectl) -> Result<()> {
     let mut child =
         kubectl.command(&["port-forward", "pod/shared", ":8080"]).stdout(Stdio::piped()).spawn()?;
     let result = (|| {
@@ -268,7 +272,7 @@ fn forwarded(kubectl: &Kubectl) -> Result<()> {
         let port = port.with_context(|| format!("no port in {line:?}"))?;
         for _ in 0..2 {
             let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-            stream.set_read_timeout(Some(DEADLINE))?;
+            stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
             stream.write_all(b"GET / HTTP/1.1\r\nHost: nginx\r\nConnection: close\r\n\r\n")?;
             let mut page = String::new();
             stream.read_to_string(&mut page)?;
@@ -286,7 +290,7 @@ fn forwarded(kubectl: &Kubectl) -> Result<()> {
     result
 }
 
-const WHOLE: &str = r#"
+const POD_LEVEL_RESOURCES: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: whole}
@@ -303,14 +307,14 @@ pub fn pod_level_resources_are_resized_in_place(fixture: &Fixture) -> Result<()>
     const ZONE: &str = "topology.kubernetes.io/zone";
     let kubectl = fixture.kubectl()?;
     kubectl.run(&["label", "node", NODE, &format!("{ZONE}=here")])?;
-    kubectl.run_with(&["create", "-f", "-"], WHOLE)?;
+    kubectl.run_with(&["create", "-f", "-"], POD_LEVEL_RESOURCES)?;
     kubectl.run(&["wait", "--for=condition=Ready", "--timeout=120s", "pod/whole"])?;
     let pod: Value = serde_json::from_str(&kubectl.run(&["get", "pod", "whole", "-o", "json"])?)?;
     ensure!(pod["metadata"]["labels"][ZONE] == "here", "{pod}");
     ensure!(pod["status"]["allocatedResources"]["cpu"] == "20m", "{pod}");
     let patch = r#"{"spec":{"resources":{"requests":{"cpu":"30m"},"limits":{"cpu":"80m"}}}}"#;
     kubectl.run(&["patch", "pod", "whole", "--subresource=resize", "-p", patch])?;
-    eventually(DEADLINE, "limits that have changed", || {
+    eventually(WAIT_TIMEOUT, "limits that have changed", || {
         let now = status(&kubectl, "whole")?;
         ensure!(
             now["resources"]["limits"]["cpu"] == "80m" && now["allocatedResources"]["cpu"] == "30m",
@@ -321,8 +325,8 @@ pub fn pod_level_resources_are_resized_in_place(fixture: &Fixture) -> Result<()>
         ensure!(quota.starts_with("8000"), "{quota}");
         Ok(Some(()))
     })?;
-    let about = kubectl.run(&["get", "--raw", &format!("/api/v1/nodes/{NODE}/proxy/statusz")])?;
-    ensure!(about.contains("kubelet statusz"), "{about}");
+    let statusz = kubectl.run(&["get", "--raw", &format!("/api/v1/nodes/{NODE}/proxy/statusz")])?;
+    ensure!(statusz.contains("kubelet statusz"), "{statusz}");
     kubectl.run(&["delete", "pod", "whole"])?;
     kubectl.run(&["label", "node", NODE, &format!("{ZONE}-")]).map(drop)
 }
@@ -339,7 +343,7 @@ pub fn a_running_pod_is_resized(fixture: &Fixture) -> Result<()> {
     ensure!(before["containerStatuses"][1]["resources"]["limits"]["cpu"] == "40m", "{before}");
     let patch = r#"{"spec":{"containers":[{"name":"web","resources":{"requests":{"cpu":"30m"},"limits":{"cpu":"50m"}}}]}}"#;
     kubectl.run(&["patch", "pod", "shared", "--subresource=resize", "-p", patch])?;
-    eventually(DEADLINE, "limits that have changed", || {
+    eventually(WAIT_TIMEOUT, "limits that have changed", || {
         let now = status(&kubectl, "shared")?;
         let web = &now["containerStatuses"][1];
         ensure!(
@@ -357,8 +361,8 @@ pub fn a_running_pod_is_resized(fixture: &Fixture) -> Result<()> {
     })?;
     let refused = r#"{"spec":{"containers":[{"name":"web","resources":{"requests":{"cpu":"900"},"limits":{"cpu":"900"}}}]}}"#;
     let refused = kubectl.run(&["patch", "pod", "shared", "--subresource=resize", "-p", refused]);
-    let why = refused.err().map(|error| format!("{error:#}")).unwrap_or_default();
-    ensure!(why.contains("node didn't have enough allocatable resources: cpu"), "{why}");
+    let message = refused.err().map(|error| format!("{error:#}")).unwrap_or_default();
+    ensure!(message.contains("node didn't have enough allocatable resources: cpu"), "{message}");
     let node = status(&kubectl, "shared")?["hostIP"].as_str().context("no address")?.to_owned();
     let pid = fixture.cluster.processes("server-1", "server")?[0];
     let enter = [
@@ -373,7 +377,7 @@ pub fn a_running_pod_is_resized(fixture: &Fixture) -> Result<()> {
     ]
     .map(str::to_owned);
     let page = Command::new("nsenter").args(enter).output().context("run nsenter")?;
-    let page = kontiki_chaos_tests::cluster::text(&page)?;
+    let page = kontiki_chaos_tests::cluster::checked_stdout(&page)?;
     ensure!(page.contains("Welcome to nginx!"), "{page}");
     kubectl.run(&["delete", "pod", "shared"]).map(drop)
 }

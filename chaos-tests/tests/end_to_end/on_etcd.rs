@@ -4,30 +4,31 @@ use std::{path::Path, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{binary, eventually, text},
+    cluster::{binary, checked_stdout, eventually},
     kubectl::{Kubectl, program},
-    process::Running,
+    process::ChildGuard,
 };
 
 use super::Fixture;
 
-const DEADLINE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const MAP: &str = "{apiVersion: v1, kind: ConfigMap, metadata: {name: a}, data: {step: STEP}}";
 
-fn member(files: &Path, directory: &Path, ports: &[u16], number: usize) -> Result<Running> {
+fn member(files: &Path, directory: &Path, ports: &[u16], index: usize) -> Result<ChildGuard> {
     let url = |port: u16| format!("http://127.0.0.1:{port}");
-    let client = url(ports[number]);
-    let peer = url(ports[number] + 10);
-    let all =
-        ports.iter().enumerate().map(|(number, port)| format!("m{number}={}", url(port + 10)));
+    let client = url(ports[index]);
+    let peer = url(ports[index] + 10);
+    let all = ports.iter().enumerate().map(|(index, port)| format!("m{index}={}", url(port + 10)));
     let mut command = Command::new(files.join("tools/usr/bin/etcd"));
     command
         .arg("--data-dir")
-        .arg(directory.join(format!("m{number}")))
-        .args(["--name", &format!("m{number}")]);
+        .arg(directory.join(format!("m{index}")))
+        .args(["--name", &format!("m{index}")]);
     command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
     command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-    Running::start_quietly(command.args(["--initial-cluster", &all.collect::<Vec<_>>().join(",")]))
+    ChildGuard::start_quietly(
+        command.args(["--initial-cluster", &all.collect::<Vec<_>>().join(",")]),
+    )
 }
 
 /// `kontiki apiserver` serves kubectl from an external etcd with kube-apiserver's key layout, and
@@ -37,8 +38,8 @@ pub fn standalone_api_server_works_on_etcd(fixture: &Fixture) -> Result<()> {
     let port = fixture.cluster.port() + 100;
     let ports = [port + 1, port + 2, port + 3];
     let mut members = Vec::new();
-    for number in 0..ports.len() {
-        members.push(member(&fixture.files, directory.path(), &ports, number)?);
+    for index in 0..ports.len() {
+        members.push(member(&fixture.files, directory.path(), &ports, index)?);
     }
     let urls = ports.map(|port| format!("http://127.0.0.1:{port}")).join(",");
     let pki = fixture.cluster.state().join(&fixture.cluster.name).join("pki");
@@ -62,28 +63,21 @@ pub fn standalone_api_server_works_on_etcd(fixture: &Fixture) -> Result<()> {
     ] {
         command.arg(format!("--{flag}={}", file.display()));
     }
-    let _server = Running::start_quietly(&mut command)?;
+    let _server = ChildGuard::start_quietly(&mut command)?;
 
     let kubeconfig = directory.path().join("kubeconfig");
     std::fs::copy(&fixture.cluster.kubeconfig, &kubeconfig)?;
     let kubectl = Kubectl::new(&program()?, &kubeconfig);
-    eventually(DEADLINE, "the server makes a certificate", || {
+    eventually(WAIT_TIMEOUT, "the server makes a certificate", || {
         Ok(certificate.exists().then_some(()))
     })?;
-    let authority = format!("--certificate-authority={}", certificate.display());
+    let ca_flag = format!("--certificate-authority={}", certificate.display());
     let server = format!("--server=https://127.0.0.1:{port}");
     let current = kubectl.run(&["config", "current-context"])?;
-    kubectl.run(&[
-        "config",
-        "set-cluster",
-        current.trim(),
-        &server,
-        &authority,
-        "--embed-certs",
-    ])?;
+    kubectl.run(&["config", "set-cluster", current.trim(), &server, &ca_flag, "--embed-certs"])?;
     kubectl.run(&["config", "set-credentials", "ann", "--token=secret"])?;
     kubectl.run(&["config", "set-context", "--current", "--user=ann"])?;
-    eventually(DEADLINE, "the server is ready", || {
+    eventually(WAIT_TIMEOUT, "the server is ready", || {
         Ok(kubectl.run(&["get", "--raw", "/readyz"]).ok())
     })?;
 
@@ -98,16 +92,16 @@ pub fn standalone_api_server_works_on_etcd(fixture: &Fixture) -> Result<()> {
         "--keys-only",
         "/tenant/configmaps/default/",
     ]);
-    let keys = text(&etcdctl.output()?)?;
+    let keys = checked_stdout(&etcdctl.output()?)?;
     ensure!(keys.trim() == "/tenant/configmaps/default/a", "{keys}");
     // Kill each member in turn, since the server may be connected to any of them.
-    for number in 0..ports.len() {
-        drop(members.remove(number));
-        let step = format!("without-{number}");
-        eventually(DEADLINE, "a change is made without a member", || Ok(apply(&step).ok()))?;
-        let seen = kubectl.run(&["get", "configmap", "a", "-o", "jsonpath={.data.step}"])?;
-        ensure!(seen == step, "read {seen} after writing {step}");
-        members.insert(number, member(&fixture.files, directory.path(), &ports, number)?);
+    for index in 0..ports.len() {
+        drop(members.remove(index));
+        let step = format!("without-{index}");
+        eventually(WAIT_TIMEOUT, "a change is made without a member", || Ok(apply(&step).ok()))?;
+        let stored = kubectl.run(&["get", "configmap", "a", "-o", "jsonpath={.data.step}"])?;
+        ensure!(stored == step, "read {stored} after writing {step}");
+        members.insert(index, member(&fixture.files, directory.path(), &ports, index)?);
     }
     Ok(())
 }

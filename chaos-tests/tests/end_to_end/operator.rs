@@ -15,7 +15,7 @@ use kube_lease_manager::{LeaseManager, LeaseManagerBuilder};
 use serde_json::json;
 use tokio::{sync::watch, task::JoinHandle, time::timeout};
 
-use super::{DEADLINE, Fixture};
+use super::{Fixture, WAIT_TIMEOUT};
 
 const NAMESPACE: &str = "operator";
 const SOURCE_SELECTOR: &str = "role=wish";
@@ -32,26 +32,30 @@ pub fn operator_reconciles_and_fails_over(fixture: &Fixture) -> Result<()> {
             &options,
         )
         .await?;
-        story(Client::try_from(config)?).await
+        scenario(Client::try_from(config)?).await
     })
 }
 
-async fn story(client: Client) -> Result<()> {
+async fn scenario(client: Client) -> Result<()> {
     let namespace = serde_json::from_value(json!({"metadata": {"name": NAMESPACE}}))?;
     Api::<Namespace>::all(client.clone()).create(&PostParams::default(), &namespace).await?;
     let maps = Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE);
-    let (mut first, first_ended) = candidate(&client, "first").await?;
-    leads(&mut first).await?;
+    let (mut first, first_task) = candidate(&client, "first").await?;
+    wait_for_leadership(&mut first).await?;
     let (mut second, _) = candidate(&client, "second").await?;
 
-    let operator = operate(&client);
-    maps.create(&PostParams::default(), &wish("one")?).await?;
-    until(&maps, "copy", |copy| has_text(copy, "one")).await.context("a copy of a new wish")?;
+    let operator = start_operator(&client);
+    maps.create(&PostParams::default(), &source_config_map("one")?).await?;
+    wait_until(&maps, "copy", |copy| has_text(copy, "one"))
+        .await
+        .context("a copy of a new wish")?;
     maps.patch("wish", &PatchParams::default(), &Patch::Merge(json!({"data": {"text": "two"}})))
         .await?;
-    until(&maps, "copy", |copy| has_text(copy, "two")).await.context("a copy of a changed wish")?;
+    wait_until(&maps, "copy", |copy| has_text(copy, "two"))
+        .await
+        .context("a copy of a changed wish")?;
     maps.delete("copy", &DeleteParams::default()).await?;
-    until(&maps, "copy", |copy| has_text(copy, "two"))
+    wait_until(&maps, "copy", |copy| has_text(copy, "two"))
         .await
         .context("recreate the deleted copy")?;
     operator.abort();
@@ -60,39 +64,39 @@ async fn story(client: Client) -> Result<()> {
         .await?;
     ensure!(!(*first.borrow() && *second.borrow()), "both instances are leaders");
     drop(first);
-    first_ended.await??;
-    leads(&mut second).await.context("the second instance")?;
-    let operator = operate(&client);
-    until(&maps, "copy", |copy| has_text(copy, "three"))
+    first_task.await??;
+    wait_for_leadership(&mut second).await.context("the second instance")?;
+    let operator = start_operator(&client);
+    wait_until(&maps, "copy", |copy| has_text(copy, "three"))
         .await
         .context("what the second instance found")?;
     maps.delete("wish", &DeleteParams::default()).await?;
-    until(&maps, "copy", |copy| copy.is_none())
+    wait_until(&maps, "copy", |copy| copy.is_none())
         .await
         .context("the end of a copy whose wish is gone")?;
     operator.abort();
     Ok(())
 }
 
-type Ended = JoinHandle<kube_lease_manager::Result<LeaseManager>>;
+type ElectionTask = JoinHandle<kube_lease_manager::Result<LeaseManager>>;
 
 /// Starts a leader election candidate. Returns its leadership flag and its task, which ends when
 /// the receiver is dropped.
-async fn candidate(client: &Client, name: &str) -> Result<(watch::Receiver<bool>, Ended)> {
+async fn candidate(client: &Client, name: &str) -> Result<(watch::Receiver<bool>, ElectionTask)> {
     let builder = LeaseManagerBuilder::new(client.clone(), "leader")
         .with_namespace(NAMESPACE)
         .with_identity(name);
     Ok(builder.with_duration(5).with_grace(3).build().await?.watch().await)
 }
 
-async fn leads(seen: &mut watch::Receiver<bool>) -> Result<()> {
-    timeout(DEADLINE, seen.wait_for(|leads| *leads))
+async fn wait_for_leadership(is_leader: &mut watch::Receiver<bool>) -> Result<()> {
+    timeout(WAIT_TIMEOUT, is_leader.wait_for(|wait_for_leadership| *wait_for_leadership))
         .await
         .context("the operator did not become leader")??;
     Ok(())
 }
 
-fn wish(text: &str) -> Result<ConfigMap> {
+fn source_config_map(text: &str) -> Result<ConfigMap> {
     Ok(serde_json::from_value(
         json!({"metadata": {"name": "wish", "labels": {"role": "wish"}}, "data": {"text": text}}),
     )?)
@@ -103,19 +107,19 @@ fn has_text(map: Option<&ConfigMap>, text: &str) -> bool {
         .is_some_and(|data| *data == BTreeMap::from([("text".to_owned(), text.to_owned())]))
 }
 
-async fn until(
+async fn wait_until(
     maps: &Api<ConfigMap>,
     name: &str,
     condition: impl Fn(Option<&ConfigMap>) -> bool,
 ) -> Result<()> {
-    match timeout(DEADLINE, await_condition(maps.clone(), name, condition)).await {
-        Ok(seen) => seen.map(drop).context("follow an object"),
-        Err(_) => bail!("{name}: not within {DEADLINE:?}"),
+    match timeout(WAIT_TIMEOUT, await_condition(maps.clone(), name, condition)).await {
+        Ok(is_leader) => is_leader.map(drop).context("follow an object"),
+        Err(_) => bail!("{name}: not within {WAIT_TIMEOUT:?}"),
     }
 }
 
 /// Runs one operator instance: a controller that watches the source ConfigMaps and their copies.
-fn operate(client: &Client) -> JoinHandle<()> {
+fn start_operator(client: &Client) -> JoinHandle<()> {
     let maps = Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE);
     let controller =
         Controller::new(maps.clone(), watcher::Config::default().labels(SOURCE_SELECTOR))

@@ -15,7 +15,7 @@ use nix::{
 };
 use serde_json::Value;
 
-use super::{DEADLINE, DEPLOYMENT, Fixture};
+use super::{DEPLOYMENT, Fixture, WAIT_TIMEOUT};
 
 /// Replica count of the example Deployment.
 const REPLICAS: usize = 3;
@@ -42,14 +42,14 @@ fn is_ready(pod: &Value) -> bool {
 
 /// Waits until the example has exactly `count` pods, all ready, and returns them.
 fn ready(kubectl: &Kubectl, count: usize) -> Result<Vec<Value>> {
-    eventually(DEADLINE, &format!("{count} ready pods"), || {
+    eventually(WAIT_TIMEOUT, &format!("{count} ready pods"), || {
         let list = get(kubectl, &["pods", "-l", "app=nginx"])?;
-        let there: Vec<Value> = items(&list).cloned().collect();
-        let all = there.len() == count
-            && there
+        let pods: Vec<Value> = items(&list).cloned().collect();
+        let all = pods.len() == count
+            && pods
                 .iter()
                 .all(|pod| is_ready(pod) && pod["metadata"]["deletionTimestamp"].is_null());
-        Ok(all.then_some(there))
+        Ok(all.then_some(pods))
     })
 }
 
@@ -95,7 +95,7 @@ pub fn nginx_runs_behind_a_service(fixture: &Fixture) -> Result<()> {
         .as_str()
         .context("no address")?
         .to_owned();
-    eventually(DEADLINE, "each replica logs a request of the client", || {
+    eventually(WAIT_TIMEOUT, "each replica logs a request of the client", || {
         let page = kubectl.run(&["exec", "client", "--", "wget", "-qO-", "http://nginx"])?;
         ensure!(page.contains("Welcome to nginx!"), "{page}");
         for pod in &pods {
@@ -107,7 +107,7 @@ pub fn nginx_runs_behind_a_service(fixture: &Fixture) -> Result<()> {
         Ok(Some(()))
     })?;
     names_resolve(&kubectl)?;
-    reached_from_outside(&kubectl)
+    check_external_access(&kubectl)
 }
 
 fn names_resolve(kubectl: &Kubectl) -> Result<()> {
@@ -115,12 +115,12 @@ fn names_resolve(kubectl: &Kubectl) -> Result<()> {
         .as_str()
         .context("no address")?
         .to_owned();
-    for (query_name, wanted) in [
+    for (query_name, expected) in [
         ("nginx.default.svc.cluster.local", cluster_ip.as_str()),
         ("kubernetes.default.svc.cluster.local", "10.96.0.1"),
     ] {
         let output = kubectl.run(&["exec", "client", "--", "nslookup", query_name])?;
-        ensure!(output.contains(wanted), "{query_name}: {output}");
+        ensure!(output.contains(expected), "{query_name}: {output}");
     }
     let secret = kubectl.run(&[
         "exec",
@@ -134,7 +134,7 @@ fn names_resolve(kubectl: &Kubectl) -> Result<()> {
 }
 
 /// The host can reach a NodePort on 127.0.0.1, and a LoadBalancer Service at its ingress IP.
-fn reached_from_outside(kubectl: &Kubectl) -> Result<()> {
+fn check_external_access(kubectl: &Kubectl) -> Result<()> {
     kubectl.run(&[
         "expose",
         "deployment",
@@ -143,7 +143,7 @@ fn reached_from_outside(kubectl: &Kubectl) -> Result<()> {
         "--port=80",
         "--type=LoadBalancer",
     ])?;
-    let address = eventually(DEADLINE, "an address of the load balancer", || {
+    let address = eventually(WAIT_TIMEOUT, "an address of the load balancer", || {
         let service = get(kubectl, &["service", "nginx-outside"])?;
         Ok(service["status"]["loadBalancer"]["ingress"][0]["ip"].as_str().map(str::to_owned))
     })?;
@@ -153,7 +153,7 @@ fn reached_from_outside(kubectl: &Kubectl) -> Result<()> {
         .and_then(|port| u16::try_from(port).ok())
         .context("no node port")?;
     for at in [("127.0.0.1", port), (address.as_str(), 80)] {
-        eventually(DEADLINE, &format!("an answer at {at:?}"), || {
+        eventually(WAIT_TIMEOUT, &format!("an answer at {at:?}"), || {
             let mut stream = TcpStream::connect(at)?;
             stream.set_read_timeout(Some(Duration::from_secs(2)))?;
             stream.write_all(b"GET / HTTP/1.1\r\nHost: nginx\r\nConnection: close\r\n\r\n")?;
@@ -178,15 +178,16 @@ pub fn scaling_fills_the_workers(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["scale", "deployment/nginx", &format!("--replicas={fit}")])?;
     ready(&kubectl, fit)?;
     kubectl.run(&["scale", "deployment/nginx", &format!("--replicas={}", fit + 2)])?;
-    let wanted = "0/5 nodes are available: 2 Insufficient cpu, 3 node(s) had untolerated \
+    let expected = "0/5 nodes are available: 2 Insufficient cpu, 3 node(s) had untolerated \
                   taint(s). no new claims to deallocate, preemption: 0/5 nodes are available: 2 No \
                   preemption victims found for incoming pod, 3 Preemption is not helpful for \
                   scheduling.";
-    eventually(DEADLINE, "two pods that fit nowhere", || {
+    eventually(WAIT_TIMEOUT, "two pods that fit nowhere", || {
         let list =
             get(&kubectl, &["pods", "-l", "app=nginx", "--field-selector=status.phase=Pending"])?;
-        let unschedulable =
-            items(&list).filter(|pod| pod["status"]["conditions"][0]["message"] == wanted).count();
+        let unschedulable = items(&list)
+            .filter(|pod| pod["status"]["conditions"][0]["message"] == expected)
+            .count();
         ensure!(
             unschedulable == 2,
             "{unschedulable} pods have the expected unschedulable message: {list}"
@@ -194,7 +195,7 @@ pub fn scaling_fills_the_workers(fixture: &Fixture) -> Result<()> {
         Ok(Some(()))
     })?;
     let events = kubectl.run(&["get", "events", "--field-selector=reason=FailedScheduling"])?;
-    ensure!(events.contains(wanted), "{events}");
+    ensure!(events.contains(expected), "{events}");
     kubectl.run(&["scale", "deployment/nginx", &format!("--replicas={REPLICAS}")])?;
     ready(&kubectl, REPLICAS).map(drop)
 }
@@ -269,7 +270,7 @@ pub fn pods_are_replaced_and_serve_logs_and_exec(fixture: &Fixture) -> Result<()
     let manifest = r#"{"apiVersion":"v1","kind":"Pod","metadata":{"name":"counter"},"spec":{"restartPolicy":"Never","containers":[
         {"name":"c","image":"nginx:1.21","command":["sh","-c","for i in 1 2 3; do echo line $i; sleep 1; done"]}]}}"#;
     kubectl.run_with(&["create", "--validate=false", "-f", "-"], manifest)?;
-    eventually(DEADLINE, "the counter runs", || {
+    eventually(WAIT_TIMEOUT, "the counter runs", || {
         let phase = get(&kubectl, &["pod", "counter"])?["status"]["phase"]
             .as_str()
             .unwrap_or_default()
@@ -278,12 +279,12 @@ pub fn pods_are_replaced_and_serve_logs_and_exec(fixture: &Fixture) -> Result<()
     })?;
     let followed = kubectl.run(&["logs", "-f", "counter"])?;
     ensure!(followed == "line 1\nline 2\nline 3\n", "{followed:?}");
-    eventually(DEADLINE, "the counter has succeeded", || {
+    eventually(WAIT_TIMEOUT, "the counter has succeeded", || {
         Ok((get(&kubectl, &["pod", "counter"])?["status"]["phase"] == "Succeeded").then_some(()))
     })
 }
 
-const FED: &str = r#"
+const CONFIGURED_PODS: &str = r#"
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: settings}
@@ -343,8 +344,8 @@ spec:
 /// images.
 pub fn pods_are_configured_probed_and_restarted(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    kubectl.run_with(&["apply", "-f", "-"], FED)?;
-    eventually(DEADLINE, "the fed pod's output", || {
+    kubectl.run_with(&["apply", "-f", "-"], CONFIGURED_PODS)?;
+    eventually(WAIT_TIMEOUT, "the fed pod's output", || {
         let log = kubectl.run(&["logs", "fed"])?;
         Ok((log == "blue s3cret fed\nprepared\nfrom the map33\n").then_some(()))
             .map_err(|_: std::convert::Infallible| anyhow::anyhow!(log))
@@ -358,11 +359,11 @@ pub fn pods_are_configured_probed_and_restarted(fixture: &Fixture) -> Result<()>
     let state = |pod: &str| -> Result<Value> {
         Ok(get(&kubectl, &["pod", pod])?["status"]["containerStatuses"][0].clone())
     };
-    eventually(DEADLINE, "back-off of a container that fails", || {
+    eventually(WAIT_TIMEOUT, "back-off of a container that fails", || {
         let status = state("crashing")?;
-        let waits = status["state"]["waiting"]["reason"] == "CrashLoopBackOff"
+        let is_waiting = status["state"]["waiting"]["reason"] == "CrashLoopBackOff"
             && status["lastState"]["terminated"]["exitCode"] == 7;
-        Ok((waits && status["restartCount"].as_u64() >= Some(1)).then_some(()))
+        Ok((is_waiting && status["restartCount"].as_u64() >= Some(1)).then_some(()))
     })?;
     // containerd reports only the failure of the default endpoint, which the test's network cannot
     // reach.
@@ -374,13 +375,13 @@ pub fn pods_are_configured_probed_and_restarted(fixture: &Fixture) -> Result<()>
     } else {
         "docker.io/library/nothing:1: not found"
     };
-    eventually(DEADLINE, "an image that is not there", || {
+    eventually(WAIT_TIMEOUT, "an image that is not there", || {
         let waiting = state("no-image")?["state"]["waiting"].clone();
         let reason = waiting["reason"].as_str().unwrap_or_default();
         let is_reported = waiting["message"].as_str().unwrap_or_default().contains(cause);
         Ok((["ErrImagePull", "ImagePullBackOff"].contains(&reason) && is_reported).then_some(()))
     })?;
-    eventually(DEADLINE, "a restart after a failed liveness probe", || {
+    eventually(WAIT_TIMEOUT, "a restart after a failed liveness probe", || {
         Ok((state("unhealthy")?["restartCount"].as_u64() >= Some(1)).then_some(()))
     })?;
     let events =
@@ -411,7 +412,7 @@ pub fn terminating_pod_becomes_unready_when_probe_fails(fixture: &Fixture) -> Re
     kubectl.run_with(&["apply", "-f", "-"], DRAINING)?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/draining", "--timeout=120s"])?;
     kubectl.run(&["delete", "pod", "draining", "--grace-period=600", "--wait=false"])?;
-    eventually(DEADLINE, "a pod that ends is not ready", || {
+    eventually(WAIT_TIMEOUT, "a pod that ends is not ready", || {
         let pod = get(&kubectl, &["pod", "draining"])?;
         let runs = !pod["status"]["containerStatuses"][0]["state"]["running"].is_null();
         Ok((runs && !pod["metadata"]["deletionTimestamp"].is_null() && !is_ready(&pod))
@@ -437,7 +438,7 @@ pub fn an_imported_image_runs(fixture: &Fixture) -> Result<()> {
         "exit 0",
     ];
     kubectl.run(&run)?;
-    eventually(DEADLINE, "the imported image has run", || {
+    eventually(WAIT_TIMEOUT, "the imported image has run", || {
         Ok((get(&kubectl, &["pod", "imported"])?["status"]["phase"] == "Succeeded").then_some(()))
     })?;
     kubectl.run(&["delete", "pod", "imported"]).map(drop)
@@ -460,12 +461,12 @@ pub fn containers_outlive_the_agent(fixture: &Fixture) -> Result<()> {
         let running = fixture.cluster.processes(node, "agent")?;
         ensure!(running.len() == 1, "expected one agent process on {node}, found {running:?}");
         kill(Pid::from_raw(running[0]), Signal::SIGKILL)?;
-        eventually(DEADLINE, "the agent comes back", || {
+        eventually(WAIT_TIMEOUT, "the agent comes back", || {
             let now = fixture.cluster.processes(node, "agent")?;
             Ok((now.len() == 1 && now != running).then_some(()))
         })?;
     }
-    let page = eventually(DEADLINE, "an answer after the restart", || {
+    let page = eventually(WAIT_TIMEOUT, "an answer after the restart", || {
         kubectl.run(&["exec", "client", "--", "wget", "-qO-", "http://nginx"]).map(Some)
     })?;
     ensure!(page.contains("Welcome to nginx!"), "{page}");
@@ -484,19 +485,19 @@ pub fn namespace_and_owner_deletion_cascades(fixture: &Fixture) -> Result<()> {
         &["create", "-f", "-"],
         "{apiVersion: v1, kind: Namespace, metadata: {name: short}}",
     )?;
-    eventually(DEADLINE, "a service account for the namespace", || {
+    eventually(WAIT_TIMEOUT, "a service account for the namespace", || {
         kubectl
             .run(&["-n", "short", "get", "serviceaccount/default", "configmap/kube-root-ca.crt"])
             .map(Some)
             .or(Ok(None))
     })?;
     kubectl.run_with(&["-n", "short", "apply", "-f", "-"], DEPLOYMENT)?;
-    eventually(DEADLINE, "a pod in the namespace", || {
+    eventually(WAIT_TIMEOUT, "a pod in the namespace", || {
         Ok((items(&get(&kubectl, &["-n", "short", "pods"])?).count() == REPLICAS).then_some(()))
     })?;
     kubectl.run(&["delete", "namespace", "short", "--timeout=120s"])?;
     kubectl.run(&["delete", "deployment", "nginx"])?;
-    eventually(DEADLINE, "pods without their deployment are gone", || {
+    eventually(WAIT_TIMEOUT, "pods without their deployment are gone", || {
         let pods = get(&kubectl, &["pods", "-l", "app=nginx"])?;
         let sets = get(&kubectl, &["replicasets"])?;
         if items(&pods).count() + items(&sets).count() > 0 {

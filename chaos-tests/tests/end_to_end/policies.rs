@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
 
-use super::{DEADLINE, Fixture};
+use super::{Fixture, WAIT_TIMEOUT};
 
 /// A web server and two clients.
 const PODS: &str = r#"
@@ -45,7 +45,7 @@ metadata: {name: nobody, namespace: fenced}
 spec: {podSelector: {}, policyTypes: [Ingress]}
 "#;
 
-const FRIENDS: &str = r#"
+const ALLOW_FRIENDS: &str = r#"
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: friends, namespace: fenced}
@@ -61,7 +61,7 @@ spec: {podSelector: {matchLabels: {may: nothing}}, policyTypes: [Egress]}
 
 /// A pod with all egress denied, which logs whether its first request succeeded. Kubelet probes
 /// still reach it.
-const SILENT: &str = r#"
+const EGRESS_DENIED_POD: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: silent, namespace: fenced, labels: {role: friend, may: nothing}}
@@ -74,13 +74,13 @@ spec:
       readinessProbe: {httpGet: {port: 80, path: /}, periodSeconds: 1}
 "#;
 
-fn is_answered(kubectl: &Kubectl, who: &str) -> bool {
+fn is_reachable(kubectl: &Kubectl, client: &str) -> bool {
     kubectl
         .run(&[
             "exec",
             "-n",
             "fenced",
-            who,
+            client,
             "--",
             "curl",
             "-sf",
@@ -93,9 +93,12 @@ fn is_answered(kubectl: &Kubectl, who: &str) -> bool {
         .is_ok()
 }
 
-fn becomes(kubectl: &Kubectl, who: &str, answered: bool) -> Result<()> {
-    let what = format!("{who} {} an answer", if answered { "gets" } else { "no longer gets" });
-    eventually(DEADLINE, &what, || Ok((is_answered(kubectl, who) == answered).then_some(())))
+fn wait_for_reachability(kubectl: &Kubectl, client: &str, reachable: bool) -> Result<()> {
+    let description =
+        format!("{client} {} an answer", if reachable { "gets" } else { "no longer gets" });
+    eventually(WAIT_TIMEOUT, &description, || {
+        Ok((is_reachable(kubectl, client) == reachable).then_some(()))
+    })
 }
 
 /// NetworkPolicies allow only the selected clients, and apply from the moment a pod starts. Tests
@@ -113,17 +116,17 @@ pub fn network_policies_allow_only_selected_clients(fixture: &Fixture) -> Result
         "--all",
         "--timeout=120s",
     ])?;
-    becomes(&kubectl, "friend", true)?;
-    becomes(&kubectl, "stranger", true)?;
+    wait_for_reachability(&kubectl, "friend", true)?;
+    wait_for_reachability(&kubectl, "stranger", true)?;
     kubectl.run_with(&["apply", "-f", "-"], DENY_INGRESS)?;
-    becomes(&kubectl, "friend", false)?;
-    kubectl.run_with(&["apply", "-f", "-"], FRIENDS)?;
-    becomes(&kubectl, "friend", true)?;
+    wait_for_reachability(&kubectl, "friend", false)?;
+    kubectl.run_with(&["apply", "-f", "-"], ALLOW_FRIENDS)?;
+    wait_for_reachability(&kubectl, "friend", true)?;
     ensure!(
-        !is_answered(&kubectl, "stranger"),
+        !is_reachable(&kubectl, "stranger"),
         "a client that no policy allows can reach the Service"
     );
-    kubectl.run_with(&["apply", "-f", "-"], SILENT)?;
+    kubectl.run_with(&["apply", "-f", "-"], EGRESS_DENIED_POD)?;
     kubectl.run(&[
         "wait",
         "-n",
@@ -135,6 +138,6 @@ pub fn network_policies_allow_only_selected_clients(fixture: &Fixture) -> Result
     let output = kubectl.run(&["logs", "-n", "fenced", "silent"])?;
     ensure!(output.lines().next().context("it said nothing")? == "silence", "{output}");
     kubectl.run(&["delete", "networkpolicy", "-n", "fenced", "--all"])?;
-    becomes(&kubectl, "stranger", true)?;
+    wait_for_reachability(&kubectl, "stranger", true)?;
     kubectl.run(&["delete", "namespace", "fenced", "--wait=false"]).map(drop)
 }

@@ -12,17 +12,17 @@ use kontiki_chaos_tests::{
 };
 use serde_json::Value;
 
-use super::{DEADLINE, Fixture};
+use super::{Fixture, WAIT_TIMEOUT};
 
 const NAMESPACE: &str = "rollout";
 const REPLICAS: usize = 3;
 /// Request interval on each of two nodes: 50 requests per second in total.
-const PERIOD: Duration = Duration::from_millis(40);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
 /// The same image under two names.
 const IMAGES: [&str; 2] = ["nginx:1.21", "imported.example/nginx:1.21"];
 /// Percentage of requests that may fail without a `preStop` hook.
 const FAILED_PERCENT_MAX: usize = 5;
-const SERVED: &str = r#"
+const WORKLOAD: &str = r#"
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: steady, namespace: rollout}
@@ -60,9 +60,9 @@ fn get(kubectl: &Kubectl, arguments: &[&str]) -> Result<Value> {
 }
 
 /// Waits until the rollout is complete and exactly `REPLICAS` pods remain.
-fn settled(kubectl: &Kubectl) -> Result<Vec<Value>> {
+fn wait_for_rollout(kubectl: &Kubectl) -> Result<Vec<Value>> {
     run(kubectl, &["rollout", "status", "deployment/steady", "--timeout=120s"])?;
-    eventually(DEADLINE, "only the new pods are there", || {
+    eventually(WAIT_TIMEOUT, "only the new pods are there", || {
         let list = get(kubectl, &["pods", "-l", "app=steady"])?;
         let pods = list["items"].as_array().cloned().unwrap_or_default();
         Ok((pods.len() == REPLICAS).then_some(pods))
@@ -72,8 +72,8 @@ fn settled(kubectl: &Kubectl) -> Result<Vec<Value>> {
 /// Creates the workload and returns its ready pods.
 fn deploy(kubectl: &Kubectl) -> Result<Vec<Value>> {
     kubectl.run(&["create", "namespace", NAMESPACE])?;
-    kubectl.run_with(&["apply", "-f", "-"], SERVED)?;
-    settled(kubectl)
+    kubectl.run_with(&["apply", "-f", "-"], WORKLOAD)?;
+    wait_for_rollout(kubectl)
 }
 
 /// Changes the image under load and returns the outcome of each request.
@@ -86,19 +86,19 @@ fn change_image(
     let clock = Clock::start();
     let mut requests = Requests::new();
     for node in ["agent-1", "agent-2"] {
-        requests.from_node(&fixture.cluster.records(), clock, node, service, PERIOD);
+        requests.add_node(&fixture.cluster.handle(), clock, node, service, REQUEST_INTERVAL);
     }
-    eventually(DEADLINE, "requests before the change", || {
+    eventually(WAIT_TIMEOUT, "requests before the change", || {
         Ok((requests.record.count() > 20).then_some(()))
     })?;
     run(kubectl, &["set", "image", "deployment/steady", &format!("main={image}")])?;
-    settled(kubectl)?;
-    let so_far = requests.record.count();
-    eventually(DEADLINE, "requests after the change", || {
-        Ok((requests.record.count() > so_far + 20).then_some(()))
+    wait_for_rollout(kubectl)?;
+    let sent = requests.record.count();
+    eventually(WAIT_TIMEOUT, "requests after the change", || {
+        Ok((requests.record.count() > sent + 20).then_some(()))
     })?;
     requests.stop();
-    Ok(requests.record.all())
+    Ok(requests.record.entries())
 }
 
 fn failures(requests: &[Request]) -> Vec<&str> {
@@ -126,9 +126,9 @@ pub fn rolling_update_drops_no_request(fixture: &Fixture) -> Result<()> {
         requests.len()
     );
     println!("{} requests while the image changed, none failed", requests.len());
-    let without = r#"[{"op": "remove", "path": "/spec/template/spec/containers/0/lifecycle"}]"#;
-    run(&kubectl, &["patch", "deployment/steady", "--type=json", "-p", without])?;
-    settled(&kubectl)?;
+    let remove_hook = r#"[{"op": "remove", "path": "/spec/template/spec/containers/0/lifecycle"}]"#;
+    run(&kubectl, &["patch", "deployment/steady", "--type=json", "-p", remove_hook])?;
+    wait_for_rollout(&kubectl)?;
     let requests = change_image(fixture, &kubectl, service, IMAGES[0])?;
     let failed = failures(&requests);
     println!(
@@ -151,7 +151,7 @@ pub fn drain_respects_pod_disruption_budget(fixture: &Fixture) -> Result<()> {
     let api = Api::new(&fixture.cluster)?;
     let path = format!("/apis/policy/v1/namespaces/{NAMESPACE}/poddisruptionbudgets");
     let budgets =
-        watches::follow(runtime.handle(), &api, &path, version(&runtime.block_on(api.get(&path))?));
+        watches::start(runtime.handle(), &api, &path, version(&runtime.block_on(api.get(&path))?));
     let drain = |timeout: &str| {
         kubectl.run(&["drain", node, "--pod-selector=app=steady", &format!("--timeout={timeout}")])
     };
@@ -162,7 +162,7 @@ pub fn drain_respects_pod_disruption_budget(fixture: &Fixture) -> Result<()> {
         )
     };
     stricter(REPLICAS)?;
-    eventually(DEADLINE, "nothing may go", || {
+    eventually(WAIT_TIMEOUT, "nothing may go", || {
         let status = get(&kubectl, &["pdb", "steady"])?["status"].clone();
         Ok((status["disruptionsAllowed"] == 0 && status["desiredHealthy"] == REPLICAS)
             .then_some(()))
@@ -178,7 +178,7 @@ pub fn drain_respects_pod_disruption_budget(fixture: &Fixture) -> Result<()> {
         output.contains("evicted") && output.contains(&format!("node/{node} drained")),
         "{output}"
     );
-    let pods = settled(&kubectl)?;
+    let pods = wait_for_rollout(&kubectl)?;
     ensure!(pods.iter().all(|pod| pod["spec"]["nodeName"] != node), "a pod is left on {node}");
     let listed = kubectl.run(&["get", "node", node])?;
     ensure!(listed.contains("Ready,SchedulingDisabled"), "{listed}");
@@ -186,14 +186,14 @@ pub fn drain_respects_pod_disruption_budget(fixture: &Fixture) -> Result<()> {
     let healthy = |event: &kontiki_chaos_tests::history::Event| {
         event.object["status"]["currentHealthy"].as_u64()
     };
-    let least = budgets
+    let min_healthy = budgets
         .events
-        .all()
+        .entries()
         .iter()
         .filter_map(healthy)
         .min()
         .context("the budget's status never changed")?;
-    ensure!(least >= 2, "only {least} pods were healthy");
+    ensure!(min_healthy >= 2, "only {min_healthy} pods were healthy");
     drop(budgets);
     kubectl.run(&["delete", "namespace", NAMESPACE, "--timeout=120s"]).map(drop)
 }

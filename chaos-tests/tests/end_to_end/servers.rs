@@ -17,7 +17,7 @@ use nix::{
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use super::{DEADLINE, Fixture, SERVERS};
+use super::{Fixture, SERVERS, WAIT_TIMEOUT};
 
 /// Runs etcdctl's key, lease and member commands against each member in turn.
 pub fn etcdctl_works_against_any_member(fixture: &Fixture) -> Result<()> {
@@ -64,7 +64,7 @@ pub fn killed_servers_lose_nothing(fixture: &Fixture) -> Result<()> {
     let etcdctl = Etcdctl::new(&fixture.files, &fixture.cluster);
     let watcher = etcdctl.watch(
         "/registry/configmaps/default/write-",
-        &fixture.cluster.folder().join("watch.log"),
+        &fixture.cluster.directory().join("watch.log"),
     )?;
     let stop = Arc::new(AtomicBool::new(false));
     let acknowledged = Arc::new(Mutex::new(BTreeMap::new()));
@@ -90,40 +90,40 @@ pub fn killed_servers_lose_nothing(fixture: &Fixture) -> Result<()> {
         let field = |name: &str| item["metadata"][name].as_str().map(str::to_owned);
         Some((field("name")?, field("resourceVersion")?))
     };
-    let there: BTreeMap<_, _> =
+    let stored: BTreeMap<_, _> =
         listed["items"].as_array().context("no items")?.iter().filter_map(version).collect();
     let acknowledged = acknowledged.lock();
     ensure!(acknowledged.len() >= 100, "only {} writes were acknowledged", acknowledged.len());
     for (name, version) in acknowledged.iter() {
         ensure!(
-            there.get(name) == Some(version),
+            stored.get(name) == Some(version),
             "{name} was acknowledged at {version}, the cluster has {:?}",
-            there.get(name)
+            stored.get(name)
         );
     }
     let written: BTreeMap<_, _> =
-        there.into_iter().filter(|(name, _)| name.starts_with("write-")).collect();
-    let seen = eventually(DEADLINE, "the watcher has seen all", || {
-        let seen = watcher.seen()?;
-        Ok((seen.len() >= written.len()).then_some(seen))
+        stored.into_iter().filter(|(name, _)| name.starts_with("write-")).collect();
+    let events = eventually(WAIT_TIMEOUT, "the watcher has seen all", || {
+        let events = watcher.events()?;
+        Ok((events.len() >= written.len()).then_some(events))
     })?;
-    ensure!(seen.windows(2).all(|pair| pair[0].1 < pair[1].1), "events out of order or repeated");
-    let received: BTreeMap<String, String> = seen
+    ensure!(events.windows(2).all(|pair| pair[0].1 < pair[1].1), "events out of order or repeated");
+    let received: BTreeMap<String, String> = events
         .iter()
         .map(|(key, at)| {
             (key.trim_start_matches("/registry/configmaps/default/").to_owned(), at.to_string())
         })
         .collect();
     ensure!(
-        received == written && seen.len() == written.len(),
+        received == written && events.len() == written.len(),
         "the watcher saw {} events of {} writes",
-        seen.len(),
+        events.len(),
         written.len()
     );
     println!(
         "{} acknowledged writes, all there; {} events, each once and in order",
         acknowledged.len(),
-        seen.len()
+        events.len()
     );
     Ok(())
 }
@@ -135,14 +135,14 @@ fn kill_leaders(
 ) -> Result<()> {
     for _ in 0..SERVERS.len() {
         let before = acknowledged();
-        eventually(DEADLINE, "writes before a kill", || {
+        eventually(WAIT_TIMEOUT, "writes before a kill", || {
             Ok((acknowledged() >= before + 40).then_some(()))
         })?;
         let node = SERVERS[etcdctl.leader()?];
         let running = fixture.cluster.processes(node, "server")?;
         ensure!(running.len() == 1, "expected one server process on {node}, found {running:?}");
         kill(Pid::from_raw(running[0]), Signal::SIGKILL)?;
-        eventually(DEADLINE, "the server comes back", || {
+        eventually(WAIT_TIMEOUT, "the server comes back", || {
             let now = fixture.cluster.processes(node, "server")?;
             Ok((now.len() == 1 && now != running).then_some(()))
         })?;
@@ -153,18 +153,20 @@ fn kill_leaders(
 
 pub fn server_shuts_down_on_sigterm(fixture: &Fixture) -> Result<()> {
     let node = SERVERS[1];
-    let log = fixture.cluster.node(node).join("init.log");
-    let ends = || -> Result<usize> {
+    let log = fixture.cluster.node_directory(node).join("init.log");
+    let count_exits = || -> Result<usize> {
         Ok(std::fs::read_to_string(&log)?
             .lines()
             .filter(|line| line.starts_with("server exited: Exited"))
             .count())
     };
-    let before = ends()?;
+    let before = count_exits()?;
     let running = fixture.cluster.processes(node, "server")?;
     ensure!(running.len() == 1, "expected one server process on {node}, found {running:?}");
     kill(Pid::from_raw(running[0]), Signal::SIGTERM)?;
-    eventually(DEADLINE, "the server ends by itself", || Ok((ends()? > before).then_some(())))?;
+    eventually(WAIT_TIMEOUT, "the server ends by itself", || {
+        Ok((count_exits()? > before).then_some(()))
+    })?;
     fixture.cluster.up().context("it is started again").map(drop)
 }
 
@@ -184,8 +186,8 @@ fn write_until(
         let output =
             kubectl.run_with(&["create", "--validate=false", "-o", "json", "-f", "-"], &object);
         // Without a response, the write's outcome is unknown.
-        let answer = output.ok().and_then(|text| serde_json::from_str::<Value>(&text).ok());
-        if let Some(version) = answer
+        let response = output.ok().and_then(|text| serde_json::from_str::<Value>(&text).ok());
+        if let Some(version) = response
             .and_then(|object| object["metadata"]["resourceVersion"].as_str().map(str::to_owned))
         {
             acknowledged.lock().insert(name, version);

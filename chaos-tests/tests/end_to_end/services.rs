@@ -8,7 +8,7 @@ use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
 use serde_json::Value;
 
 use super::{
-    DEADLINE, Fixture,
+    Fixture, WAIT_TIMEOUT,
     pods::{get, items, name},
 };
 
@@ -68,7 +68,8 @@ pub fn services_resolve_and_route_to_their_endpoints(fixture: &Fixture) -> Resul
         "/api/v1/namespaces/default/services/echo:8080/proxy/",
         &pod,
     ] {
-        let page = eventually(DEADLINE, path, || Ok(kubectl.run(&["get", "--raw", path]).ok()))?;
+        let page =
+            eventually(WAIT_TIMEOUT, path, || Ok(kubectl.run(&["get", "--raw", path]).ok()))?;
         ensure!(page.contains("Welcome to nginx!"), "{path}: {page}");
     }
     let refused =
@@ -102,22 +103,22 @@ pub fn services_resolve_and_route_to_their_endpoints(fixture: &Fixture) -> Resul
         r#"{"spec":{"sessionAffinity":"ClientIP"}}"#,
     ])?;
     let mut round = 0;
-    eventually(DEADLINE, "one replica alone has a client's requests", || {
+    eventually(WAIT_TIMEOUT, "one replica alone has a client's requests", || {
         round += 1;
         let path = format!("stay-{round}-");
-        let ask = format!(
+        let script = format!(
             "for n in 1 2 3 4 5 6 7 8; do wget -qO- http://echo:8080/?{path} >/dev/null; done"
         );
-        kubectl.run(&["exec", "asker", "--", "sh", "-c", &ask])?;
-        let mut who = BTreeSet::new();
+        kubectl.run(&["exec", "asker", "--", "sh", "-c", &script])?;
+        let mut backends = BTreeSet::new();
         for pod in items(&pods) {
             let log = kubectl.run(&["logs", name(pod), "--tail=8"])?;
-            let own = log.lines().rev().take_while(|line| line.contains(&path)).count();
-            if own == 8 {
-                who.insert(name(pod));
+            let own_requests = log.lines().rev().take_while(|line| line.contains(&path)).count();
+            if own_requests == 8 {
+                backends.insert(name(pod));
             }
         }
-        Ok((who.len() == 1).then_some(()))
+        Ok((backends.len() == 1).then_some(()))
     })?;
     kubectl
         .run(&[
@@ -141,8 +142,8 @@ fn zones_get_endpoints(kubectl: &Kubectl) -> Result<()> {
     for (node, zone) in [("agent-1", "east"), ("agent-2", "west")] {
         kubectl.run(&["label", "node", node, &format!("{ZONE}={zone}")])?;
     }
-    let served = |wanted: &[&str]| {
-        eventually(DEADLINE, &format!("endpoints for {wanted:?}"), || {
+    let served = |expected: &[&str]| {
+        eventually(WAIT_TIMEOUT, &format!("endpoints for {expected:?}"), || {
             let slices =
                 get(kubectl, &["endpointslices", "-l", "kubernetes.io/service-name=echo"])?;
             let endpoints = items(&slices)
@@ -150,7 +151,7 @@ fn zones_get_endpoints(kubectl: &Kubectl) -> Result<()> {
             let zones: BTreeSet<_> = endpoints
                 .filter_map(|endpoint| endpoint["hints"]["forZones"][0]["name"].as_str())
                 .collect();
-            Ok(zones.iter().eq(wanted).then_some(()))
+            Ok(zones.iter().eq(expected).then_some(()))
         })
     };
     kubectl.run(&["annotate", "service", "echo", &format!("{MODE}=Auto")])?;
@@ -164,18 +165,18 @@ fn zones_get_endpoints(kubectl: &Kubectl) -> Result<()> {
 /// pod that sent it.
 fn pods_reach_themselves(kubectl: &Kubectl, pods: &Value) -> Result<()> {
     for pod in items(pods).map(name) {
-        let ask = format!(
+        let script = format!(
             "n=0; while [ $n -lt 20 ]; do n=$((n+1)); wget -qO- http://echo:8080/?from-{pod} \
              >/dev/null || exit 1; done"
         );
-        kubectl.run(&["exec", pod, "--", "sh", "-c", &ask])?;
+        kubectl.run(&["exec", pod, "--", "sh", "-c", &script])?;
         let log = kubectl.run(&["logs", pod])?;
         ensure!(log.contains(&format!("?from-{pod}")), "no hairpin request reached {pod}: {log}");
     }
     Ok(())
 }
 
-const APART: &str = r#"
+const ANTI_AFFINITY: &str = r#"
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: apart}
@@ -204,15 +205,15 @@ fn port_holder(pod: &str, node: &str, class: &str) -> String {
 /// the same hostPort.
 pub fn anti_affinity_and_preemption_work(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    kubectl.run_with(&["apply", "-f", "-"], APART)?;
-    eventually(DEADLINE, "two pods apart and one that waits", || {
+    kubectl.run_with(&["apply", "-f", "-"], ANTI_AFFINITY)?;
+    eventually(WAIT_TIMEOUT, "two pods apart and one that waits", || {
         let pods = get(&kubectl, &["pods", "-l", "app=apart"])?;
         let nodes: BTreeSet<&str> =
             items(&pods).filter_map(|pod| pod["spec"]["nodeName"].as_str()).collect();
         let messages =
             items(&pods).filter_map(|pod| pod["status"]["conditions"][0]["message"].as_str());
-        let wanted = "2 node(s) didn't match pod anti-affinity rules";
-        Ok((nodes.len() == 2 && messages.into_iter().any(|message| message.contains(wanted)))
+        let expected = "2 node(s) didn't match pod anti-affinity rules";
+        Ok((nodes.len() == 2 && messages.into_iter().any(|message| message.contains(expected)))
             .then_some(()))
     })?;
     kubectl.run(&["delete", "deployment/apart", "--wait=false"])?;

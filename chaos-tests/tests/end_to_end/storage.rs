@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl, storage_driver::StorageDriver};
 use serde_json::Value;
 
-use super::{DEADLINE, Fixture};
+use super::{Fixture, WAIT_TIMEOUT};
 
 const NODE: &str = "agent-1";
 const DRIVER: &str = "driver.example";
@@ -47,7 +47,7 @@ spec:
 "#;
 
 /// A pod that waits for a mount to propagate into its hostPath volume.
-const TAKER: &str = r#"
+const MOUNT_RECEIVER: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: taker}
@@ -63,7 +63,7 @@ spec:
   volumes: [{name: shared, hostPath: {path: /var/lib/kubelet/plugins/propagation, type: DirectoryOrCreate}}]
 "#;
 /// A pod that creates a mount in the same hostPath, with bidirectional propagation.
-const GIVER: &str = r#"
+const MOUNT_CREATOR: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: giver}
@@ -95,31 +95,35 @@ fn attachment(kubectl: &Kubectl) -> Result<Option<Value>> {
 /// calls, and a status patch stands in for the external attacher.
 pub fn csi_volumes_are_set_up_and_torn_down_in_order(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    let volumes = fixture.cluster.node(NODE).join("driven");
-    let driver = StorageDriver::start(&fixture.cluster.records(), NODE, DRIVER, &volumes)?;
+    let volumes = fixture.cluster.node_directory(NODE).join("driven");
+    let driver = StorageDriver::start(&fixture.cluster.handle(), NODE, DRIVER, &volumes)?;
     let drivers =
         || Ok::<_, anyhow::Error>(kubectl.get(&["csinode", NODE])?["spec"]["drivers"].clone());
-    let known = eventually(DEADLINE, "the driver registers", || {
+    let registered = eventually(WAIT_TIMEOUT, "the driver registers", || {
         Ok(Some(drivers()?).filter(|drivers| drivers[0].is_object()))
     })?;
-    ensure!(known[0]["nodeID"] == "the-node" && known[0]["allocatable"]["count"] == 7, "{known}");
+    ensure!(
+        registered[0]["nodeID"] == "the-node" && registered[0]["allocatable"]["count"] == 7,
+        "{registered}"
+    );
     let label =
         kubectl.get(&["node", NODE])?["metadata"]["labels"]["topology.driver.example/disk"].clone();
     ensure!(label == "folder", "{label}");
 
     kubectl.run_with(&["apply", "-f", "-"], MANIFEST)?;
-    let made = eventually(DEADLINE, "the VolumeAttachment is created", || attachment(&kubectl))?;
+    let created =
+        eventually(WAIT_TIMEOUT, "the VolumeAttachment is created", || attachment(&kubectl))?;
     ensure!(
-        made["spec"]["nodeName"] == NODE
-            && made["spec"]["source"]["persistentVolumeName"] == "driven",
-        "{made}"
+        created["spec"]["nodeName"] == NODE
+            && created["spec"]["source"]["persistentVolumeName"] == "driven",
+        "{created}"
     );
     ensure!(
-        driver.asked().iter().all(|requests| requests.volume != "disk-1"),
+        driver.calls().iter().all(|requests| requests.volume != "disk-1"),
         "used before it was attached: {:?}",
-        driver.asked()
+        driver.calls()
     );
-    let name = made["metadata"]["name"].as_str().context("no name")?;
+    let name = created["metadata"]["name"].as_str().context("no name")?;
     let attached = r#"{"status": {"attached": true, "attachmentMetadata": {"device": "sdx"}}}"#;
     kubectl.run(&[
         "patch",
@@ -132,7 +136,7 @@ pub fn csi_volumes_are_set_up_and_torn_down_in_order(fixture: &Fixture) -> Resul
     ])?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/driven", "--timeout=120s"])?;
     let read = || std::fs::read_to_string(volumes.join("disk-1/file")).ok();
-    eventually(DEADLINE, "the pod writes to the volume", || {
+    eventually(WAIT_TIMEOUT, "the pod writes to the volume", || {
         Ok(read().filter(|text| text == "kept\n"))
     })?;
     let node = kubectl.get(&["node", NODE])?;
@@ -142,12 +146,12 @@ pub fn csi_volumes_are_set_up_and_torn_down_in_order(fixture: &Fixture) -> Resul
     ensure!(listed("volumesAttached") && listed("volumesInUse"), "{}", node["status"]);
 
     let metrics = kubectl.run(&["get", "--raw", &format!("/api/v1/nodes/{NODE}/proxy/metrics")])?;
-    let room = r#"kubelet_volume_stats_capacity_bytes{namespace="default",persistentvolumeclaim="driven"}"#;
-    ensure!(metrics.contains(room), "the volume capacity metric is missing: {metrics}");
+    let capacity_metric = r#"kubelet_volume_stats_capacity_bytes{namespace="default",persistentvolumeclaim="driven"}"#;
+    ensure!(metrics.contains(capacity_metric), "the volume capacity metric is missing: {metrics}");
 
     std::fs::write(volumes.join("disk-1/end"), "")?;
     // A terminated pod's volumes are detached even while the Pod object exists.
-    eventually(DEADLINE, "the volume is taken from the node", || {
+    eventually(WAIT_TIMEOUT, "the volume is taken from the node", || {
         Ok(attachment(&kubectl)?.is_none().then_some(()))
     })?;
     ensure!(
@@ -155,31 +159,34 @@ pub fn csi_volumes_are_set_up_and_torn_down_in_order(fixture: &Fixture) -> Resul
         "the pod's phase is not Succeeded"
     );
     kubectl.run(&["delete", "pod", "driven"])?;
-    let requests = driver.asked();
-    let of = |volume: &str| {
+    let requests = driver.calls();
+    let operations_on = |volume: &str| {
         requests
             .iter()
             .filter(|requests| requests.volume == volume)
-            .map(|requests| requests.what)
+            .map(|requests| requests.operation)
             .collect::<Vec<_>>()
     };
-    ensure!(of("disk-1") == ["stage", "publish", "unpublish", "unstage"], "{requests:?}");
-    let own = requests
+    ensure!(
+        operations_on("disk-1") == ["stage", "publish", "unpublish", "unstage"],
+        "{requests:?}"
+    );
+    let inline_call = requests
         .iter()
         .find(|request| request.volume.starts_with("csi-"))
         .context("the pod's own volume was not asked for")?;
-    ensure!(of(&own.volume) == ["publish", "unpublish"], "{requests:?}");
-    ensure!(own.context["csi.storage.k8s.io/pod.name"] == "driven", "{own:?}");
+    ensure!(operations_on(&inline_call.volume) == ["publish", "unpublish"], "{requests:?}");
+    ensure!(inline_call.context["csi.storage.k8s.io/pod.name"] == "driven", "{inline_call:?}");
     ensure!(
         requests
             .iter()
-            .any(|requests| requests.what == "stage" && requests.context["device"] == "sdx"),
+            .any(|requests| requests.operation == "stage" && requests.context["device"] == "sdx"),
         "{requests:?}"
     );
     ensure!(read().is_some(), "the volume lost its files");
 
     drop(driver);
-    eventually(DEADLINE, "the driver is gone", || {
+    eventually(WAIT_TIMEOUT, "the driver is gone", || {
         Ok(drivers()?.as_array().is_none_or(Vec::is_empty).then_some(()))
     })?;
     kubectl.run(&["delete", "pvc/driven", "pv/driven", "csidriver/driver.example"]).map(drop)
@@ -189,7 +196,7 @@ pub fn csi_volumes_are_set_up_and_torn_down_in_order(fixture: &Fixture) -> Resul
 /// mount that another pod creates later.
 pub fn mounts_propagate_between_containers(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    kubectl.run_with(&["apply", "-f", "-"], TAKER)?;
+    kubectl.run_with(&["apply", "-f", "-"], MOUNT_RECEIVER)?;
     kubectl.run(&[
         "wait",
         "--for=jsonpath={.status.phase}=Running",
@@ -197,8 +204,8 @@ pub fn mounts_propagate_between_containers(fixture: &Fixture) -> Result<()> {
         "--timeout=120s",
     ])?;
     // A kubelet restart must not break propagation to running containers.
-    fixture.cluster.act("crash", NODE)?;
-    kubectl.run_with(&["apply", "-f", "-"], GIVER)?;
+    fixture.cluster.node_command("crash", NODE)?;
+    kubectl.run_with(&["apply", "-f", "-"], MOUNT_CREATOR)?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/taker", "--timeout=120s"])?;
     kubectl
         .run(&["exec", "taker", "--", "sh", "-c", "test ! -e /apart/below/file"])

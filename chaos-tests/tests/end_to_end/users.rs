@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use kontiki_chaos_tests::{cluster::eventually, registry};
 
-use super::{DEADLINE, Fixture, features::USER_NAMESPACES};
+use super::{Fixture, WAIT_TIMEOUT, features::USER_NAMESPACES};
 
 const POD: &str = r#"
 apiVersion: v1
@@ -37,14 +37,14 @@ pub fn user_namespace_maps_root_to_unprivileged_uid(fixture: &Fixture) -> Result
         return kubectl.run(&["delete", "pod", "nobody"]).map(drop);
     }
     kubectl.run(&["wait", "--for=condition=Ready", "pod/nobody", "--timeout=120s"])?;
-    let inside =
+    let exec =
         |script: &str| kubectl.run(&["exec", "nobody", "-c", "main", "--", "sh", "-c", script]);
-    let owners = inside("busybox stat -c %u /data/file /own /etc/passwd /map/ca.crt /data /map /")?;
+    let owners = exec("busybox stat -c %u /data/file /own /etc/passwd /map/ca.crt /data /map /")?;
     ensure!(
         owners.split_whitespace().all(|owner| owner == "0"),
         "root does not own all of the pod's files: {owners:?}"
     );
-    let map = inside("cat /proc/self/uid_map")?;
+    let map = exec("cat /proc/self/uid_map")?;
     let numbers: Vec<u32> =
         map.split_whitespace().filter_map(|number| number.parse().ok()).collect();
     let [0, first, 65_536] = numbers[..] else { anyhow::bail!("unexpected users: {map:?}") };
@@ -57,7 +57,7 @@ pub fn user_namespace_maps_root_to_unprivileged_uid(fixture: &Fixture) -> Result
         running.iter().filter(|command| command.contains("sleep 100000")).count() >= 2,
         "expected both containers to run as host UID {first}, found {running:?}"
     );
-    let limit = inside(
+    let limit = exec(
         "cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null || \
          true",
     )?;
@@ -71,7 +71,7 @@ pub fn user_namespace_maps_root_to_unprivileged_uid(fixture: &Fixture) -> Result
     ])?;
     ensure!(class == "Guaranteed 64Mi", "{class}");
     for (node, directory) in [("agent-1", "agent"), ("server-2", "store")] {
-        let directory = fixture.cluster.node(node).join(directory);
+        let directory = fixture.cluster.node_directory(node).join(directory);
         let mode = fs::metadata(&directory)
             .with_context(|| format!("look at {}", directory.display()))?
             .permissions()
@@ -111,7 +111,8 @@ subjects: [{apiGroup: rbac.authorization.k8s.io, kind: Group, name: "system:node
 pub fn cached_private_image_requires_credentials(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let host = registry::private_host();
-    let (user, password) = registry::USER;
+    let user = registry::USER;
+    let password = registry::PASSWORD;
     let auth = BASE64_STANDARD.encode(format!("{user}:{password}"));
     let secret = format!(r#"{{"auths":{{"{host}":{{"auth":"{auth}"}}}}}}"#);
     let secret = format!("--from-literal=.dockerconfigjson={secret}");
@@ -133,7 +134,7 @@ pub fn cached_private_image_requires_credentials(fixture: &Fixture) -> Result<()
     kubectl.run_with(&["create", "-f", "-"], &pod("knows", "{name: pull}"))?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/knows", "--timeout=120s"])?;
     kubectl.run_with(&["create", "-f", "-"], &pod("guesses", ""))?;
-    eventually(DEADLINE, "a pod without the password is refused", || {
+    eventually(WAIT_TIMEOUT, "a pod without the password is refused", || {
         let reason = "jsonpath={.status.containerStatuses[0].state.waiting.reason}";
         let reason = kubectl.run(&["get", "pod", "guesses", "-o", reason])?;
         ensure!(
@@ -146,7 +147,7 @@ pub fn cached_private_image_requires_credentials(fixture: &Fixture) -> Result<()
         Ok(reason.contains("Pull").then_some(()))
     })?;
     let records = fs::read_to_string(
-        fixture.cluster.node("agent-2").join("agent/kubelet/image_access.json"),
+        fixture.cluster.node_directory("agent-2").join("agent/kubelet/image_access.json"),
     )?;
     let prefix = &records[records.find("sha256:").context("no pull is recorded")?..][..19];
     let by_prefix = pod("abbreviates", "").replace(&format!("{host}/library/nginx:1.21"), prefix);
@@ -154,7 +155,7 @@ pub fn cached_private_image_requires_credentials(fixture: &Fixture) -> Result<()
         &["create", "-f", "-"],
         &by_prefix.replace("command:", "imagePullPolicy: Never, command:"),
     )?;
-    eventually(DEADLINE, "a pod that names a prefix of the image's ID is refused", || {
+    eventually(WAIT_TIMEOUT, "a pod that names a prefix of the image's ID is refused", || {
         let state = kubectl.run(&[
             "get",
             "pod",
@@ -165,22 +166,23 @@ pub fn cached_private_image_requires_credentials(fixture: &Fixture) -> Result<()
         ensure!(state.contains("ErrImageNeverPull"), "{state}");
         Ok(Some(()))
     })?;
-    kubectl.run_with(&["apply", "-f", "-"], &PULLER.replace("PULLS", registry::PULLS))?;
-    let accounted = pod("accounted", "")
+    kubectl.run_with(&["apply", "-f", "-"], &PULLER.replace("PULLS", registry::PULL_ANNOTATION))?;
+    let with_service_account = pod("accounted", "")
         .replace("agent-2", "agent-1")
         .replace("imagePull", "serviceAccountName: puller, imagePull");
-    kubectl.run_with(&["create", "-f", "-"], &accounted)?;
+    kubectl.run_with(&["create", "-f", "-"], &with_service_account)?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/accounted", "--timeout=120s"])?;
-    fs::write(fixture.cluster.folder().join(registry::NODES_MAY), "")?;
+    fs::write(fixture.cluster.directory().join(registry::ALLOW_NODES_FILE), "")?;
     kubectl.run_with(&["create", "-f", "-"], &pod("trusted", "").replace("agent-2", "agent-1"))?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/trusted", "--timeout=120s"])?;
-    kubectl.run_with(&["delete", "-f", "-"], &PULLER.replace("PULLS", registry::PULLS))?;
+    kubectl
+        .run_with(&["delete", "-f", "-"], &PULLER.replace("PULLS", registry::PULL_ANNOTATION))?;
     kubectl
         .run(&["delete", "pod/knows", "pod/guesses", "pod/accounted", "pod/trusted", "secret/pull"])
         .map(drop)
 }
 
-const FENCED: &str = r#"
+const UNKNOWN_HANDLER_POD: &str = r#"
 apiVersion: node.k8s.io/v1
 kind: RuntimeClass
 metadata: {name: fenced}
@@ -198,9 +200,9 @@ spec:
 /// running unsandboxed.
 pub fn pod_with_unknown_runtime_handler_stays_pending(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    kubectl.run_with(&["apply", "-f", "-"], FENCED)?;
+    kubectl.run_with(&["apply", "-f", "-"], UNKNOWN_HANDLER_POD)?;
     let expected = "no runtime for \"gvisor\" is configured";
-    eventually(DEADLINE, "the node says what it lacks", || {
+    eventually(WAIT_TIMEOUT, "the node says what it lacks", || {
         Ok(kubectl.run(&["events", "--for=pod/fenced"])?.contains(expected).then_some(()))
     })?;
     let phase = kubectl.run(&["get", "pod", "fenced", "-o", "jsonpath={.status.phase}"])?;

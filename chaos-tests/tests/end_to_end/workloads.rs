@@ -6,11 +6,11 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::eventually, kubectl::Kubectl};
 use serde_json::Value;
 
-use super::{DEADLINE, Fixture};
+use super::{Fixture, WAIT_TIMEOUT};
 
 const NAMESPACE: &str = "workloads";
 /// All workloads in one manifest, so that they start in parallel.
-const ALL: &str = include_str!("workloads.yaml");
+const MANIFEST: &str = include_str!("workloads.yaml");
 
 fn get(kubectl: &Kubectl, arguments: &[&str]) -> Result<Value> {
     let text = kubectl.run(&[&["-n", NAMESPACE, "get", "-o", "json"], arguments].concat())?;
@@ -32,15 +32,15 @@ fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a Value> {
 pub fn every_workload_kind_is_reconciled(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run(&["create", "namespace", NAMESPACE])?;
-    kubectl.run_with(&["-n", NAMESPACE, "apply", "-f", "-"], ALL)?;
-    jobs_end(&kubectl)?;
-    sets_roll(&kubectl)?;
-    let kept = files_outlive_pods(fixture, &kubectl)?;
+    kubectl.run_with(&["-n", NAMESPACE, "apply", "-f", "-"], MANIFEST)?;
+    jobs_finish(&kubectl)?;
+    sets_roll_out(&kubectl)?;
+    let volume_path = files_outlive_pods(fixture, &kubectl)?;
     disruption_budgets_and_endpoints_are_updated(&kubectl)?;
     a_failed_rollout_is_undone(&kubectl)?;
     kubectl.run(&["delete", "namespace", NAMESPACE, "--timeout=120s"])?;
-    eventually(DEADLINE, "the folder of a claim that is gone goes too", || {
-        Ok((!kept.exists()).then_some(()))
+    eventually(WAIT_TIMEOUT, "the folder of a claim that is gone goes too", || {
+        Ok((!volume_path.exists()).then_some(()))
     })
 }
 
@@ -52,7 +52,7 @@ fn files_outlive_pods(fixture: &Fixture, kubectl: &Kubectl) -> Result<PathBuf> {
     // Do not wait: kubectl waits by name, and hangs if the replacement pod is created between
     // kubectl's get and list requests.
     run(kubectl, &["delete", "pod", "web-0", "--wait=false"])?;
-    eventually(DEADLINE, "the next pod finds the file", || {
+    eventually(WAIT_TIMEOUT, "the next pod finds the file", || {
         let is_next = get(kubectl, &["pod", "web-0"])
             .is_ok_and(|now| now["metadata"]["uid"] != before["metadata"]["uid"]);
         let read = || run(kubectl, &["exec", "web-0", "--", "cat", "/data/file"]).ok();
@@ -68,7 +68,7 @@ fn files_outlive_pods(fixture: &Fixture, kubectl: &Kubectl) -> Result<PathBuf> {
             r#"{"spec":{"resources":{"requests":{"storage":"2Gi"}}}}"#,
         ],
     )?;
-    eventually(DEADLINE, "the claim is larger", || {
+    eventually(WAIT_TIMEOUT, "the claim is larger", || {
         Ok((get(kubectl, &["pvc", "data-web-0"])?["status"]["capacity"]["storage"] == "2Gi")
             .then_some(()))
     })?;
@@ -77,16 +77,16 @@ fn files_outlive_pods(fixture: &Fixture, kubectl: &Kubectl) -> Result<PathBuf> {
         .context("no volume")?
         .to_owned();
     let path = run(kubectl, &["get", "pv", &volume, "-o", "jsonpath={.spec.local.path}"])?;
-    let within = path
+    let relative = path
         .strip_prefix("/var/lib/kubelet/")
         .with_context(|| format!("{path} is not the kubelet's"))?;
     let node = before["spec"]["nodeName"].as_str().context("no node")?;
-    let directory = fixture.cluster.node(node).join("agent/kubelet").join(within);
+    let directory = fixture.cluster.node_directory(node).join("agent/kubelet").join(relative);
     ensure!(directory.join("file").exists(), "{} has no file", directory.display());
     Ok(directory)
 }
 
-fn jobs_end(kubectl: &Kubectl) -> Result<()> {
+fn jobs_finish(kubectl: &Kubectl) -> Result<()> {
     run(kubectl, &["create", "job", "manual", "--from=cronjob/yearly"])?;
     run(
         kubectl,
@@ -99,13 +99,14 @@ fn jobs_end(kubectl: &Kubectl) -> Result<()> {
     );
     run(kubectl, &["wait", "--for=condition=Failed", "job/failing", "--timeout=120s"])?;
     let failing = get(kubectl, &["job", "failing"])?;
-    let why = condition(&failing, "FailureTarget").context("no reason")?;
+    let reason = condition(&failing, "FailureTarget").context("no reason")?;
     ensure!(
-        why["reason"] == "PodFailurePolicy" && why["message"].to_string().contains("exit code 42"),
-        "{why}"
+        reason["reason"] == "PodFailurePolicy"
+            && reason["message"].to_string().contains("exit code 42"),
+        "{reason}"
     );
     // The Job tracking finalizer is removed once a pod is counted.
-    eventually(DEADLINE, "the pods of the jobs are let go", || {
+    eventually(WAIT_TIMEOUT, "the pods of the jobs are let go", || {
         let pods = get(kubectl, &["pods", "-l", "batch.kubernetes.io/job-name"])?;
         let held = pods["items"]
             .as_array()
@@ -117,7 +118,7 @@ fn jobs_end(kubectl: &Kubectl) -> Result<()> {
     })
 }
 
-fn sets_roll(kubectl: &Kubectl) -> Result<()> {
+fn sets_roll_out(kubectl: &Kubectl) -> Result<()> {
     let annotate = r#"{"spec":{"template":{"metadata":{"annotations":{"version":"2"}}}}}"#;
     for (set, status) in
         [("statefulset/web", "complete"), ("daemonset/everywhere", "successfully rolled out")]
@@ -151,12 +152,12 @@ fn sets_roll(kubectl: &Kubectl) -> Result<()> {
 }
 
 fn disruption_budgets_and_endpoints_are_updated(kubectl: &Kubectl) -> Result<()> {
-    eventually(DEADLINE, "one of two pods may be taken away", || {
+    eventually(WAIT_TIMEOUT, "one of two pods may be taken away", || {
         let budget = get(kubectl, &["poddisruptionbudget", "web"])?;
         let status = &budget["status"];
         Ok((status["disruptionsAllowed"] == 1 && status["currentHealthy"] == 2).then_some(()))
     })?;
-    eventually(DEADLINE, "both pods are endpoints", || {
+    eventually(WAIT_TIMEOUT, "both pods are endpoints", || {
         let endpoints = get(kubectl, &["endpoints", "web"])?;
         let slices = get(kubectl, &["endpointslices", "-l", "kubernetes.io/service-name=web"])?;
         let addresses = endpoints["subsets"][0]["addresses"].as_array().map_or(0, Vec::len);
@@ -174,12 +175,15 @@ fn a_failed_rollout_is_undone(kubectl: &Kubectl) -> Result<()> {
         &["patch", "deployment/careful", "-p", r#"{"spec":{"progressDeadlineSeconds":8}}"#],
     )?;
     run(kubectl, &["set", "image", "deployment/careful", "main=nowhere.example/nothing:1"])?;
-    let back = eventually(DEADLINE, "the rollout is undone", || {
+    let rolled_back = eventually(WAIT_TIMEOUT, "the rollout is undone", || {
         let deployment = get(kubectl, &["deployment", "careful"])?;
         let is_reported = condition(&deployment, "RolledBack").is_some();
         Ok((is_reported && deployment["status"]["availableReplicas"] == 1).then_some(deployment))
     })?;
-    ensure!(back["spec"]["template"]["spec"]["containers"][0]["image"] == "nginx:1.21", "{back}");
+    ensure!(
+        rolled_back["spec"]["template"]["spec"]["containers"][0]["image"] == "nginx:1.21",
+        "{rolled_back}"
+    );
     let events = run(kubectl, &["get", "events", "--field-selector=reason=RolledBack"])?;
     ensure!(events.contains("Rolled back from revision 2 to revision 1"), "{events}");
     Ok(())

@@ -2,14 +2,16 @@
 
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{
-    host::{DEADLINE, Host},
+    host::{Host, WAIT_TIMEOUT},
     machine::NO_DISK_EVICTION,
     suites::Test,
 };
 use nix::sys::signal::Signal;
 use serde_json::json;
 
-use super::{Fleet, SHORT, WEB, get, inside, resolve, service, web_pod, without_failures};
+use super::{
+    Fleet, SHORT_TIMEOUT, WEB, get, in_network, resolve, service, web_pod, without_failures,
+};
 use crate::{
     safety::{apply, contains, object, run},
     wait,
@@ -49,10 +51,12 @@ fn last_known_state(host: &Host) -> Result<()> {
     fleet.serve(&[1, 2])?;
     let check = |fleet: &Fleet<'_>| {
         fleet.wait_for_backends(1, WEB, &[1, 2])?;
-        inside(&fleet.machines[1].network()?, || resolve("web", 1))?;
+        in_network(&fleet.machines[1].network()?, || resolve("web", 1))?;
         fleet.wait_for_backends(2, ON_M1, &[1])?;
         wait("the policy blocks m3", || {
-            ensure!(inside(&fleet.machines[3].network()?, || get(ON_M1, SHORT)).is_err());
+            ensure!(
+                in_network(&fleet.machines[3].network()?, || get(ON_M1, SHORT_TIMEOUT)).is_err()
+            );
             Ok(())
         })?;
         fleet.wait_for_backends(2, ON_M1, &[1])
@@ -69,7 +73,7 @@ fn last_known_state(host: &Host) -> Result<()> {
         run(host, "delete networkpolicy/only-m2 service/web --ignore-not-found")
     })?;
     fleet.wait_for_backends(3, ON_M1, &[1])?;
-    inside(&fleet.machines[1].network()?, || wait("the name is gone", || resolve("web", 0)))
+    in_network(&fleet.machines[1].network()?, || wait("the name is gone", || resolve("web", 0)))
 }
 
 fn static_pods(host: &Host) -> Result<()> {
@@ -80,16 +84,16 @@ fn static_pods(host: &Host) -> Result<()> {
     let flags = with_kubelet_config(host, &format!("staticPodPath: {}", manifest.display()))?;
     let mut fleet = Fleet::start(host, (1, ""), (1, &flags))?;
     std::fs::write(manifest, pod.to_string())?;
-    let mut keeper = web_pod("m1");
-    keeper["spec"]["volumes"] = json!([{ "name": "scratch", "emptyDir": {} }]);
-    keeper["spec"]["containers"][0]["volumeMounts"] =
+    let mut static_pod = web_pod("m1");
+    static_pod["spec"]["volumes"] = json!([{ "name": "scratch", "emptyDir": {} }]);
+    static_pod["spec"]["containers"][0]["volumeMounts"] =
         json!([{ "name": "scratch", "mountPath": "/scratch" }]);
-    wait("the pod is created", || apply(host, std::slice::from_ref(&keeper)))?;
+    wait("the pod is created", || apply(host, std::slice::from_ref(&static_pod)))?;
     wait("the volume is written", || run(host, "exec m1 -- touch /scratch/kept"))?;
-    wait("the static pod serves", || get("192.0.2.11:8080", SHORT))?;
+    wait("the static pod serves", || get("192.0.2.11:8080", SHORT_TIMEOUT))?;
     fleet.machines.iter_mut().try_for_each(|machine| machine.power_off())?;
     fleet.power_on(1)?;
-    wait("the static pod serves without a server", || get("192.0.2.11:8080", SHORT))?;
+    wait("the static pod serves without a server", || get("192.0.2.11:8080", SHORT_TIMEOUT))?;
     fleet.power_on(0)?;
     contains(&wait("the other pod runs", || run(host, "exec m1 -- ls /scratch"))?, "kept")
 }
@@ -99,12 +103,12 @@ fn dns(host: &Host) -> Result<()> {
     let query = || resolve("kubernetes", 1);
     for machine in [1, 0] {
         let network = fleet.machines[machine].network()?;
-        inside(&network, || wait("DNS works", query))?;
+        in_network(&network, || wait("DNS works", query))?;
         let restart =
-            |_| fleet.restart(machine, Signal::SIGTERM).and_then(|()| inside(&network, query));
+            |_| fleet.restart(machine, Signal::SIGTERM).and_then(|()| in_network(&network, query));
         without_failures(&network, query, || (0..3).try_for_each(restart))?;
         fleet.restart(machine, Signal::SIGKILL)?;
-        inside(&network, query)?;
+        in_network(&network, query)?;
     }
     Ok(())
 }
@@ -123,7 +127,7 @@ fn shut_down_under_load<'a>(host: &'a Host, flags: &str) -> Result<Fleet<'a>> {
     };
     without_failures(
         &fleet.machines[0].network()?,
-        || get(WEB, DEADLINE).map(drop),
+        || get(WEB, WAIT_TIMEOUT).map(drop),
         || shut_down(&mut fleet),
     )?;
     Ok(fleet)

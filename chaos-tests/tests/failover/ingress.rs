@@ -4,7 +4,7 @@ use std::net::{TcpListener, TcpStream};
 
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{
-    host::{DEADLINE, Host},
+    host::{Host, WAIT_TIMEOUT},
     machine::Machine,
     suites::Test,
 };
@@ -43,7 +43,7 @@ fn proxies(machine: &Machine<'_>) -> Result<String> {
 
 fn responds(address: &str, expected: &str) -> Result<()> {
     wait(&format!("{address} responds with {expected}"), || {
-        contains(&get(address, DEADLINE)?, expected)
+        contains(&get(address, WAIT_TIMEOUT)?, expected)
     })
 }
 
@@ -67,7 +67,7 @@ fn on_a_machine(host: &Host) -> Result<()> {
         .iter()
         .try_for_each(|line| contains(&privileges, line))?;
 
-    let request = || contains(&get(NODE, DEADLINE)?, "m0");
+    let request = || contains(&get(NODE, WAIT_TIMEOUT)?, "m0");
     without_failures(&fleet.machines[0].network()?, request, || {
         fleet.restart(0, Signal::SIGKILL)?;
         // The annotation returns once the new agent has configured the proxy.

@@ -37,7 +37,7 @@ pub const WEB: &str = "10.96.0.80:80";
 const SERVE: &str =
     "mkdir /www; echo $NODE >/www/index.html; httpd -h /www; trap exit TERM; sleep 86400 & wait";
 /// Timeout for requests that may be dropped.
-const SHORT: Duration = Duration::from_secs(1);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub fn cases() -> Vec<Case> {
     suites::from_modules(&[
@@ -130,10 +130,11 @@ impl<'a> Fleet<'a> {
         expected: &[usize],
     ) -> Result<()> {
         let expected: BTreeSet<_> = expected.iter().map(|machine| format!("m{machine}")).collect();
-        inside(&self.machines[client].network()?, || {
+        in_network(&self.machines[client].network()?, || {
             wait(&format!("{address} leads from m{client} to {expected:?}"), || {
-                let reached =
-                    (0..40).map(|_| get(address, SHORT)).collect::<Result<BTreeSet<_>>>()?;
+                let reached = (0..40)
+                    .map(|_| get(address, SHORT_TIMEOUT))
+                    .collect::<Result<BTreeSet<_>>>()?;
                 ensure!(reached == expected, "the requests reached {reached:?}");
                 Ok(())
             })
@@ -173,7 +174,7 @@ fn service(name: &str, mut spec: Value) -> Value {
 }
 
 /// Runs a function in a machine's network namespace.
-fn inside<T: Send>(network: &File, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+fn in_network<T: Send>(network: &File, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let enter = || {
         nix::sched::setns(network, nix::sched::CloneFlags::CLONE_NEWNET)?;
         work()
@@ -181,12 +182,12 @@ fn inside<T: Send>(network: &File, work: impl FnOnce() -> Result<T> + Send) -> R
     std::thread::scope(|scope| scope.spawn(enter).join()).ok().context("the client panicked")?
 }
 
-/// Repeats `request` in a machine's network namespace while `disturb` runs. Every request must
+/// Repeats `request` in a machine's network namespace while `inject_fault` runs. Every request must
 /// succeed.
 pub fn without_failures(
     network: &File,
     request: fn() -> Result<()>,
-    disturb: impl FnOnce() -> Result<()>,
+    inject_fault: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     const REQUESTS_MAX: usize = 20_000;
     const INTERVAL: Duration = Duration::from_millis(10);
@@ -196,8 +197,8 @@ pub fn without_failures(
         requests.try_for_each(|_| request().map(|()| std::thread::sleep(INTERVAL)))
     };
     std::thread::scope(|scope| {
-        let client = scope.spawn(|| inside(network, load));
-        let disturbed = disturb();
+        let client = scope.spawn(|| in_network(network, load));
+        let disturbed = inject_fault();
         is_done.store(true, Ordering::Relaxed);
         disturbed
             .and(client.join().ok().context("the client panicked")?.context("a request failed"))
@@ -224,7 +225,7 @@ fn resolve(service: &str, expected: u8) -> Result<()> {
             .concat();
     let socket = std::net::UdpSocket::bind("0.0.0.0:0")?;
     let mut header = [0; 12];
-    socket.set_read_timeout(Some(kontiki_chaos_tests::host::DEADLINE))?;
+    socket.set_read_timeout(Some(kontiki_chaos_tests::host::WAIT_TIMEOUT))?;
     socket.connect("10.96.0.10:53")?;
     socket.send(&[&[0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0], &name[..], &[0, 1, 0, 1]].concat())?;
     socket.recv(&mut header)?;

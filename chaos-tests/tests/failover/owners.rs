@@ -5,13 +5,13 @@ use std::net::TcpListener;
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    host::{DEADLINE, Host, TINY},
+    host::{Host, TINY_IMAGE, WAIT_TIMEOUT},
     suites::Test,
 };
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::{Fleet, get, inside, service, web_pod};
+use super::{Fleet, get, in_network, service, web_pod};
 use crate::{
     safety::{apply, contains, object, run},
     wait,
@@ -55,7 +55,7 @@ fn load_balancer(name: &str, port: u16) -> Value {
 }
 
 fn receives(port: u16, expected: &str) -> Result<()> {
-    contains(&get(&format!("{NODE}:{port}"), DEADLINE)?, expected)
+    contains(&get(&format!("{NODE}:{port}"), WAIT_TIMEOUT)?, expected)
 }
 
 fn has_event(host: &Host, namespace: &str, name: &str, expected: &str) -> Result<()> {
@@ -68,7 +68,8 @@ fn has_event(host: &Host, namespace: &str, name: &str, expected: &str) -> Result
 
 fn first_owner(host: &Host) -> Result<()> {
     let mut fleet = Fleet::start(host, (1, ""), (0, ""))?;
-    let program = inside(&fleet.machines[0].network()?, || Ok(TcpListener::bind("0.0.0.0:9000")?))?;
+    let program =
+        in_network(&fleet.machines[0].network()?, || Ok(TcpListener::bind("0.0.0.0:9000")?))?;
     // The second namespace's objects are the older ones.
     let team = [
         pod("blog"),
@@ -127,7 +128,7 @@ fn first_owner(host: &Host) -> Result<()> {
 fn on_localhost(host: &Host) -> Result<()> {
     let responds = |port: u16, expected: &str| {
         wait(&format!("{expected} has port {port}"), || {
-            contains(&get(&format!("127.0.0.1:{port}"), DEADLINE)?, expected)
+            contains(&get(&format!("127.0.0.1:{port}"), WAIT_TIMEOUT)?, expected)
         })
     };
     let local_pod = |name: &str| {
@@ -170,11 +171,11 @@ fn on_localhost(host: &Host) -> Result<()> {
     })?;
     host.write(
         "compose.yaml",
-        format!("services: {{web: {{image: '{TINY}', ports: ['80:80']}}}}"),
+        format!("services: {{web: {{image: '{TINY_IMAGE}', ports: ['80:80']}}}}"),
     )?;
-    let refusal =
+    let rejection =
         run(host, "compose up -p third").err().context("a project took the ingress's port")?;
-    contains(&format!("{refusal:#}"), "port 80 is in use")?;
+    contains(&format!("{rejection:#}"), "port 80 is in use")?;
 
     run(host, "down --keep-data --stop-timeout 1s")?;
     run(host, "up")?;

@@ -21,19 +21,22 @@ pub const TESTS: &[(&str, Test)] = &[
 /// Builds a workload with an optional `kontiki.io/failover-after` annotation. The pseudo-kind
 /// `Recreate` is a Deployment with that strategy.
 fn annotated(kind: &str, name: &str, delay: Option<&str>) -> Value {
-    let mut made = workload(if kind == "Recreate" { "Deployment" } else { kind }, name, &json!({}));
-    let mut template = made["spec"]["template"].clone();
+    let mut manifest =
+        workload(if kind == "Recreate" { "Deployment" } else { kind }, name, &json!({}));
+    let mut template = manifest["spec"]["template"].clone();
     template["spec"]["restartPolicy"] = "Never".into();
     match kind {
-        "Recreate" => made["spec"]["strategy"] = json!({ "type": kind }),
-        "Job" => made = object("batch/v1", kind, name, json!({ "spec": { "template": template } })),
-        "Pod" => made = object("v1", kind, name, template),
+        "Recreate" => manifest["spec"]["strategy"] = json!({ "type": kind }),
+        "Job" => {
+            manifest = object("batch/v1", kind, name, json!({ "spec": { "template": template } }))
+        }
+        "Pod" => manifest = object("v1", kind, name, template),
         _ => {}
     }
     if let Some(delay) = delay {
-        made["metadata"]["annotations"] = json!({ "kontiki.io/failover-after": delay });
+        manifest["metadata"]["annotations"] = json!({ "kontiki.io/failover-after": delay });
     }
-    made
+    manifest
 }
 
 /// Waits until the `app` labels of the pods that satisfy `matches` equal the space-separated set in

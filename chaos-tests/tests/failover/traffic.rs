@@ -7,13 +7,15 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    host::{DEADLINE, Host},
+    host::{Host, WAIT_TIMEOUT},
     suites::Test,
 };
 use nix::sys::signal::Signal;
 use serde_json::json;
 
-use super::{Fleet, SHORT, WEB, exchange, get, inside, resolve, service, without_failures};
+use super::{
+    Fleet, SHORT_TIMEOUT, WEB, exchange, get, in_network, resolve, service, without_failures,
+};
 use crate::{
     network::drop_packets,
     safety::{apply, contains, run},
@@ -33,7 +35,7 @@ const STICKY: &str = "10.96.0.81:80";
 /// The pods' UDP port is closed, so a `ConnectionRefused` error proves that the datagram reached a
 /// pod.
 fn reaches_a_pod(socket: &UdpSocket) -> Result<()> {
-    socket.set_read_timeout(Some(SHORT))?;
+    socket.set_read_timeout(Some(SHORT_TIMEOUT))?;
     let result =
         socket.connect(WEB).and_then(|()| socket.send(b"?")).and_then(|_| socket.recv(&mut [0]));
     ensure!(
@@ -53,23 +55,23 @@ fn kinds_of_service(host: &Host) -> Result<()> {
     fleet.serve(&[2])?;
     [WEB, STICKY].into_iter().try_for_each(|address| fleet.wait_for_backends(0, address, &[2]))?;
     let (established, datagrams) =
-        inside(&client, || Ok((TcpStream::connect(WEB)?, UdpSocket::bind("0.0.0.0:0")?)))?;
+        in_network(&client, || Ok((TcpStream::connect(WEB)?, UdpSocket::bind("0.0.0.0:0")?)))?;
     wait("a datagram arrives", || reaches_a_pod(&datagrams))?;
     fleet.serve(&[1])?;
     fleet.wait_for_backends(0, WEB, &[1, 2])?;
     fleet.wait_for_backends(0, STICKY, &[2])?;
-    inside(&client, || wait("both are listed", || resolve("headless", 2)))?;
+    in_network(&client, || wait("both are listed", || resolve("headless", 2)))?;
 
     drop_packets("ip saddr 192.0.2.12")?;
     contains(
-        &inside(&client, || get(STICKY, DEADLINE)).context("an unanswered connection")?,
+        &in_network(&client, || get(STICKY, WAIT_TIMEOUT)).context("an unanswered connection")?,
         "m1",
     )?;
     for (client, address) in [(0, WEB), (1, WEB), (1, "192.0.2.10:30080"), (1, "192.0.2.10:80")] {
         fleet.wait_for_backends(client, address, &[1])?;
     }
     wait("the UDP flow moves", || reaches_a_pod(&datagrams))?;
-    inside(&client, || resolve("headless", 1))?;
+    in_network(&client, || resolve("headless", 1))?;
     fleet.wait_unreachable(2)?;
     fleet.machines[0].fails("status", "node m2 is unreachable")?;
     wait("the LoadBalancer drops the address", || {
@@ -84,7 +86,7 @@ fn kinds_of_service(host: &Host) -> Result<()> {
     );
 
     drop_packets("ip saddr 192.0.2.99")?;
-    contains(&exchange(established, DEADLINE).context("the established connection")?, "m2")?;
+    contains(&exchange(established, WAIT_TIMEOUT).context("the established connection")?, "m2")?;
     fleet.wait_for_backends(0, WEB, &[1, 2])?;
     fleet.wait_for_backends(0, STICKY, &[1])?;
     wait("the cluster is healthy", || fleet.machines[0].kontiki("status")).map(drop)
@@ -146,16 +148,16 @@ fn suspicion(host: &Host) -> Result<()> {
         &[service("last", json!({ "clusterIP": "10.96.0.81", "selector": { "node": "m2" } }))],
     )?;
     fleet.serve(&[0, 1, 2])?;
-    let silence =
+    let drop_probes =
         |macs: &str| drop_packets(&format!("ether saddr {{ {macs} }} ip protocol != tcp"));
     for (macs, backends) in
         [("2:0:0:0:0:c", &[0, 1][..]), ("2:0:0:0:0:c", &[0, 1]), ("2:0:0:0:0:b, 2:0:0:0:0:c", &[0])]
     {
         fleet.wait_for_backends(0, WEB, &[0, 1, 2])?;
-        silence(macs)?;
+        drop_probes(macs)?;
         fleet.wait_for_backends(0, WEB, backends)?;
         fleet.wait_for_backends(0, STICKY, &[2])?;
-        silence("2:0:0:0:0:0")?;
+        drop_probes("2:0:0:0:0:0")?;
     }
     fleet.wait_for_backends(0, WEB, &[0, 1])?;
     fleet.wait_for_backends(0, WEB, &[0, 1, 2])?;
@@ -175,9 +177,9 @@ fn stays_avoided(host: &Host) -> Result<()> {
     fleet.wait_unreachable(2)?;
     fleet.wait_for_backends(1, WEB, &[1])?;
     let network = fleet.machines[1].network()?;
-    let disturb = || {
+    let inject_fault = || {
         fleet.restart(1, Signal::SIGTERM)?;
-        inside(&network, || resolve("headless", 1))?;
+        in_network(&network, || resolve("headless", 1))?;
         let cidr = run(host, "get node m2 -o jsonpath={.spec.podCIDR}")?;
         run(host, "delete node m2")?;
         wait("the route is removed", || {
@@ -185,5 +187,5 @@ fn stays_avoided(host: &Host) -> Result<()> {
         })?;
         fleet.wait_for_backends(1, WEB, &[1])
     };
-    without_failures(&network, || resolve("headless", 1), disturb)
+    without_failures(&network, || resolve("headless", 1), inject_fault)
 }

@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::host::Host;
 
-use super::get::words;
+use super::get::split_arguments;
 use crate::Test;
 
 pub const TESTS: &[(&str, Test)] = &[
@@ -28,7 +28,7 @@ struct Run {
 }
 
 impl Run {
-    fn of(command: &mut Command) -> Result<Self> {
+    fn capture(command: &mut Command) -> Result<Self> {
         let output = command.output()?;
         Ok(Self {
             code: output.status.code(),
@@ -55,9 +55,9 @@ impl Run {
 }
 
 fn kontiki(host: &Host, line: &str) -> Result<Run> {
-    Run::of(&mut host.command(&words(line)))
+    Run::capture(&mut host.command(&split_arguments(line)))
 }
 
 fn kubectl(host: &Host, line: &str) -> Result<Run> {
-    Run::of(host.kubectl()?.command(&words(line)).current_dir(host.directory()))
+    Run::capture(host.kubectl()?.command(&split_arguments(line)).current_dir(host.directory()))
 }

@@ -10,10 +10,10 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{eventually, text},
-    host::{DEADLINE, Host, TINY},
+    cluster::{checked_stdout, eventually},
+    host::{Host, TINY_IMAGE, WAIT_TIMEOUT},
     machine::Machine,
-    process::Running,
+    process::ChildGuard,
     tiny_image::TinyImage,
 };
 use serde_json::json;
@@ -30,7 +30,7 @@ fn repository(path: &str) -> PathBuf {
 }
 
 /// The code blocks of one language in a section of docs/grpc.md.
-fn documented(heading: &str, language: &str) -> Result<Vec<String>> {
+fn documented_code(heading: &str, language: &str) -> Result<Vec<String>> {
     let page = fs::read_to_string(repository("docs/grpc.md"))?;
     let section = page
         .split("\n## ")
@@ -67,8 +67,9 @@ struct Workstation<'a> {
 
 impl<'a> Workstation<'a> {
     fn new(host: &'a Host) -> Result<Self> {
-        let tools =
-            text(&Command::new(repository("tools/client-tools.sh")).output()?)?.trim().into();
+        let tools = checked_stdout(&Command::new(repository("tools/client-tools.sh")).output()?)?
+            .trim()
+            .into();
         let workstation = Self { host, tools };
         // Install from a copy, because the build writes generated files into the source tree.
         let install = "mkdir clients && cp -r \"$0/clients/python\" clients && cp -r \"$0/proto\" \
@@ -97,25 +98,25 @@ impl<'a> Workstation<'a> {
 
     /// Runs a program with a timeout and returns its standard output.
     fn run(&self, arguments: &[&str]) -> Result<String> {
-        run(self.command("timeout").arg(DEADLINE.as_secs().to_string()).args(arguments))
+        run(self.command("timeout").arg(WAIT_TIMEOUT.as_secs().to_string()).args(arguments))
     }
 
     fn start(&self, name: &str, command: &mut Command) -> Result<Background> {
         let log = self.host.write(&format!("{name}.log"), "")?;
         let file = File::options().append(true).open(&log)?;
         Ok(Background {
-            process: Running::start(command.stdout(file.try_clone()?).stderr(file))?,
+            process: ChildGuard::start(command.stdout(file.try_clone()?).stderr(file))?,
             log,
         })
     }
 }
 
 fn run(command: &mut Command) -> Result<String> {
-    text(&command.output()?)
+    checked_stdout(&command.output()?)
 }
 
 struct Background {
-    process: Running,
+    process: ChildGuard,
     log: PathBuf,
 }
 
@@ -123,10 +124,10 @@ impl Background {
     /// Waits until the output contains `expected`, and returns the whole output.
     fn wait_for(&mut self, expected: &str) -> Result<String> {
         let read = || fs::read_to_string(&self.log).unwrap_or_default();
-        let is_over = || {
+        let is_finished = || {
             Ok((read().contains(expected) || self.process.0.try_wait()?.is_some()).then_some(()))
         };
-        eventually(DEADLINE, &format!("the output contains {expected:?}"), is_over)
+        eventually(WAIT_TIMEOUT, &format!("the output contains {expected:?}"), is_finished)
             .with_context(read)?;
         ensure!(
             read().contains(expected),
@@ -155,11 +156,11 @@ fn examples_and_python_tests(host: &Host) -> Result<()> {
 
     let source = fs::read_to_string(repository("clients/rust/examples/deployment.rs"))?;
     ensure!(
-        documented("Rust", "rust")? == [source],
+        documented_code("Rust", "rust")? == [source],
         "docs/grpc.md differs from clients/rust/examples/deployment.rs"
     );
     let rust = rust_example("deployment")?;
-    let python = documented("Python", "python")?.concat();
+    let python = documented_code("Python", "python")?.concat();
     for example in [&[&*rust.to_string_lossy()][..], &["python3", "-c", &python]] {
         let output = workstation.run(example).context(example[0].to_owned())?;
         ensure!(
@@ -170,7 +171,7 @@ fn examples_and_python_tests(host: &Host) -> Result<()> {
         ensure_deleted()?;
     }
 
-    let image = format!("KONTIKI_TEST_IMAGE={TINY}");
+    let image = format!("KONTIKI_TEST_IMAGE={TINY_IMAGE}");
     let tests = repository("clients/python/tests");
     workstation
         .run(&["env", &image, "python3", "-m", "unittest", "discover", &tests.to_string_lossy()])
@@ -178,7 +179,7 @@ fn examples_and_python_tests(host: &Host) -> Result<()> {
 }
 
 fn grpcurl_example(workstation: &Workstation<'_>) -> Result<()> {
-    let [setup, create, watch, delete] = &documented("grpcurl", "sh")?[..] else {
+    let [setup, create, watch, delete] = &documented_code("grpcurl", "sh")?[..] else {
         anyhow::bail!("expected four code blocks")
     };
     let shell = |script: &str| workstation.run(&["bash", "-ec", &format!("{setup}{script}")]);
@@ -202,7 +203,7 @@ fn failover(host: &Host) -> Result<()> {
     let mut servers =
         [Machine::new(host, "s1", 1)?, Machine::new(host, "s2", 2)?, Machine::new(host, "s3", 3)?];
     servers[0].start("server --cluster-init --disable-agent")?;
-    let join = eventually(DEADLINE, "the first server prints the join command", || {
+    let join = eventually(WAIT_TIMEOUT, "the first server prints the join command", || {
         Ok(servers[0]
             .log()
             .lines()
@@ -212,7 +213,7 @@ fn failover(host: &Host) -> Result<()> {
         server.start(&format!("server {join} --disable-agent"))?;
     }
     let kubectl = servers[1].kubectl()?;
-    eventually(DEADLINE, "there are three voters and three endpoints", || {
+    eventually(WAIT_TIMEOUT, "there are three voters and three endpoints", || {
         let endpoints =
             kubectl.get(&["endpointslice", "kubernetes"])?["endpoints"].as_array().map(Vec::len);
         Ok((endpoints == Some(3)
@@ -261,14 +262,14 @@ fn failover(host: &Host) -> Result<()> {
                 .run_with(&["apply", "--validate=false", "-f", "-"], &objects.to_string())
                 .map(Some)
         };
-        eventually(DEADLINE, "the cluster accepts writes", apply)?;
+        eventually(WAIT_TIMEOUT, "the cluster accepts writes", apply)?;
         let printed = python.wait_for(&format!("ADDED {name}\n"))?;
         let written = || {
             kubectl
                 .run(&["get", &format!("service/{name}"), &format!("configmap/{name}-python")])
                 .map(Some)
         };
-        eventually(DEADLINE, "both clients have written", written)
+        eventually(WAIT_TIMEOUT, "both clients have written", written)
             .with_context(|| rust.wait_for("").unwrap_or_default())?;
         anyhow::Ok(printed)
     };

@@ -15,8 +15,8 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{binary, eventually, text},
-    host::{DEADLINE, Host},
+    cluster::{binary, checked_stdout, eventually},
+    host::{Host, WAIT_TIMEOUT},
 };
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use serde_json::{Value, json};
@@ -38,7 +38,7 @@ fn reading(host: &Host) -> Result<()> {
         ("objects.yaml", include_str!("get/objects.yaml")),
     ] {
         host.write(name, manifest)?;
-        eventually(DEADLINE, name, || {
+        eventually(WAIT_TIMEOUT, name, || {
             kubectl.run_with(&["apply", "--validate=false", "-f", "-"], manifest).map(Some)
         })?;
     }
@@ -53,7 +53,7 @@ fn reading(host: &Host) -> Result<()> {
     usage(host).context("usage")
 }
 
-pub(super) fn words(line: &str) -> Vec<&str> {
+pub(super) fn split_arguments(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
@@ -71,8 +71,9 @@ fn same_as_kubectl(host: &Host) -> Result<()> {
     for line in include_str!("get/commands.txt").lines().filter(|line| !line.starts_with('#')) {
         // Retry, because ages and statuses may change between the two commands.
         eventually(Duration::from_secs(30), line, || {
-            let expected = kubectl.command(&words(line)).current_dir(host.directory()).output()?;
-            let actual = host.command(&words(line)).output()?;
+            let expected =
+                kubectl.command(&split_arguments(line)).current_dir(host.directory()).output()?;
+            let actual = host.command(&split_arguments(line)).output()?;
             let ours = outcome(&actual);
             let theirs = outcome(&expected);
             let difference = ours.lines().zip(theirs.lines()).find(|(ours, theirs)| ours != theirs);
@@ -92,10 +93,11 @@ fn cluster_and_version(host: &Host) -> Result<()> {
     let theirs = kubectl.run(&["cluster-info"])?;
     ensure!(ours.split("\n\n").next() == theirs.split("\n\n").next(), "{ours}{theirs}");
     let server: Value = serde_json::from_str(&kubectl.run(&["get", "--raw", "/version"])?)?;
-    let versions: Value = serde_json::from_str(&host.kontiki(&words("version -o json"))?)?;
+    let versions: Value =
+        serde_json::from_str(&host.kontiki(&split_arguments("version -o json"))?)?;
     ensure!(versions["serverVersion"] == server, "{versions}");
     ensure!(
-        host.kontiki(&words("version --client --kubeconfig /missing"))?
+        host.kontiki(&split_arguments("version --client --kubeconfig /missing"))?
             .starts_with("Client Version: v")
     );
     Ok(())
@@ -104,8 +106,11 @@ fn cluster_and_version(host: &Host) -> Result<()> {
 /// Starts a watch, waits for its `initial` lines, runs `change`, and expects one more line. Lines
 /// are compared by prefix.
 fn watch(host: &Host, line: &str, initial: &[&str], change: &str, next: &str) -> Result<()> {
-    let mut child =
-        host.command(&words(line)).arg("--request-timeout=120").stdout(Stdio::piped()).spawn()?;
+    let mut child = host
+        .command(&split_arguments(line))
+        .arg("--request-timeout=120")
+        .stdout(Stdio::piped())
+        .spawn()?;
     let mut lines = BufReader::new(child.stdout.take().context("no pipe")?).lines();
     let mut expect = |start: &&str| {
         let printed = lines.next().context("the watch ended")??;
@@ -115,7 +120,7 @@ fn watch(host: &Host, line: &str, initial: &[&str], change: &str, next: &str) ->
     let result = initial
         .iter()
         .try_for_each(&mut expect)
-        .and_then(|()| host.kubectl()?.run(&words(change)))
+        .and_then(|()| host.kubectl()?.run(&split_arguments(change)))
         .and_then(|_| expect(&next));
     child.kill()?;
     child.wait()?;
@@ -168,13 +173,13 @@ fn pages(host: &Host) -> Result<()> {
         })
         .to_string(),
     )?;
-    host.kontiki(&words("apply -f many.json"))?;
+    host.kontiki(&split_arguments("apply -f many.json"))?;
     for line in ["get cm -l a=b --no-headers", "get cm -l a=b -o name"] {
-        ensure!(host.kontiki(&words(line))?.lines().count() == 501, "{line}");
+        ensure!(host.kontiki(&split_arguments(line))?.lines().count() == 501, "{line}");
     }
     let (reader, writer) = std::io::pipe()?;
     drop(reader);
-    let closed = host.command(&words("get cm")).stdout(writer).output()?;
+    let closed = host.command(&split_arguments("get cm")).stdout(writer).output()?;
     ensure!(
         closed.status.success() && closed.stderr.is_empty(),
         "into a closed pipe: {}",
@@ -200,7 +205,7 @@ fn control_characters(host: &Host) -> Result<()> {
         "message": NOTE,
     });
     host.kubectl()?
-        .run_with(&words("create --validate=false -f -"), &format!("{widget}{event}"))?;
+        .run_with(&split_arguments("create --validate=false -f -"), &format!("{widget}{event}"))?;
     let formats =
         ["wide", "yaml", "json", "jsonpath={.spec.note}", "custom-columns=NOTE:.spec.note"];
     for line in formats
@@ -209,7 +214,10 @@ fn control_characters(host: &Host) -> Result<()> {
         .chain(["events --for wg/odd".to_owned()])
     {
         let terminal = nix::pty::openpty(None, None)?;
-        ensure!(host.command(&words(&line)).stdout(terminal.slave).status()?.success(), "{line}");
+        ensure!(
+            host.command(&split_arguments(&line)).stdout(terminal.slave).status()?.success(),
+            "{line}"
+        );
         let mut printed = Vec::new();
         // A PTY reports EOF as an error.
         drop(File::from(terminal.master).read_to_end(&mut printed));
@@ -222,11 +230,12 @@ fn control_characters(host: &Host) -> Result<()> {
         );
     }
     ensure!(
-        host.kontiki(&words("get wg odd -o jsonpath={.spec.note}"))? == NOTE,
+        host.kontiki(&split_arguments("get wg odd -o jsonpath={.spec.note}"))? == NOTE,
         "a pipe must receive the exact value"
     );
-    let yaml: Value = serde_norway::from_str(&host.kontiki(&words("get wg odd -o yaml"))?)?;
-    let json: Value = serde_json::from_str(&host.kontiki(&words("get wg odd -o json"))?)?;
+    let yaml: Value =
+        serde_norway::from_str(&host.kontiki(&split_arguments("get wg odd -o yaml"))?)?;
+    let json: Value = serde_json::from_str(&host.kontiki(&split_arguments("get wg odd -o json"))?)?;
     ensure!(yaml == json && json["spec"]["note"] == NOTE, "{yaml}\n{json}");
     Ok(())
 }
@@ -243,10 +252,14 @@ fn without_root(host: &Host) -> Result<()> {
     File::create(&program)?;
     mount(binary().as_deref(), &program, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
     let mut command = Command::new(&program);
-    command.args(words("get nodes -o name")).env_clear().env("HOME", home.path()).current_dir("/");
+    command
+        .args(split_arguments("get nodes -o name"))
+        .env_clear()
+        .env("HOME", home.path())
+        .current_dir("/");
     let output = command.uid(UNPRIVILEGED).gid(UNPRIVILEGED).output();
     umount2(&program, MntFlags::MNT_DETACH)?;
-    ensure!(text(&output?)? == "node/agent-1\nnode/server-1\n");
+    ensure!(checked_stdout(&output?)? == "node/agent-1\nnode/server-1\n");
     Ok(())
 }
 
@@ -276,7 +289,7 @@ fn shell(host: &Host, script: &str) -> Result<Command> {
         };
     }
     command
-        .args([&DEADLINE.as_secs().to_string(), "bash", "-c", script])
+        .args([&WAIT_TIMEOUT.as_secs().to_string(), "bash", "-c", script])
         .env("PATH", programs)
         .current_dir(REPOSITORY)
         .stdin(Stdio::null());
@@ -301,9 +314,9 @@ fn completion(host: &Host) -> Result<()> {
         ("kontiki cordon a", "agent-1"),
         ("kontiki --kubeconfig /missing get nodes a", ""),
     ] {
-        let output = shell(host, script)?.args(words(line)).output()?;
+        let output = shell(host, script)?.args(split_arguments(line)).output()?;
         ensure!(
-            text(&output)?.trim_end() == expected && output.stderr.is_empty(),
+            checked_stdout(&output)?.trim_end() == expected && output.stderr.is_empty(),
             "{line}: {}",
             outcome(&output)
         );
@@ -328,7 +341,7 @@ fn usage(host: &Host) -> Result<()> {
         ("get pods,svc -w", "single resource type"),
         ("get pods --context missing", "context \"missing\" does not exist"),
     ] {
-        let output = host.command(&words(line)).output()?;
+        let output = host.command(&split_arguments(line)).output()?;
         ensure!(
             output.status.code() == Some(1) && outcome(&output).contains(cause),
             "{line}: {}",
@@ -344,13 +357,13 @@ fn first_session(host: &Host) -> Result<()> {
     let readme = fs::read_to_string(Path::new(REPOSITORY).join("README.md"))?;
     let section = readme.split_once("## A first session").context("no first session")?.1;
     let up = section.split('`').nth(1).context("no command that starts the cluster")?;
-    text(&shell(host, &format!("! command -v kubectl && {up}"))?.output()?)?;
+    checked_stdout(&shell(host, &format!("! command -v kubectl && {up}"))?.output()?)?;
     let session = section.split("```").nth(1).context("no console block")?;
     for step in session.split("\n$ ").skip(1) {
         let (command, shown) = step.split_once('\n').unwrap_or((step, ""));
         let run = || {
             let output = shell(host, command)?.output()?;
-            let printed: Vec<_> = text(&output)?.lines().map(without_ages).collect();
+            let printed: Vec<_> = checked_stdout(&output)?.lines().map(without_ages).collect();
             ensure!(
                 shown.lines().all(|line| printed.contains(&without_ages(line))),
                 "{}",
@@ -361,7 +374,7 @@ fn first_session(host: &Host) -> Result<()> {
         // Retry, because role labels and Service rules appear asynchronously. An `apply` must run
         // only once.
         eventually(
-            if command.contains(" apply ") { Duration::ZERO } else { DEADLINE },
+            if command.contains(" apply ") { Duration::ZERO } else { WAIT_TIMEOUT },
             command,
             run,
         )?;

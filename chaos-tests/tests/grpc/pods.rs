@@ -11,10 +11,10 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
     cluster::eventually,
-    host::{DEADLINE, Host},
+    host::{Host, WAIT_TIMEOUT},
 };
 
-use super::get::words;
+use super::get::split_arguments;
 use crate::Test;
 
 pub const TESTS: &[(&str, Test)] = &[("commands_behave_as_kubectl", commands_behave_as_kubectl)];
@@ -24,7 +24,7 @@ fn commands_behave_as_kubectl(host: &Host) -> Result<()> {
     let kubectl = host.kubectl()?;
     kubectl
         .run_with(&["create", "--validate=false", "-f", "-"], include_str!("pods/objects.yaml"))?;
-    eventually(DEADLINE, "the pods run", || {
+    eventually(WAIT_TIMEOUT, "the pods run", || {
         let pods = kubectl.get(&["pods"])?["items"].take();
         let pods = pods.as_array().context("no pods")?;
         let count = |phase: &str| pods.iter().filter(|pod| pod["status"]["phase"] == phase).count();
@@ -62,30 +62,31 @@ fn outcome(mut command: Command) -> Result<Outcome> {
 }
 
 /// Runs `kontiki` with space-separated arguments.
-fn ours(host: &Host, line: &str) -> Result<Outcome> {
-    outcome(host.command(&words(line)))
+fn kontiki_outcome(host: &Host, line: &str) -> Result<Outcome> {
+    outcome(host.command(&split_arguments(line)))
 }
 
 /// Runs kubectl with space-separated arguments.
-fn theirs(host: &Host, line: &str) -> Result<Outcome> {
-    outcome(host.kubectl()?.command(&words(line)))
+fn kubectl_outcome(host: &Host, line: &str) -> Result<Outcome> {
+    outcome(host.kubectl()?.command(&split_arguments(line)))
 }
 
 /// Checks that `kontiki` and kubectl have the same standard output and exit code. Standard error is
 /// not compared, because it varies between kubectl versions.
 fn same(host: &Host, line: &str) -> Result<Outcome> {
-    let ours = ours(host, line)?;
-    let theirs = theirs(host, line)?;
+    let kontiki_outcome = kontiki_outcome(host, line)?;
+    let kubectl_outcome = kubectl_outcome(host, line)?;
     ensure!(
-        (ours.code, &ours.stdout) == (theirs.code, &theirs.stdout),
-        "{line}\nkontiki: {ours:?}\nkubectl: {theirs:?}"
+        (kontiki_outcome.code, &kontiki_outcome.stdout)
+            == (kubectl_outcome.code, &kubectl_outcome.stdout),
+        "{line}\nkontiki: {kontiki_outcome:?}\nkubectl: {kubectl_outcome:?}"
     );
-    Ok(ours)
+    Ok(kontiki_outcome)
 }
 
 /// Checks that `kontiki` exits with code 1 and that its standard error contains `cause`.
 fn fails(host: &Host, line: &str, cause: &str) -> Result<Outcome> {
-    let outcome = ours(host, line)?;
+    let outcome = kontiki_outcome(host, line)?;
     ensure!(
         outcome.code == Some(1) && outcome.stderr.contains(cause),
         "{line}: expected {cause:?}: {outcome:?}"

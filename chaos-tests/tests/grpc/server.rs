@@ -15,7 +15,7 @@ use hyper_util::{
 };
 use kontiki_chaos_tests::{
     cluster::eventually,
-    host::{DEADLINE, Host},
+    host::{Host, WAIT_TIMEOUT},
     machine::Machine,
 };
 use kontiki_proto::api::{self as pb, pods_client::PodsClient, resources_client::ResourcesClient};
@@ -55,13 +55,13 @@ pub fn run(
         policy.display(),
         audit_log.display()
     ))?;
-    let started = eventually(DEADLINE, "the server is ready", || {
+    let started = eventually(WAIT_TIMEOUT, "the server is ready", || {
         Ok(machine.log().contains("  kontiki agent").then_some(()))
     });
     started.with_context(|| machine.log())?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let server = Server::connect(machine, audit_log).await?;
-        tokio::time::timeout(3 * DEADLINE, Box::pin(test(&server, machine)))
+        tokio::time::timeout(3 * WAIT_TIMEOUT, Box::pin(test(&server, machine)))
             .await
             .context("the test hangs")?
     })
@@ -254,13 +254,13 @@ pub fn fails<T>(result: Result<T, tonic::Status>, code: tonic::Code, text: &str)
 }
 
 /// Retries `check` until it succeeds.
-pub async fn wait<T>(what: &str, mut check: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    let end = tokio::time::Instant::now() + DEADLINE;
+pub async fn wait<T>(description: &str, mut check: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    let end = tokio::time::Instant::now() + WAIT_TIMEOUT;
     loop {
         match check().await {
             Ok(value) => return Ok(value),
             Err(error) if tokio::time::Instant::now() > end => {
-                return Err(error.context(format!("timed out until {what}")));
+                return Err(error.context(format!("timed out until {description}")));
             }
             Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
         }

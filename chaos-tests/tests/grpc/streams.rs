@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use futures::{SinkExt, TryStreamExt, channel::mpsc};
 use kontiki_chaos_tests::{
-    host::{Host, TINY},
+    host::{Host, TINY_IMAGE},
     machine::Machine,
     tiny_image::TinyImage,
 };
@@ -40,7 +40,7 @@ fn streams(host: &Host) -> Result<()> {
     let mut machine = Machine::new(host, "server", 1)?;
     let image = host.write(
         "tiny.tar",
-        TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY)?,
+        TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY_IMAGE)?,
     )?;
     machine
         .kontiki(&format!("image import --data-dir /var/lib/kontiki/agent {}", image.display()))?;
@@ -70,7 +70,7 @@ async fn start_pod(server: &Server) -> Result<()> {
     let containers = SCRIPTS.map(|(name, script)| {
         json!({
             "name": name,
-            "image": TINY,
+            "image": TINY_IMAGE,
             "command": ["sh", "-c", script],
             "stdin": true,
         })
@@ -105,9 +105,13 @@ fn logs() -> pb::LogsRequest {
     }
 }
 
-async fn read_log(server: &Server, user: &str, wanted: pb::LogsRequest) -> Result<String, Status> {
+async fn read_log(
+    server: &Server,
+    user: &str,
+    requested: pb::LogsRequest,
+) -> Result<String, Status> {
     let chunks: Vec<_> =
-        server.pods().logs(request(user, wanted)).await?.into_inner().try_collect().await?;
+        server.pods().logs(request(user, requested)).await?.into_inner().try_collect().await?;
     Ok(chunks.iter().map(|chunk| String::from_utf8_lossy(&chunk.data)).collect())
 }
 
@@ -195,7 +199,7 @@ async fn logs_and_attach(server: &Server) -> Result<()> {
         Ok(())
     })
     .await?;
-    for (query, wanted) in [
+    for (query, requested) in [
         ("tailLines=1", pb::LogsRequest { tail_lines: Some(1), ..logs() }),
         ("tailLines=0", pb::LogsRequest { tail_lines: Some(0), ..logs() }),
         (
@@ -211,9 +215,9 @@ async fn logs_and_attach(server: &Server) -> Result<()> {
         let expected = server
             .get(&format!("/api/v1/namespaces/streams/pods/pod/log?container=main&{query}"), "*/*")
             .await?;
-        ensure!(expected == read_log(server, "admin", wanted).await?, "{query}");
+        ensure!(expected == read_log(server, "admin", requested).await?, "{query}");
     }
-    for (wanted, code, text) in [
+    for (requested, code, text) in [
         (
             pb::LogsRequest { container: String::new(), ..logs() },
             Code::InvalidArgument,
@@ -232,7 +236,7 @@ async fn logs_and_attach(server: &Server) -> Result<()> {
             "may not contain '/'",
         ),
     ] {
-        fails(read_log(server, "admin", wanted).await, code, text)?;
+        fails(read_log(server, "admin", requested).await, code, text)?;
     }
 
     let follow = pb::LogsRequest { follow: true, ..logs() };

@@ -5,8 +5,8 @@ use std::{fs, path::Path};
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{eventually, text},
-    host::{DEADLINE, Host, TINY},
+    cluster::{checked_stdout, eventually},
+    host::{Host, TINY_IMAGE, WAIT_TIMEOUT},
     kubectl::Kubectl,
 };
 use serde_json::json;
@@ -20,12 +20,12 @@ const PROBE: &str =
 
 fn example(name: &str) -> Result<String> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/autoscaling").join(name);
-    Ok(fs::read_to_string(path)?.replace("busybox:1.36", TINY))
+    Ok(fs::read_to_string(path)?.replace("busybox:1.36", TINY_IMAGE))
 }
 
 /// Waits until a command prints `expected`.
 fn wait_for(expected: &str, mut command: impl FnMut() -> Result<String>) -> Result<()> {
-    eventually(DEADLINE, expected, || {
+    eventually(WAIT_TIMEOUT, expected, || {
         let output = command()?;
         ensure!(output.contains(expected), "{output}");
         Ok(Some(()))
@@ -44,16 +44,16 @@ fn responses(kubectl: &Kubectl, pod: &str) -> Result<usize> {
 }
 
 fn load_adds_pods_and_nodes(host: &Host) -> Result<()> {
-    let refusal = |arguments: &[&str]| {
+    let rejection = |arguments: &[&str]| {
         host.kontiki(arguments).err().map(|error| error.to_string()).context("it succeeded")
     };
     ensure!(
-        refusal(&["up", "--agents", "2", "--max-agents", "1"])?
+        rejection(&["up", "--agents", "2", "--max-agents", "1"])?
             .contains("--max-agents 1: must be 2")
     );
     let mut up = host.command(&["up", "--servers", "1", "--agents", "1", "--max-agents", "4"]);
     up.env("KONTIKI_SCAN_INTERVAL", "300ms").env("KONTIKI_SCALE_DOWN_UNNEEDED_TIME", "1s");
-    text(&up.env("KONTIKI_SCALE_DOWN_DELAY_AFTER_ADD", "0s").output()?)?;
+    checked_stdout(&up.env("KONTIKI_SCALE_DOWN_DELAY_AFTER_ADD", "0s").output()?)?;
     host.import_tiny()?;
     let kubectl = host.kubectl()?;
     let apply =
@@ -87,7 +87,7 @@ fn load_adds_pods_and_nodes(host: &Host) -> Result<()> {
         "run",
         "probe",
         "--image",
-        TINY,
+        TINY_IMAGE,
         "--overrides",
         &on_server,
         "--",
@@ -96,7 +96,7 @@ fn load_adds_pods_and_nodes(host: &Host) -> Result<()> {
         PROBE,
     ])?;
     apply(&example("load.yaml")?.replace("spec:\n", "spec:\n  nodeName: server-1\n"))?;
-    eventually(DEADLINE, "the clients run", || {
+    eventually(WAIT_TIMEOUT, "the clients run", || {
         Ok((responses(&kubectl, "probe")?.min(responses(&kubectl, "load")?) > 10).then_some(()))
     })?;
     apply(autoscaler)?;
@@ -108,7 +108,7 @@ fn load_adds_pods_and_nodes(host: &Host) -> Result<()> {
         "run",
         "extra",
         "--image",
-        TINY,
+        TINY_IMAGE,
         "--labels",
         "app=web",
         "--overrides",
@@ -123,7 +123,7 @@ fn load_adds_pods_and_nodes(host: &Host) -> Result<()> {
 
     // Keep changing the HPA's spec, because each change triggers an immediate sync.
     let mut window = 0;
-    eventually(DEADLINE, "the HPA scales down", || {
+    eventually(WAIT_TIMEOUT, "the HPA scales down", || {
         window = 1 - window;
         let patch = json!({
             "spec": { "behavior": { "scaleDown": { "stabilizationWindowSeconds": window } } },

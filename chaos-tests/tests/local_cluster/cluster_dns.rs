@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, anyhow, ensure};
 use kontiki_chaos_tests::{
     cluster::eventually,
-    host::{DEADLINE, Host, TINY},
+    host::{Host, TINY_IMAGE, WAIT_TIMEOUT},
     kubectl::Kubectl,
 };
 use nix::sched::{CloneFlags, setns};
@@ -49,7 +49,7 @@ impl Cluster<'_> {
 
     /// Runs a script in a pod until its output, errors included, contains `expected`.
     fn expect(&self, pod: &str, script: &str, expected: &str) -> Result<()> {
-        eventually(DEADLINE, &format!("`{script}` in {pod} prints {expected:?}"), || {
+        eventually(WAIT_TIMEOUT, &format!("`{script}` in {pod} prints {expected:?}"), || {
             let output = self.kubectl.run(&[
                 "exec",
                 pod,
@@ -82,7 +82,7 @@ impl Cluster<'_> {
             };
             let container = json!({
                 "name": "main",
-                "image": TINY,
+                "image": TINY_IMAGE,
                 "command": ["sh", "-ec", script],
                 "ports": ports,
             });
@@ -132,7 +132,7 @@ impl Cluster<'_> {
             UdpSocket::bind(("0.0.0.0", port))
         });
         let socket = bind.join().map_err(|_| anyhow!("the thread panicked"))??;
-        socket.set_read_timeout(Some(DEADLINE * 2))?;
+        socket.set_read_timeout(Some(WAIT_TIMEOUT * 2))?;
         thread::spawn(move || {
             let mut query = [0; 512];
             while let Ok((length, client)) = socket.recv_from(&mut query) {
@@ -166,7 +166,7 @@ impl Cluster<'_> {
     }
 
     fn load_balancer_answers_from_pods(&self) -> Result<()> {
-        let address = eventually(DEADLINE, "the Service has an address", || {
+        let address = eventually(WAIT_TIMEOUT, "the Service has an address", || {
             Ok(self.kubectl.get(&["service", "web"])?["status"]["loadBalancer"]["ingress"][0]["ip"]
                 .as_str()
                 .map(str::to_owned))
@@ -238,7 +238,7 @@ impl Cluster<'_> {
         self.configure_dns(
             &json!({"hosts": "192.0.2.5 db.corp.example", "upstreamNameservers": "[\"nonsense\"]"}),
         )?;
-        eventually(DEADLINE, "the ConfigMap has a Warning event from each node", || {
+        eventually(WAIT_TIMEOUT, "the ConfigMap has a Warning event from each node", || {
             let description =
                 self.kubectl.run(&["describe", "configmap", "-n", "kube-system", "kube-dns"])?;
             let is_warning = |line: &&str| {
@@ -279,7 +279,7 @@ impl Cluster<'_> {
     /// Relies on the invalid ConfigMap left by the previous step.
     fn killed_node_reports_finish_times_and_keeps_dns_settings(&self) -> Result<()> {
         self.host.kontiki(&["node", "kill", AGENT])?;
-        let end = eventually(DEADLINE, "the container restarts", || {
+        let end = eventually(WAIT_TIMEOUT, "the container restarts", || {
             let mut status =
                 self.kubectl.get(&["pod", "web"])?["status"]["containerStatuses"][0].take();
             Ok((status["restartCount"] == 1).then(|| status["lastState"]["terminated"].take()))

@@ -12,8 +12,8 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{Records, Size, eventually, text},
-    host::{DEADLINE, Host, TINY},
+    cluster::{ClusterHandle, ClusterSize, checked_stdout, eventually},
+    host::{Host, TINY_IMAGE, WAIT_TIMEOUT},
     kubectl::Kubectl,
     node,
 };
@@ -49,21 +49,21 @@ exec /opt/cni/bin/portmap
 struct Cluster<'a> {
     host: &'a Host,
     kubectl: Kubectl,
-    records: Records,
+    handle: ClusterHandle,
 }
 
 fn plugins_connect_two_nodes_and_leak_nothing(host: &Host) -> Result<()> {
     host.write("kind.yaml", KIND)?;
     let mut up = host.command(&["up", "--config", "kind.yaml"]);
-    let output = text(&up.env("KONTIKI_CNI_TIMEOUT", "4s").output()?)?;
+    let output = checked_stdout(&up.env("KONTIKI_CNI_TIMEOUT", "4s").output()?)?;
     ensure!(output.contains("NotReady until it has a CNI network"), "{output}");
     host.import_tiny()?;
-    let records = Records {
+    let handle = ClusterHandle {
         name: host.name.clone(),
         root: host.state(),
-        size: Size { servers: 1, agents: 1 },
+        size: ClusterSize { servers: 1, agents: 1 },
     };
-    let cluster = Cluster { host, kubectl: host.kubectl()?, records };
+    let cluster = Cluster { host, kubectl: host.kubectl()?, handle };
     nodes_are_ready_once_a_network_is_installed(&cluster).context("install a network")?;
     pods_reach_each_other_and_services(&cluster).context("traffic")?;
     a_failing_plugin_leaks_nothing(&cluster).context("a failing plugin")?;
@@ -146,7 +146,7 @@ fn nodes_are_ready_once_a_network_is_installed(cluster: &Cluster) -> Result<()> 
 /// The directory of Debian's plugins.
 fn plugins() -> Result<PathBuf> {
     // `make end-to-end` has already downloaded the tools; this thread has no network access.
-    let tools = text(
+    let tools = checked_stdout(
         &Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/container-tools.sh"))
             .output()?,
     )?;
@@ -212,7 +212,7 @@ fn a_hanging_plugin_leaks_nothing(cluster: &Cluster) -> Result<()> {
         let processes = cluster.path(BRIDGED, "proc")?;
         Ok(list.lines().map(|pid| processes.join(pid).exists()).collect())
     };
-    eventually(DEADLINE, "the first plugin is killed and the next one runs", || {
+    eventually(WAIT_TIMEOUT, "the first plugin is killed and the next one runs", || {
         Ok(matches!(hanging()?.as_slice(), [false, .., true]).then_some(()))
     })?;
     // The agent crashes during ADD, and the pod is deleted while the agent restarts.
@@ -221,7 +221,7 @@ fn a_hanging_plugin_leaks_nothing(cluster: &Cluster) -> Result<()> {
     cluster.kubectl.run(&["delete", "pod", "hanging", "--force"])?;
     cluster.wait_for_event("web", r#"plugin type="faulty" failed (check): injected fault"#)?;
     cluster.wait_for_resources(2, 2)?;
-    eventually(DEADLINE, "no plugin runs", || Ok((!hanging()?.contains(&true)).then_some(())))?;
+    eventually(WAIT_TIMEOUT, "no plugin runs", || Ok((!hanging()?.contains(&true)).then_some(())))?;
     fs::remove_file(cluster.path(BRIDGED, "tmp/fault")?)?;
     cluster.wait_for_reply("far", &address, "web")
 }
@@ -253,7 +253,7 @@ fn the_proxy_policies_and_dns_are_switched_off(cluster: &Cluster) -> Result<()> 
     });
     cluster.kubectl.run_with(&["create", "--validate=false", "-f", "-"], &slice.to_string())?;
     cluster.wait_for_reply("far", "10.96.0.10:53", "near")?;
-    eventually(DEADLINE, "the policy isolates pods on one bridge", || {
+    eventually(WAIT_TIMEOUT, "the policy isolates pods on one bridge", || {
         let output =
             cluster.exec("near", &format!("timeout 2 wget -qO- http://{web}/ || echo blocked"))?;
         Ok(output.contains("blocked").then_some(()))
@@ -263,13 +263,13 @@ fn the_proxy_policies_and_dns_are_switched_off(cluster: &Cluster) -> Result<()> 
         BRIDGED,
         &json!({ "disable-network-policy": true, "disable-service-proxy": true }),
     )?;
-    eventually(DEADLINE, "the tables of Services and policies are deleted", || {
+    eventually(WAIT_TIMEOUT, "the tables of Services and policies are deleted", || {
         let tables = cluster.run(BRIDGED, &["nft", "list", "tables"])?;
         ensure!(!tables.contains("kontiki\n") && !tables.contains("kontiki-policies"), "{tables}");
         Ok(Some(()))
     })?;
     cluster.wait_for_reply("near", &web, "web")?;
-    eventually(DEADLINE, "DNS works without the proxy", || {
+    eventually(WAIT_TIMEOUT, "DNS works without the proxy", || {
         Ok(cluster
             .exec("near", "nslookup -type=a kubernetes.default.svc.cluster.local.")?
             .contains("10.96.0.1\n")
@@ -292,11 +292,11 @@ fn addresses_are_released_after_a_reboot_without_the_configuration(
 impl Cluster<'_> {
     /// A path in a node's file system.
     fn path(&self, node: &str, path: &str) -> Result<PathBuf> {
-        Ok(Path::new(&format!("/proc/{}/root", node::init(&self.records, node)?)).join(path))
+        Ok(Path::new(&format!("/proc/{}/root", node::init(&self.handle, node)?)).join(path))
     }
 
     fn run(&self, node: &str, command: &[&str]) -> Result<String> {
-        node::in_network(&self.records, node, command, "")
+        node::in_network(&self.handle, node, command, "")
     }
 
     fn exec(&self, pod: &str, script: &str) -> Result<String> {
@@ -312,7 +312,7 @@ impl Cluster<'_> {
         });
         let container = json!({
             "name": "main",
-            "image": TINY,
+            "image": TINY_IMAGE,
             "command": ["sh", "-c", script],
             "ports": [port],
         });
@@ -341,21 +341,21 @@ impl Cluster<'_> {
 
     /// Kills a node's agent, so that the node's init restarts it.
     fn restart_agent(&self, node: &str) -> Result<()> {
-        let pid = eventually(DEADLINE, "the agent runs", || {
-            Ok(self.records.processes(node, "agent")?.into_iter().min())
+        let pid = eventually(WAIT_TIMEOUT, "the agent runs", || {
+            Ok(self.handle.processes(node, "agent")?.into_iter().min())
         })?;
         node::signal(pid, Signal::SIGKILL)
     }
 
     /// Restarts a node's agent with changed flags.
     fn configure(&self, node: &str, flags: &Value) -> Result<()> {
-        let path = self.records.node(node).join("etc/agent.yaml");
+        let path = self.handle.node_directory(node).join("etc/agent.yaml");
         let flags = flags.as_object().context("no flags")?;
         let before = fs::read_to_string(&path)?;
-        let kept = before
+        let unchanged = before
             .lines()
             .filter(|line| !flags.keys().any(|flag| line.starts_with(&format!("{flag}:"))));
-        let lines: Vec<String> = kept
+        let lines: Vec<String> = unchanged
             .map(str::to_owned)
             .chain(flags.iter().map(|(flag, value)| format!("{flag}: {value}")))
             .collect();
@@ -364,7 +364,7 @@ impl Cluster<'_> {
     }
 
     fn wait_for_reply(&self, client: &str, address: &str, expected: &str) -> Result<()> {
-        eventually(DEADLINE, &format!("{client} reaches {address}"), || {
+        eventually(WAIT_TIMEOUT, &format!("{client} reaches {address}"), || {
             Ok((self.exec(client, &format!("timeout 2 wget -qO- http://{address}/"))?.trim()
                 == expected)
                 .then_some(()))
@@ -372,7 +372,7 @@ impl Cluster<'_> {
     }
 
     fn wait_for_node(&self, node: &str, message: &str) -> Result<()> {
-        eventually(DEADLINE, &format!("{node} is NotReady with {message:?}"), || {
+        eventually(WAIT_TIMEOUT, &format!("{node} is NotReady with {message:?}"), || {
             let ready = self.kubectl.run(&[
                 "get",
                 "node",
@@ -391,7 +391,7 @@ impl Cluster<'_> {
     }
 
     fn wait_for_event(&self, pod: &str, message: &str) -> Result<()> {
-        eventually(DEADLINE, &format!("{pod} has the event {message:?}"), || {
+        eventually(WAIT_TIMEOUT, &format!("{pod} has the event {message:?}"), || {
             let events = self.kubectl.run(&[
                 "get",
                 "events",
@@ -414,14 +414,14 @@ impl Cluster<'_> {
                 .count())
         };
         eventually(
-            DEADLINE,
+            WAIT_TIMEOUT,
             &format!("the node has the resources of {pods} pods and {attachments} attachments"),
             || {
                 let found = [
                     count(self.path(BRIDGED, "var/lib/cni/networks/test")?, "10.")?,
                     count(self.path(BRIDGED, "run/netns")?, "cni-")?,
                     self.run(BRIDGED, &["ip", "-oneline", "link"])?.matches("master cni0").count(),
-                    count(self.records.node(BRIDGED).join("agent/cni"), "")?,
+                    count(self.handle.node_directory(BRIDGED).join("agent/cni"), "")?,
                 ];
                 ensure!(
                     found == [pods, pods, pods, attachments],

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
     cluster::eventually,
-    host::{DEADLINE, Host},
+    host::{Host, WAIT_TIMEOUT},
     registry::test_files,
 };
 
@@ -31,9 +31,9 @@ fn expect(host: &Host, line: &str, expected: &str) -> Result<()> {
 }
 
 fn expect_visit(number: u32) -> Result<()> {
-    let response = eventually(DEADLINE, "the published port responds", || {
+    let response = eventually(WAIT_TIMEOUT, "the published port responds", || {
         let mut stream = TcpStream::connect("127.0.0.1:8123")?;
-        stream.set_read_timeout(Some(DEADLINE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.write_all(b"GET /cgi-bin/visit HTTP/1.0\r\n\r\n")?;
         Ok(Some(io::read_to_string(stream)?).filter(|response| !response.is_empty()))
     })?;

@@ -177,8 +177,8 @@ pub fn legacy_service_changes_unless_data_would_be_lost(host: &Host) -> Result<(
     write(2, 1)?;
     contains(&run(host, "compose up --timeout 2m")?, "deployment.apps/stateless configured")?;
     write(2, 2)?;
-    let refusal = run(host, "compose up --timeout 2m")
+    let rejection = run(host, "compose up --timeout 2m")
         .err()
         .context("an update discarded a replica's volume")?;
-    contains(&format!("{refusal:#}"), "cannot hand over its anonymous volumes")
+    contains(&format!("{rejection:#}"), "cannot hand over its anonymous volumes")
 }

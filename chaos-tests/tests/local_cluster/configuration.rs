@@ -9,8 +9,8 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use kontiki_chaos_tests::{
-    cluster::{eventually, text},
-    host::{DEADLINE, Host},
+    cluster::{checked_stdout, eventually},
+    host::{Host, WAIT_TIMEOUT},
 };
 use serde_json::json;
 
@@ -59,7 +59,7 @@ nodes:
 "#;
 
 /// Runs a command that must fail with an error that contains all of `parts`.
-fn refused(host: &Host, arguments: &[&str], parts: &[&str]) -> Result<()> {
+fn expect_failure(host: &Host, arguments: &[&str], parts: &[&str]) -> Result<()> {
     let Err(error) = host.kontiki(arguments) else { bail!("{arguments:?} succeeded") };
     let error = format!("{error:#}");
     ensure!(
@@ -78,14 +78,14 @@ fn invalid_files_are_refused_before_anything_is_written(host: &Host) -> Result<(
     host.write("ipv6.yaml", format!("{HEAD}networking: {{ipFamily: ipv6}}"))?;
     let patch = "{kind: ClusterConfiguration, apiServer: {extraArgs: {event-ttl: soon}}}";
     host.write("flag.yaml", format!("{HEAD}kubeadmConfigPatches: ['{patch}']"))?;
-    refused(
+    expect_failure(
         host,
         &["up", "--config", "good.yaml", "--registries", "typo.yaml"],
         &["typo.yaml", "endpoints"],
     )?;
-    refused(host, &["up", "--config", "ipv6.yaml"], &["ipv6.yaml", "ipFamily"])?;
-    refused(host, &["up", "--config", "flag.yaml"], &["flag.yaml", "event-ttl"])?;
-    refused(host, &["up", "--config", "absent.yaml"], &["absent.yaml"])?;
+    expect_failure(host, &["up", "--config", "ipv6.yaml"], &["ipv6.yaml", "ipFamily"])?;
+    expect_failure(host, &["up", "--config", "flag.yaml"], &["flag.yaml", "event-ttl"])?;
+    expect_failure(host, &["up", "--config", "absent.yaml"], &["absent.yaml"])?;
     ensure!(
         !host.state().exists() && !host.directory().join("created").exists(),
         "a rejected `up` created files"
@@ -99,7 +99,8 @@ fn a_kind_file_configures_a_single_node_that_restarts_without_it(host: &Host) ->
         "policy.yaml",
         "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: Metadata, verbs: [create]}]}",
     )?;
-    let output = text(&host.command(&["up", "--config", "-"]).stdin(File::open(file)?).output()?)?;
+    let output =
+        checked_stdout(&host.command(&["up", "--config", "-"]).stdin(File::open(file)?).output()?)?;
     let mapped = output
         .lines()
         .find_map(|line| line.strip_prefix("port 5353/udp of server-1 is at "))
@@ -115,8 +116,8 @@ fn a_kind_file_configures_a_single_node_that_restarts_without_it(host: &Host) ->
         "no pod in the audit log"
     );
 
-    refused(host, &["up", "--agents", "2"], &["--agents 0, not 2"])?;
-    refused(host, &["up", "--offline"], &["is running", "--keep-data"])?;
+    expect_failure(host, &["up", "--agents", "2"], &["--agents 0, not 2"])?;
+    expect_failure(host, &["up", "--offline"], &["is running", "--keep-data"])?;
     ensure!(
         host.kontiki(&["up", "--config", "kind.yaml"])?.contains(mapped),
         "the host port changed"
@@ -125,7 +126,7 @@ fn a_kind_file_configures_a_single_node_that_restarts_without_it(host: &Host) ->
     let kubelet = node.join("etc/kubelet.yaml");
     let valid = fs::read_to_string(&kubelet)?;
     fs::write(&kubelet, format!("{valid}maxPod: 1\n"))?;
-    refused(host, &["up"], &["server-1/etc/kubelet.yaml", "maxPod"])?;
+    expect_failure(host, &["up"], &["server-1/etc/kubelet.yaml", "maxPod"])?;
     fs::write(&kubelet, valid)?;
     ensure!(host.kontiki(&["up", "--offline"])?.contains(mapped), "the host port changed");
     check_node(host)?;
@@ -187,9 +188,9 @@ fn check_udp_mapping(host: &Host, mapped: SocketAddr) -> Result<()> {
     let server = bind.join().ok().context("the thread panicked")??;
     let client = UdpSocket::bind("127.0.0.1:0")?;
     server.set_read_timeout(Some(Duration::from_secs(1)))?;
-    client.set_read_timeout(Some(DEADLINE))?;
+    client.set_read_timeout(Some(WAIT_TIMEOUT))?;
     let mut buffer = [0; 4];
-    let (_, sender) = eventually(DEADLINE, "the datagram reaches the node", || {
+    let (_, sender) = eventually(WAIT_TIMEOUT, "the datagram reaches the node", || {
         client.send_to(b"ping", mapped)?;
         Ok(server.recv_from(&mut buffer).ok())
     })?;

@@ -11,15 +11,15 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{eventually, text},
-    host::{DEADLINE, Host, TINY},
+    cluster::{checked_stdout, eventually},
+    host::{Host, TINY_IMAGE, WAIT_TIMEOUT},
     kubectl::Kubectl,
     node,
 };
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::{compose_volumes, egress::records, registries::Registry};
+use super::{compose_volumes, egress::cluster_handle, registries::Registry};
 use crate::safety::stops;
 
 pub const TESTS: &[(&str, crate::Test)] = &[
@@ -95,7 +95,7 @@ fn all(host: &Host) -> Result<()> {
     ensure!(wait_for_exit(&kubectl, "oom")?["exitCode"] == 137);
     ensure!(kubectl.run(&["logs", "oom"])? == "team/app\n");
     if runtime.contains("://1.") {
-        eventually(DEADLINE, "an event about the missing feature", || {
+        eventually(WAIT_TIMEOUT, "an event about the missing feature", || {
             let events = kubectl.run(&["events", "--for=pod/strict"])?;
             Ok(events.contains("does not support supplementalGroupsPolicy: Strict").then_some(()))
         })?;
@@ -121,15 +121,15 @@ fn all(host: &Host) -> Result<()> {
         kubectl.run(&["exec", "demo", "--", "demo", "get", "http://localhost:8080"])
     })?;
     let uid = kubectl.run(&["get", "pod", "web", "-o", "jsonpath={.metadata.uid}"])?;
-    let cgroup = records(host).group(NODE).join(format!("kubepods/besteffort/pod{uid}"));
+    let cgroup = cluster_handle(host).cgroup(NODE).join(format!("kubepods/besteffort/pod{uid}"));
     ensure!(cgroup.exists(), "{} is missing", cgroup.display());
     kubectl.run(&["delete", "pod", "web"])?;
     ensure!(!cgroup.exists(), "{} is left", cgroup.display());
-    ensure!(host.kontiki(&["image", "list"])?.contains(TINY));
+    ensure!(host.kontiki(&["image", "list"])?.contains(TINY_IMAGE));
     kubectl.run(&["delete", "pods", "--all"])?;
-    host.kontiki(&["image", "remove", TINY])?;
+    host.kontiki(&["image", "remove", TINY_IMAGE])?;
     create(&kubectl, &[pod("gone", "true", &json!({}), &json!({ "imagePullPolicy": "Never" }))])?;
-    eventually(DEADLINE, "containerd lacks the image", || {
+    eventually(WAIT_TIMEOUT, "containerd lacks the image", || {
         Ok(kubectl.run(&["get", "pod", "gone"])?.contains("ErrImageNeverPull").then_some(()))
     })?;
     Ok(())
@@ -151,7 +151,7 @@ fn orderly_stop(host: &Host) -> Result<()> {
 /// password.
 fn start(host: &Host) -> Result<()> {
     // `make end-to-end` has already downloaded the tools; this thread has no network access.
-    let tools = text(
+    let tools = checked_stdout(
         &Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/container-tools.sh"))
             .output()?,
     )?;
@@ -161,7 +161,9 @@ fn start(host: &Host) -> Result<()> {
         let mut up =
             host.command(&["up", "--runtime=containerd", "--offline", "--servers=1", "--agents=1"]);
         up.arg("--registries=registries.yaml").env("CNI_PATH", format!("{tools}/usr/lib/cni"));
-        text(&up.env("PATH", format!("{tools}/usr/bin:{}", std::env::var("PATH")?)).output()?)
+        checked_stdout(
+            &up.env("PATH", format!("{tools}/usr/bin:{}", std::env::var("PATH")?)).output()?,
+        )
     };
     let refused = up("mirrors: {shop.test: {endpoint: [mirror.test], rewrite: {a: b}}}")
         .err()
@@ -197,7 +199,7 @@ pub(super) fn pod(name: &str, script: &str, spec: &Value, container: &Value) -> 
             "nodeName": NODE, "restartPolicy": "Never", "terminationGracePeriodSeconds": 1,
             "volumes": [{ "name": "node", "hostPath": { "path": "/srv" } }],
             "containers": [{
-                "name": "main", "image": TINY, "command": ["sh", "-c", script],
+                "name": "main", "image": TINY_IMAGE, "command": ["sh", "-c", script],
                 "volumeMounts": [{ "name": "node", "mountPath": "/node" }],
             }],
         },
@@ -218,7 +220,7 @@ pub(super) fn create(kubectl: &Kubectl, objects: &[Value]) -> Result<()> {
 /// Waits until `client` reaches `web`, which exercises the cluster DNS, a Service and the route
 /// between the nodes.
 fn wait_for_page(kubectl: &Kubectl) -> Result<()> {
-    let page = eventually(DEADLINE, "the Service responds", || {
+    let page = eventually(WAIT_TIMEOUT, "the Service responds", || {
         kubectl
             .run(&["exec", "client", "--", "timeout", "5", "wget", "-qO-", "http://web/web"])
             .map(Some)
@@ -228,7 +230,7 @@ fn wait_for_page(kubectl: &Kubectl) -> Result<()> {
 }
 
 fn wait_for_exit(kubectl: &Kubectl, pod: &str) -> Result<Value> {
-    eventually(DEADLINE, "the container exits", || {
+    eventually(WAIT_TIMEOUT, "the container exits", || {
         let mut status = kubectl.get(&["pod", pod])?["status"].take();
         ensure!(status["phase"] == "Failed", "{status}");
         Ok(Some(status["containerStatuses"][0]["state"]["terminated"].take()))
@@ -250,7 +252,7 @@ fn sessions(kubectl: &Kubectl) -> Result<()> {
         output.read_line(&mut String::new())?;
         let mut stream = TcpStream::connect("127.0.0.1:8080")?;
         let mut response = String::new();
-        stream.set_read_timeout(Some(DEADLINE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.write_all(b"GET /web HTTP/1.0\r\n\r\n")?;
         stream.read_to_string(&mut response)?;
         anyhow::Ok(response)
@@ -265,7 +267,7 @@ fn sessions(kubectl: &Kubectl) -> Result<()> {
 /// While containerd is down the agent restarts, a container exits and a pod is created. Every
 /// container is started exactly once.
 fn outage(host: &Host, kubectl: &Kubectl) -> Result<()> {
-    let records = records(host);
+    let cluster_handle = cluster_handle(host);
     let srv = host.state().join("nodes").join(NODE).join("fs/root/srv");
     let container_id = || {
         kubectl.run(&[
@@ -279,14 +281,14 @@ fn outage(host: &Host, kubectl: &Kubectl) -> Result<()> {
     let before = container_id()?;
     ensure!(before.starts_with("containerd://"), "{before}");
     // containerd cannot start while its registry settings are invalid.
-    let settings = records.node(NODE).join("etc/registries.yaml");
+    let settings = cluster_handle.node_directory(NODE).join("etc/registries.yaml");
     let valid = fs::read(&settings)?;
     fs::write(&settings, "[")?;
-    let running = records.processes(NODE, "--config")?;
+    let running = cluster_handle.processes(NODE, "--config")?;
     ensure!(running.len() == 1, "expected one containerd process on {NODE}, found {running:?}");
     node::signal(running[0], Signal::SIGKILL)?;
     let wait_for_report = |runtime: &str| {
-        eventually(DEADLINE, "the node reports the outage", || {
+        eventually(WAIT_TIMEOUT, "the node reports the outage", || {
             let status = kubectl.get(&["node", NODE])?["status"].take();
             let ready = status["conditions"]
                 .as_array()
@@ -330,7 +332,7 @@ fn outage(host: &Host, kubectl: &Kubectl) -> Result<()> {
     wait_for_page(kubectl)?;
     ensure!(container_id()? == before && kubectl.run(&["logs", "web"])? == "started\n");
     for pod in ["once", "late"] {
-        eventually(DEADLINE, "exactly one start", || {
+        eventually(WAIT_TIMEOUT, "exactly one start", || {
             Ok((fs::read_to_string(srv.join(pod))? == "started\n").then_some(()))
         })?;
     }

@@ -12,9 +12,9 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{eventually, text},
-    host::{DEADLINE, Host, TINY},
-    process::Running,
+    cluster::{checked_stdout, eventually},
+    host::{Host, TINY_IMAGE, WAIT_TIMEOUT},
+    process::ChildGuard,
 };
 
 pub const TESTS: &[(&str, crate::Test)] =
@@ -22,12 +22,12 @@ pub const TESTS: &[(&str, crate::Test)] =
 
 struct Dashboard {
     url: String,
-    _process: Running,
+    _process: ChildGuard,
 }
 
 impl Dashboard {
     fn start(command: &mut Command) -> Result<Self> {
-        let mut process = Running::start(command.stdout(Stdio::piped()))?;
+        let mut process = ChildGuard::start(command.stdout(Stdio::piped()))?;
         let mut url = String::new();
         BufReader::new(process.0.stdout.as_mut().context("no standard output")?)
             .read_line(&mut url)?;
@@ -45,7 +45,7 @@ fn split(url: &str) -> Result<(&str, &str)> {
 /// Sends a raw HTTP request, and returns the response's status line and headers.
 fn send(address: &str, request: &str, headers: &[&str]) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(DEADLINE))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     stream
         .write_all(format!("{request} HTTP/1.1\r\n{}\r\n\r\n", headers.join("\r\n")).as_bytes())?;
     let lines =
@@ -123,7 +123,7 @@ fn a_browser_shows_and_changes_the_cluster(host: &Host) -> Result<()> {
     let admin = Dashboard::start(
         host.command(&["dashboard"]).env("BROWSER", browser).env_remove("SUDO_UID"),
     )?;
-    let opened = eventually(DEADLINE, "a browser opens", || {
+    let opened = eventually(WAIT_TIMEOUT, "a browser opens", || {
         Ok(fs::read_to_string(host.directory().join("opened")).ok())
     })?;
     check_refusals(&admin.url, &opened)?;
@@ -139,7 +139,7 @@ fn a_browser_shows_and_changes_the_cluster(host: &Host) -> Result<()> {
         "--role=pods",
         "--serviceaccount=default:default",
     ])?;
-    let token = eventually(DEADLINE, "the ServiceAccount exists", || {
+    let token = eventually(WAIT_TIMEOUT, "the ServiceAccount exists", || {
         kubectl.run(&["create", "token", "default"]).map(Some)
     })?;
     kubectl.run(&["config", "set-credentials", "limited", "--token", token.trim()])?;
@@ -155,8 +155,8 @@ fn a_browser_shows_and_changes_the_cluster(host: &Host) -> Result<()> {
 
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tools/dashboard.sh");
     let mut test = Command::new(script);
-    test.args(["test", &admin.url, &limited.url, TINY]).env("KUBECTL", &kubectl.program);
-    text(
+    test.args(["test", &admin.url, &limited.url, TINY_IMAGE]).env("KUBECTL", &kubectl.program);
+    checked_stdout(
         &test
             .env("KUBECONFIG", host.directory().join("kubeconfig"))
             .output()

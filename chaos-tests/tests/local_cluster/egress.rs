@@ -11,8 +11,8 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 use kontiki_chaos_tests::{
-    cluster::{Records, Size, eventually, text},
-    host::{DEADLINE, Host, ip},
+    cluster::{ClusterHandle, ClusterSize, checked_stdout, eventually},
+    host::{Host, WAIT_TIMEOUT, ip},
     node,
 };
 use nix::sys::signal::Signal;
@@ -29,12 +29,12 @@ pub const TESTS: &[(&str, crate::Test)] = &[
 /// Addresses of the host. The last one is also in the cluster's Service CIDR.
 const ADDRESSES: [&str; 4] = ["192.0.2.1", "192.0.2.2", "2001:db8::1", "10.96.77.1"];
 const HOST_ALIAS: &str = "10.89.0.254";
-/// Echo server ports: `EVERYWHERE` listens on all addresses, `ONE_ADDRESS` on 192.0.2.2, and
-/// `LOOPBACK` on loopback. Nothing listens on `CLOSED`.
-const EVERYWHERE: u16 = 7001;
-const ONE_ADDRESS: u16 = 7002;
-const LOOPBACK: u16 = 7003;
-const CLOSED: u16 = 7004;
+/// Echo server ports: `ALL_ADDRESSES_PORT` listens on all addresses, `ONE_ADDRESS_PORT` on
+/// 192.0.2.2, and `LOOPBACK_PORT` on loopback. Nothing listens on `CLOSED_PORT`.
+const ALL_ADDRESSES_PORT: u16 = 7001;
+const ONE_ADDRESS_PORT: u16 = 7002;
+const LOOPBACK_PORT: u16 = 7003;
+const CLOSED_PORT: u16 = 7004;
 /// A query for the IPv4 address of `wiki.corp.test`.
 const QUERY: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x04wiki\x04corp\x04test\0\0\x01\0\x01";
 
@@ -44,10 +44,13 @@ fn pods_reach_what_the_host_reaches_except_its_loopback(host: &Host) -> Result<(
     }
     let firewall = "table inet filter { chain forward { type filter hook forward priority 0; \
                     policy drop; }; }";
-    text(&Command::new("nft").arg(firewall).output()?)?;
-    for server in
-        [("::", EVERYWHERE), ("192.0.2.2", ONE_ADDRESS), ("127.0.0.1", LOOPBACK), ("::1", LOOPBACK)]
-    {
+    checked_stdout(&Command::new("nft").arg(firewall).output()?)?;
+    for server in [
+        ("::", ALL_ADDRESSES_PORT),
+        ("192.0.2.2", ONE_ADDRESS_PORT),
+        ("127.0.0.1", LOOPBACK_PORT),
+        ("::1", LOOPBACK_PORT),
+    ] {
         serve_echo(server)?;
     }
     serve_dns("127.0.0.53", 1)?;
@@ -64,11 +67,11 @@ fn pods_reach_what_the_host_reaches_except_its_loopback(host: &Host) -> Result<(
     let script = format!(
         r#"set -x
         for name in wiki listed.test host.kontiki.internal host.docker.internal 2001:db8::1; do
-            test "$(echo hello | nc $name {EVERYWHERE})" = hello
+            test "$(echo hello | nc $name {ALL_ADDRESSES_PORT})" = hello
         done
         nslookup -type=a wiki.corp.test. 192.0.2.2 | tee /dev/stderr | grep 'Address: 192.0.2.2$'
-        nc host.docker.internal {LOOPBACK} 2>&1 | grep 'Connection refused'
-        http_proxy=http://10.89.0.1:3128 wget -O- http://127.0.0.1:{LOOPBACK}/ 2>&1 | grep -E 'Connection refused|403 Forbidden'"#
+        nc host.docker.internal {LOOPBACK_PORT} 2>&1 | grep 'Connection refused'
+        http_proxy=http://10.89.0.1:3128 wget -O- http://127.0.0.1:{LOOPBACK_PORT}/ 2>&1 | grep -E 'Connection refused|403 Forbidden'"#
     );
     for is_host_network in [false, true] {
         host.run_pod(&script, &json!({ "hostNetwork": is_host_network }), &json!({}))?;
@@ -80,23 +83,23 @@ fn pods_reach_what_the_host_reaches_except_its_loopback(host: &Host) -> Result<(
     fs::write(resolv_conf, "nameserver 192.0.2.2\n")?;
     in_node(host, || resolves_to(2))?;
 
-    let supervisor = records(host).supervisor()?;
+    let supervisor = cluster_handle(host).supervisor()?;
     node::signal(supervisor, Signal::SIGKILL)?;
     // The killed supervisor may still hold its lock.
-    eventually(DEADLINE, "the supervisor exits", || {
+    eventually(WAIT_TIMEOUT, "the supervisor exits", || {
         Ok(File::open(format!("/proc/{supervisor}/exe")).err())
     })?;
     up()?;
-    ensure!(records(host).supervisor()? != supervisor, "`up` did not start a supervisor");
+    ensure!(cluster_handle(host).supervisor()? != supervisor, "`up` did not start a supervisor");
     in_node(host, relays_tcp_and_udp).context("after a restart of the supervisor")?;
 
     for address in ADDRESSES {
         ip(&format!("address delete {address} dev lo"))?;
     }
     in_node(host, || {
-        echoes((HOST_ALIAS, EVERYWHERE))?;
-        is_refused((HOST_ALIAS, LOOPBACK))?;
-        is_refused(("192.0.2.1", EVERYWHERE))
+        echoes((HOST_ALIAS, ALL_ADDRESSES_PORT))?;
+        is_refused((HOST_ALIAS, LOOPBACK_PORT))?;
+        is_refused(("192.0.2.1", ALL_ADDRESSES_PORT))
     })
     .context("on a host with loopback only")?;
     nothing_leaks(host)
@@ -104,11 +107,11 @@ fn pods_reach_what_the_host_reaches_except_its_loopback(host: &Host) -> Result<(
 
 fn relays_tcp_and_udp() -> Result<()> {
     for address in ["192.0.2.1", "2001:db8::1", HOST_ALIAS] {
-        echoes((address, EVERYWHERE))?;
-        is_refused((address, CLOSED))?;
-        is_refused((address, LOOPBACK))?;
+        echoes((address, ALL_ADDRESSES_PORT))?;
+        is_refused((address, CLOSED_PORT))?;
+        is_refused((address, LOOPBACK_PORT))?;
     }
-    echoes((HOST_ALIAS, ONE_ADDRESS))
+    echoes((HOST_ALIAS, ONE_ADDRESS_PORT))
 }
 
 /// Checks that a node's datagrams do not reach the host if they target a loopback-only port or a
@@ -122,7 +125,7 @@ fn nothing_leaks(host: &Host) -> Result<()> {
         socket.send_to(b"leak", "10.96.77.1:7006")?;
         // The relay handles datagrams in order, so this echo proves that it has processed the two
         // above.
-        echoes((HOST_ALIAS, EVERYWHERE))
+        echoes((HOST_ALIAS, ALL_ADDRESSES_PORT))
     })?;
     for socket in [on_loopback, everywhere] {
         socket.set_nonblocking(true)?;
@@ -133,11 +136,11 @@ fn nothing_leaks(host: &Host) -> Result<()> {
 
 fn an_offline_cluster_only_pulls_images(host: &Host) -> Result<()> {
     ip("address add 192.0.2.1 dev lo")?;
-    serve_echo(("::", EVERYWHERE))?;
+    serve_echo(("::", ALL_ADDRESSES_PORT))?;
     serve_dns("127.0.0.53", 1)?;
     host.replace_file("/etc/resolv.conf", "nameserver 127.0.0.53\n")?;
     let up = |proxy: &str| {
-        text(
+        checked_stdout(
             &host
                 .command(&["up", "--servers", "1", "--agents", "1", "--offline"])
                 .env("https_proxy", proxy)
@@ -159,12 +162,13 @@ fn an_offline_cluster_only_pulls_images(host: &Host) -> Result<()> {
         )
     });
     host.kubectl()?.run(&["run", "pulled", "--image=shop.test/app:1"])?;
-    let request = requests.recv_timeout(DEADLINE).context("no pull reached the host's proxy")?;
+    let request =
+        requests.recv_timeout(WAIT_TIMEOUT).context("no pull reached the host's proxy")?;
     ensure!(request.as_deref() == Some("CONNECT shop.test:443 HTTP/1.1"), "{request:?}");
 
     host.import_tiny()?;
     let script = format!(
-        "echo hello | nc -w 1 192.0.2.1 {EVERYWHERE} & echo hello | nc -w 1 {HOST_ALIAS} {EVERYWHERE} &
+        "echo hello | nc -w 1 192.0.2.1 {ALL_ADDRESSES_PORT} & echo hello | nc -w 1 {HOST_ALIAS} {ALL_ADDRESSES_PORT} &
         nslookup -type=a wiki.corp.test. || true; wait"
     );
     let log = host.run_pod(&script, &json!({}), &json!({}))?;
@@ -172,15 +176,20 @@ fn an_offline_cluster_only_pulls_images(host: &Host) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn records(host: &Host) -> Records {
-    Records { name: host.name.clone(), root: host.state(), size: Size { servers: 1, agents: 1 } }
+pub(super) fn cluster_handle(host: &Host) -> ClusterHandle {
+    ClusterHandle {
+        name: host.name.clone(),
+        root: host.state(),
+        size: ClusterSize { servers: 1, agents: 1 },
+    }
 }
 
 /// Runs a check in the agent's network namespace, as a `hostNetwork` pod would.
 fn in_node(host: &Host, check: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
-    let records = records(host);
-    let thread =
-        thread::spawn(move || node::enter_network(&records, "agent-1").and_then(|()| check()));
+    let cluster_handle = cluster_handle(host);
+    let thread = thread::spawn(move || {
+        node::enter_network(&cluster_handle, "agent-1").and_then(|()| check())
+    });
     thread.join().map_err(|_| anyhow!("the check panicked"))?
 }
 
@@ -190,7 +199,7 @@ fn echoes(server: (&str, u16)) -> Result<()> {
     let data: Vec<u8> = (0..=250).cycle().take(1 << 20).collect();
     let mut stream =
         TcpStream::connect(server).with_context(|| format!("connect to {server:?}"))?;
-    stream.set_read_timeout(Some(DEADLINE))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     stream.write_all(&data)?;
     stream.shutdown(Shutdown::Write)?;
     let mut echo = Vec::new();
@@ -208,7 +217,7 @@ fn echoes(server: (&str, u16)) -> Result<()> {
 fn exchange_datagram(server: (&str, u16), datagram: &[u8]) -> Result<Vec<u8>> {
     let socket = UdpSocket::bind(if server.0.contains(':') { "[::]:0" } else { "0.0.0.0:0" })?;
     socket.connect(server)?;
-    socket.set_read_timeout(Some(DEADLINE))?;
+    socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
     socket.send(datagram)?;
     let mut reply = [0; 8192];
     let length = socket.recv(&mut reply).with_context(|| format!("receive from {server:?}"))?;

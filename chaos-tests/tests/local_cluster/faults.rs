@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
     cluster::eventually,
-    host::{DEADLINE, Host, TINY},
+    host::{Host, TINY_IMAGE, WAIT_TIMEOUT},
 };
 use nix::{
     sched::{CloneFlags, setns},
@@ -23,7 +23,7 @@ pub const TESTS: &[(&str, crate::Test)] = &[
     ("scenario_file_checks_limits_and_undoes_its_fault_on_a_signal", scenario_file),
 ];
 
-pub(super) fn refused(host: &Host, arguments: &[&str], expected: &str) -> Result<()> {
+pub(super) fn expect_failure(host: &Host, arguments: &[&str], expected: &str) -> Result<()> {
     let error = host
         .kontiki(arguments)
         .err()
@@ -45,8 +45,8 @@ fn connect(host: &Host, address: SocketAddr) -> Result<TcpStream> {
 
 fn faults_silence_a_node(host: &Host) -> Result<()> {
     host.up(&[])?;
-    refused(host, &["node", "out-of-service", "agent-1"], "is Ready")?;
-    refused(host, &["node", "out-of-service", " "], "blank")?;
+    expect_failure(host, &["node", "out-of-service", "agent-1"], "is Ready")?;
+    expect_failure(host, &["node", "out-of-service", " "], "blank")?;
     let ip = host.kubectl()?.run(&[
         "get",
         "node",
@@ -56,7 +56,7 @@ fn faults_silence_a_node(host: &Host) -> Result<()> {
     ])?;
     let kubelet = SocketAddr::new(ip.trim().parse()?, 10250);
     let reach = || {
-        eventually(DEADLINE, "the kubelet accepts a connection", || {
+        eventually(WAIT_TIMEOUT, "the kubelet accepts a connection", || {
             connect(host, kubelet).map(Some)
         })
     };
@@ -71,7 +71,7 @@ fn faults_silence_a_node(host: &Host) -> Result<()> {
 
     let mut connection = reach()?;
     host.kontiki(&["node", "kill", "agent-1", "--stay-down"])?;
-    refused(host, &["status"], "kontiki node start agent-1")?;
+    expect_failure(host, &["status"], "kontiki node start agent-1")?;
     ensure!(connect(host, kubelet).is_err(), "the node still responds");
     connection.set_nonblocking(true)?;
     let read = connection.read(&mut [0]).map_err(|error| error.kind());
@@ -94,12 +94,22 @@ fn scenario_file(host: &Host) -> Result<()> {
     host.up(&[])?;
     let kubectl = host.kubectl()?;
     let serve = "mkdir /www; hostname >/www/hostname; exec httpd -f -h /www";
-    kubectl.run(&["create", "deployment", "web", "--image", TINY, "--", "sh", "-c", serve])?;
+    kubectl.run(&[
+        "create",
+        "deployment",
+        "web",
+        "--image",
+        TINY_IMAGE,
+        "--",
+        "sh",
+        "-c",
+        serve,
+    ])?;
     kubectl.run(&["expose", "deployment", "web", "--port=80"])?;
     kubectl.run(&["rollout", "status", "deployment/web", "--timeout=120s"])?;
 
     write("kind: kill, target: {node: agent-7}")?;
-    refused(host, RUN, "scenario.yaml: faults[0].target")?;
+    expect_failure(host, RUN, "scenario.yaml: faults[0].target")?;
 
     write("kind: agent-restart, target: leader, limits: {longestOutage: 1h}")?;
     host.kontiki(RUN)?;
@@ -109,13 +119,13 @@ fn scenario_file(host: &Host) -> Result<()> {
     );
 
     write("kind: isolate, target: {pod: app=web}, duration: 2s, limits: {failedShare: 0%}")?;
-    refused(host, RUN, "FAILED fault 1: failedShare of http://web/hostname")?;
+    expect_failure(host, RUN, "FAILED fault 1: failedShare of http://web/hostname")?;
 
     write("kind: power-cut, target: {node: agent-1}, duration: 5m")?;
     let marker = host.state().join("nodes/agent-1/stopped");
     let mut run = host.command(RUN).spawn()?;
-    let cut = eventually(DEADLINE, "the power is cut", || Ok(marker.exists().then_some(())));
-    let cut = cut.and_then(|()| refused(host, RUN, "another scenario is running"));
+    let cut = eventually(WAIT_TIMEOUT, "the power is cut", || Ok(marker.exists().then_some(())));
+    let cut = cut.and_then(|()| expect_failure(host, RUN, "another scenario is running"));
     kill(Pid::from_raw(run.id().try_into()?), Signal::SIGHUP)?;
     let status = run.wait()?;
     cut?;

@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
     cluster::eventually,
-    host::{DEADLINE, Host, TINY},
+    host::{Host, TINY_IMAGE, WAIT_TIMEOUT},
     kubectl::Kubectl,
 };
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ impl Cluster {
 
     /// Waits until a line of a command's output contains all of `parts`.
     fn wait_for(&self, command: &str, parts: &[&str]) -> Result<()> {
-        eventually(DEADLINE, &parts.join(" "), || {
+        eventually(WAIT_TIMEOUT, &parts.join(" "), || {
             let output = self.run(command)?;
             ensure!(
                 output.lines().any(|line| parts.iter().all(|part| line.contains(part))),
@@ -51,7 +51,7 @@ impl Cluster {
     }
 
     fn wait_until_bound(&self, expected: &str) -> Result<()> {
-        eventually(DEADLINE, &format!("the bound pods are {expected:?}"), || {
+        eventually(WAIT_TIMEOUT, &format!("the bound pods are {expected:?}"), || {
             let bound = self.bound()?;
             ensure!(bound == expected, "they are {bound:?}");
             Ok(Some(()))
@@ -73,7 +73,7 @@ fn object(version: &str, kind: &str, name: &str, spec: &Value) -> Value {
 
 fn pod_spec(mut container: Value) -> Value {
     (container["name"], container["image"], container["command"]) =
-        (json!("c"), json!(TINY), json!(["sleep", "600"]));
+        (json!("c"), json!(TINY_IMAGE), json!(["sleep", "600"]));
     json!({
         "restartPolicy": "Never",
         "terminationGracePeriodSeconds": 0,
@@ -97,7 +97,7 @@ fn gangs_are_placed_whole(host: &Host) -> Result<()> {
     let cluster = Cluster(host.kubectl()?);
     cluster.0.run_with(
         &["apply", "-f", "-"],
-        &include_str!("../../../examples/gang.yaml").replace("busybox:1.36", TINY),
+        &include_str!("../../../examples/gang.yaml").replace("busybox:1.36", TINY_IMAGE),
     )?;
     cluster.wait_for("get jobs", &["training", "Complete"])?;
     cluster.wait_for("get podgroups", &["training-", "Gang", "Scheduled"])?;
@@ -198,7 +198,7 @@ fn leader_change_halfway(host: &Host) -> Result<()> {
                 &json!({ "policyName": name, "validationActions": ["Deny"] }),
             ),
         ])?;
-        eventually(DEADLINE, "the policy is in force", || {
+        eventually(WAIT_TIMEOUT, "the policy is in force", || {
             Ok(cluster
                 .run(&format!("create configmap {name}2 --dry-run=server"))
                 .err()
@@ -218,7 +218,7 @@ fn leader_change_halfway(host: &Host) -> Result<()> {
     cluster.create(&objects)?;
     cluster.wait_until_bound("aabb")?;
     host.kontiki(&["node", "kill", "server-1"])?;
-    eventually(DEADLINE, "the server is back", || {
+    eventually(WAIT_TIMEOUT, "the server is back", || {
         cluster.run("delete validatingadmissionpolicybinding a --ignore-not-found").map(Some)
     })?;
     cluster.wait_until_bound("aaa")?;

@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Result, ensure};
 use flate2::{Compression, write::GzEncoder};
 use kontiki_chaos_tests::{
-    cluster::text,
+    cluster::checked_stdout,
     host::Host,
     tiny_image::{TinyImage, digest},
 };
@@ -28,7 +28,9 @@ const IMAGE: &str = "app:1";
 /// power cut.
 fn an_imported_image_survives_a_power_cut(host: &Host) -> Result<()> {
     let shell = |script: &str| {
-        text(&Command::new("sh").args(["-ec", script]).current_dir(host.directory()).output()?)
+        checked_stdout(
+            &Command::new("sh").args(["-ec", script]).current_dir(host.directory()).output()?,
+        )
     };
     host.write("app.tar.gz", archive()?)?;
     shell(
@@ -52,7 +54,7 @@ fn an_imported_image_runs_as_under_containerd(host: &Host) -> Result<()> {
         .command(&["image", "import", "-"])
         .stdin(File::open(host.write("app.tar.gz", archive()?)?)?)
         .output()?;
-    ensure!(text(&import)?.contains("docker.io/library/app:1"));
+    ensure!(checked_stdout(&import)?.contains("docker.io/library/app:1"));
     host.write("Dockerfile", "FROM scratch\n")?;
     let refused = host
         .kontiki(&["image", "import", "Dockerfile"])

@@ -4,8 +4,8 @@ use std::{path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{eventually, text},
-    host::{DEADLINE, Host},
+    cluster::{checked_stdout, eventually},
+    host::{Host, WAIT_TIMEOUT},
 };
 
 pub const TESTS: &[(&str, crate::Test)] = &[
@@ -31,7 +31,7 @@ fn failure(result: Result<String>) -> Result<String> {
     Ok(result.err().context("the command succeeded")?.to_string())
 }
 
-fn listed(host: &Host) -> Result<Vec<String>> {
+fn list_clusters(host: &Host) -> Result<Vec<String>> {
     Ok(host
         .kontiki(&["list"])?
         .lines()
@@ -49,12 +49,20 @@ fn commands_report_a_missing_a_running_and_a_stopped_cluster(host: &Host) -> Res
         ensure!(output.contains(&missing), "{output}");
     }
     ensure!(failure(host.kontiki(&["status"]))?.contains(&missing));
-    ensure!(listed(host)?.is_empty());
+    ensure!(list_clusters(host)?.is_empty());
 
     host.kontiki(&UP)?;
-    ensure!(listed(host)? == [name, "running", "1", "1", "6443"], "{:?}", listed(host)?);
+    ensure!(
+        list_clusters(host)? == [name, "running", "1", "1", "6443"],
+        "{:?}",
+        list_clusters(host)?
+    );
     host.kontiki(&["down", "--keep-data"])?;
-    ensure!(listed(host)? == [name, "stopped", "1", "1", "6443"], "{:?}", listed(host)?);
+    ensure!(
+        list_clusters(host)? == [name, "stopped", "1", "1", "6443"],
+        "{:?}",
+        list_clusters(host)?
+    );
     let status = failure(host.kontiki(&["status"]))?;
     ensure!(
         status == format!("cluster {name} is stopped; `kontiki up --name {name}` starts it\n"),
@@ -62,13 +70,13 @@ fn commands_report_a_missing_a_running_and_a_stopped_cluster(host: &Host) -> Res
     );
 
     let output = host.kontiki(&["down"])?;
-    ensure!(output.contains("was deleted") && listed(host)?.is_empty(), "{output}");
+    ensure!(output.contains("was deleted") && list_clusters(host)?.is_empty(), "{output}");
     Ok(())
 }
 
 fn up_prints_the_error_of_a_process_that_keeps_exiting(host: &Host) -> Result<()> {
     let up_with = |variable: &str, value: &str| {
-        failure(text(&host.command(&UP).env(variable, value).output()?))
+        failure(checked_stdout(&host.command(&UP).env(variable, value).output()?))
     };
     let error = up_with("KONTIKI_TOKEN_AUTH_FILE", "/missing/tokens.csv")?;
     ensure!(
@@ -117,14 +125,14 @@ fn a_damaged_kubeconfig_is_refused_before_anything_starts(host: &Host) -> Result
 fn logs_hold_no_join_token(host: &Host) -> Result<()> {
     host.kontiki(&UP)?;
     let log = host.state().join("nodes/server-1/server.log");
-    eventually(DEADLINE, "the first server reports the new cluster", || {
+    eventually(WAIT_TIMEOUT, "the first server reports the new cluster", || {
         Ok(std::fs::read_to_string(&log)?.contains("kontiki agent --join").then_some(()))
     })?;
     let found = Command::new("grep")
         .args(["-rE", "--include=*.log", r"K1(\.[0-9a-f]+){3}"])
         .arg(host.state())
         .output()?;
-    ensure!(found.status.code() == Some(1), "{:?}", text(&found));
+    ensure!(found.status.code() == Some(1), "{:?}", checked_stdout(&found));
     Ok(())
 }
 
@@ -137,7 +145,7 @@ fn version_names_the_commit(host: &Host) -> Result<()> {
         .context(printed.clone())?;
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.git");
     let expected = if repository.exists() {
-        text(
+        checked_stdout(
             &Command::new("git")
                 .env("GIT_DIR", repository)
                 .args(["log", "-1", "--format=%H", commit])

@@ -4,12 +4,12 @@ use std::{process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{binary, eventually, text},
-    host::{Host, TINY},
+    cluster::{binary, checked_stdout, eventually},
+    host::{Host, TINY_IMAGE},
 };
 use serde_json::json;
 
-use super::faults::refused;
+use super::faults::expect_failure;
 
 pub const TESTS: &[(&str, crate::Test)] = &[
     ("every_node_is_replaced_and_the_data_stays", every_node_is_replaced_and_the_data_stays),
@@ -20,7 +20,7 @@ pub const TESTS: &[(&str, crate::Test)] = &[
     ("a_diverged_local_server_is_resynced", a_diverged_local_server_is_resynced),
 ];
 
-const DEADLINE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn nodes(host: &Host) -> Result<String> {
     host.kubectl()?.run(&["get", "nodes", "-o", "jsonpath={.items[*].metadata.name}"])
@@ -39,13 +39,22 @@ fn check_secret(host: &Host) -> Result<()> {
 }
 
 fn every_node_is_replaced_and_the_data_stays(host: &Host) -> Result<()> {
-    refused(host, &["node", "add"], "there is no cluster")?;
+    expect_failure(host, &["node", "add"], "there is no cluster")?;
     host.up(&[])?;
     let kubectl = host.kubectl()?;
     create_secret(host)?;
-    kubectl.run(&["create", "deployment", "app", "--image", TINY, "--", "sleep", "100000"])?;
+    kubectl.run(&[
+        "create",
+        "deployment",
+        "app",
+        "--image",
+        TINY_IMAGE,
+        "--",
+        "sleep",
+        "100000",
+    ])?;
     let runs_on = |node: &str| {
-        eventually(DEADLINE, &format!("the Deployment runs on {node}"), || {
+        eventually(WAIT_TIMEOUT, &format!("the Deployment runs on {node}"), || {
             let pods = kubectl.run(&[
                 "get",
                 "pods",
@@ -59,8 +68,12 @@ fn every_node_is_replaced_and_the_data_stays(host: &Host) -> Result<()> {
         })
     };
     runs_on("agent-1")?;
-    refused(host, &["node", "remove", "server-1"], "the only server")?;
-    refused(host, &["node", "remove", "agent-7"], "has no node agent-7; it has server-1, agent-1")?;
+    expect_failure(host, &["node", "remove", "server-1"], "the only server")?;
+    expect_failure(
+        host,
+        &["node", "remove", "agent-7"],
+        "has no node agent-7; it has server-1, agent-1",
+    )?;
 
     // There is no registry, so the new agent must receive the imported image.
     ensure!(host.kontiki(&["node", "add"])? == "agent-2 is Ready\n");
@@ -74,7 +87,7 @@ fn every_node_is_replaced_and_the_data_stays(host: &Host) -> Result<()> {
     ensure!(host.kontiki(&["node", "add", "--role", "server"])? == "server-2 is Ready\n");
     host.kontiki(&["node", "remove", "server-1", "--stop-timeout=1s"])?;
     let listed =
-        eventually(DEADLINE, "the API port leads to the new server", || nodes(host).map(Some))?;
+        eventually(WAIT_TIMEOUT, "the API port leads to the new server", || nodes(host).map(Some))?;
     ensure!(listed == "agent-2 server-2", "{listed}");
     let node = kubectl.get(&["node", "server-2"])?;
     ensure!(node["metadata"]["labels"]["node-role.kubernetes.io/control-plane"] == "", "{node}");
@@ -91,7 +104,7 @@ fn every_node_is_replaced_and_the_data_stays(host: &Host) -> Result<()> {
     // cluster.
     ensure!(host.kontiki(&["node", "add"])? == "agent-1 is Ready\n");
     host.kontiki(&["down", "--keep-data", "--stop-timeout=1s"])?;
-    refused(host, &["node", "add"], "is not running")?;
+    expect_failure(host, &["node", "add"], "is not running")?;
     host.kontiki(&["up", "--servers", "1", "--agents", "1"])?;
     ensure!(nodes(host)? == "agent-1 agent-2 server-2", "{}", nodes(host)?);
     ensure!(host.kontiki(&["list"])?.split_whitespace().skip(6).eq(["running", "1", "2", "6443"]));
@@ -102,7 +115,7 @@ fn every_node_is_replaced_and_the_data_stays(host: &Host) -> Result<()> {
 fn a_diverged_local_server_is_resynced(host: &Host) -> Result<()> {
     const REVERTED: [&str; 2] = ["server-1", "server-2"];
     host.kontiki(&["up", "--servers", "3", "--agents", "0"])?;
-    let act = |action: &str, nodes: &[&str]| {
+    let node_command = |action: &str, nodes: &[&str]| {
         nodes.iter().try_for_each(|node| host.kontiki(&["node", action, node]).map(drop))
     };
     let store = |node: &str| host.state().join("nodes").join(node).join("store");
@@ -115,11 +128,11 @@ fn a_diverged_local_server_is_resynced(host: &Host) -> Result<()> {
             "default",
             &format!("history={value}"),
         ];
-        eventually(DEADLINE, "a write succeeds", || host.kubectl()?.run(&arguments).map(Some))
+        eventually(WAIT_TIMEOUT, "a write succeeds", || host.kubectl()?.run(&arguments).map(Some))
     };
-    act("stop", &REVERTED)?;
+    node_command("stop", &REVERTED)?;
     for node in REVERTED {
-        text(
+        checked_stdout(
             &Command::new("cp")
                 .arg("-a")
                 .arg(store(node))
@@ -127,29 +140,34 @@ fn a_diverged_local_server_is_resynced(host: &Host) -> Result<()> {
                 .output()?,
         )?;
     }
-    act("start", &REVERTED)?;
+    node_command("start", &REVERTED)?;
     host.kontiki(&["up"])?;
     label("lost")?;
     label("lost-too")?;
-    act("stop", &["server-3"])?;
-    act("stop", &REVERTED)?;
+    node_command("stop", &["server-3"])?;
+    node_command("stop", &REVERTED)?;
     for node in REVERTED {
         std::fs::remove_dir_all(store(node))?;
-        text(&Command::new("mv").arg(host.directory().join(node)).arg(store(node)).output()?)?;
+        checked_stdout(
+            &Command::new("mv").arg(host.directory().join(node)).arg(store(node)).output()?,
+        )?;
     }
-    act("start", &REVERTED)?;
+    node_command("start", &REVERTED)?;
     label("new")?;
 
-    act("start", &["server-3"])?;
+    node_command("start", &["server-3"])?;
     let remedy = format!("`kontiki node resync server-3 --name {}`", host.name);
-    eventually(DEADLINE, "status names the server", || {
+    eventually(WAIT_TIMEOUT, "status names the server", || {
         let status = String::from_utf8(host.command(&["status"]).output()?.stdout)?;
         ensure!(status.contains(&format!("has stopped serving: {remedy}")), "{status}");
         Ok(Some(()))
     })?;
-    refused(host, &["up"], &remedy)?;
-    eventually(DEADLINE, "the server copies the state", || act("resync", &["server-3"]).map(Some))?;
-    eventually(DEADLINE, "the cluster is healthy", || host.kontiki(&["status"]).map(Some)).map(drop)
+    expect_failure(host, &["up"], &remedy)?;
+    eventually(WAIT_TIMEOUT, "the server copies the state", || {
+        node_command("resync", &["server-3"]).map(Some)
+    })?;
+    eventually(WAIT_TIMEOUT, "the cluster is healthy", || host.kontiki(&["status"]).map(Some))
+        .map(drop)
 }
 
 /// Follows the procedure in docs/backup-restore.md to restore a cluster whose state directory was
@@ -158,14 +176,14 @@ fn a_cluster_is_restored_from_its_keys_and_a_snapshot(host: &Host) -> Result<()>
     host.up(&[])?;
     create_secret(host)?;
     let pki = host.state().join("pki");
-    let kept = host.directory().join("pki");
+    let saved_pki = host.directory().join("pki");
     let mut save = Command::new("ip");
     save.args(["netns", "exec", &format!("kontiki-{}", host.name)])
         .arg(binary().context("no binary")?)
         .current_dir(&pki);
     save.args(["snapshot", "save", "--endpoint", "https://10.89.0.11:2379"])
         .arg(host.directory().join("backup.db"));
-    text(
+    checked_stdout(
         &save
             .args([
                 "--cacert",
@@ -177,11 +195,11 @@ fn a_cluster_is_restored_from_its_keys_and_a_snapshot(host: &Host) -> Result<()>
             ])
             .output()?,
     )?;
-    std::fs::rename(&pki, &kept)?;
+    std::fs::rename(&pki, &saved_pki)?;
     host.kontiki(&["down"])?;
 
     std::fs::create_dir_all(host.state())?;
-    std::fs::rename(&kept, &pki)?;
+    std::fs::rename(&saved_pki, &pki)?;
     let store = host.state().join("nodes/server-1/store").display().to_string();
     let members = "server-1=https://10.89.0.11:2380";
     host.kontiki(&[
@@ -198,5 +216,5 @@ fn a_cluster_is_restored_from_its_keys_and_a_snapshot(host: &Host) -> Result<()>
     host.up(&[])?;
     check_secret(host)?;
     ensure!(host.run_pod("echo restored", &json!({}), &json!({}))? == "restored\n");
-    refused(host, &["node", "add"], "are fixed")
+    expect_failure(host, &["node", "add"], "are fixed")
 }

@@ -84,18 +84,18 @@ fn a_node_shares_only_its_extra_mounts(host: &Host) -> Result<()> {
 
     host.kontiki(&["down", "--keep-data"])?;
     host.kontiki(&["up", "--config", "kind.yaml"])?;
-    let kept =
+    let contents =
         on_node(host, "agent-1", root, &format!("cd /node; cat etc/{name} usr/local/bin/{name}"))?;
-    ensure!(kept == "kept\nkept\n", "{kept}");
+    ensure!(contents == "kept\nkept\n", "{contents}");
     host.kontiki(&["down"])?;
     ensure!(!host.state().exists() && shared.join("reply").exists());
     Ok(umount(&shared)?)
 }
 
 fn a_cluster_of_the_first_release_keeps_its_host_paths(host: &Host) -> Result<()> {
-    let shape: Value =
+    let spec: Value =
         json!({ "name": host.name, "servers": 1, "agents": 1, "port": 6443, "ip_family": "ipv4" });
-    host.write(&format!("state/{}/cluster.json", host.name), shape.to_string())?;
+    host.write(&format!("state/{}/cluster.json", host.name), spec.to_string())?;
     let data = host.write("volume/data", "stored by a pod")?.with_file_name("");
     host.up(&[])?;
     let read = on_node(host, "agent-1", &data, "cat /node/data; touch /node/more")?;

@@ -5,7 +5,7 @@ use std::{fs, os::unix::net::UnixListener};
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
     cluster::eventually,
-    host::{DEADLINE, Host},
+    host::{Host, WAIT_TIMEOUT},
     kubectl::Kubectl,
     tiny_image::busybox,
 };
@@ -48,7 +48,7 @@ fn programs_of_the_node_run_as_pods(host: &Host) -> Result<()> {
     kubectl.run(&["rollout", "status", "deployment/site", "--timeout=120s"])?;
     let fetch = "import urllib.request; print(urllib.request.urlopen('http://site', \
                  timeout=5).read().decode(), end='')";
-    let page = eventually(DEADLINE, "the Service answers", || {
+    let page = eventually(WAIT_TIMEOUT, "the Service answers", || {
         kubectl.run(&["exec", "deployment/site", "--", "/usr/bin/python3", "-c", fetch]).map(Some)
     })?;
     ensure!(page == "Hello from a plain process\n", "{page}");
@@ -134,7 +134,9 @@ fn pod_security_checks_the_handler(kubectl: &Kubectl) -> Result<()> {
     };
     kubectl.run(&["create", "namespace", "strict"])?;
     create(&class("process"))?;
-    eventually(DEADLINE, "the namespace admits pods", || create(&unscheduled("early")).map(Some))?;
+    eventually(WAIT_TIMEOUT, "the namespace admits pods", || {
+        create(&unscheduled("early")).map(Some)
+    })?;
     let label = ["label", "namespace", "strict", "pod-security.kubernetes.io/enforce=baseline"];
     fails(
         kubectl.run(&[&label[..], &["--dry-run=server", "--warnings-as-errors"]].concat()),
@@ -197,7 +199,7 @@ fn run(host: &Host, script: &str, mut pod: Value, mut container: Value) -> Resul
 }
 
 fn wait_for(kubectl: &Kubectl, command: &[&str], expected: &str) -> Result<()> {
-    eventually(DEADLINE, expected, || {
+    eventually(WAIT_TIMEOUT, expected, || {
         let output = kubectl.run(command)?;
         ensure!(output.contains(expected), "{output}");
         Ok(Some(()))

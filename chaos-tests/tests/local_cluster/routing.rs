@@ -4,8 +4,8 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::text,
-    host::{Host, TINY},
+    cluster::checked_stdout,
+    host::{Host, TINY_IMAGE},
     suites::Test,
 };
 use serde_json::{Value, json};
@@ -29,7 +29,8 @@ fn routing(host: &Host) -> Result<()> {
     apply(host, &[object("v1", "Namespace", "other", json!({}))])?;
     for (namespace, name) in [("default", "one"), ("other", "two")] {
         let metadata = json!({ "namespace": namespace, "labels": { "app": name } });
-        let container = json!({ "name": "main", "image": TINY, "command": ["sh", "-ec", ECHO] });
+        let container =
+            json!({ "name": "main", "image": TINY_IMAGE, "command": ["sh", "-ec", ECHO] });
         let pod = json!({
             "metadata": metadata,
             "spec": { "terminationGracePeriodSeconds": 1, "containers": [container] },
@@ -66,12 +67,14 @@ fn responds(host: &Host, url: &str, expected: &str) -> Result<()> {
             .arg(url)
             .current_dir(host.directory())
             .output()?;
-        contains(&text(&output)?, expected)
+        contains(&checked_stdout(&output)?, expected)
     })
 }
 
-fn shows(host: &Host, what: &str, template: &str, expected: &str) -> Result<()> {
-    wait(what, || contains(&run(host, &format!("get {what} -o jsonpath={template}"))?, expected))
+fn shows(host: &Host, resource: &str, template: &str, expected: &str) -> Result<()> {
+    wait(resource, || {
+        contains(&run(host, &format!("get {resource} -o jsonpath={template}"))?, expected)
+    })
 }
 
 fn new_certificate(host: &Host) -> Result<()> {

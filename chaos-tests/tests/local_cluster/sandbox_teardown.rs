@@ -9,8 +9,8 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{eventually, text},
-    host::{DEADLINE, Host},
+    cluster::{checked_stdout, eventually},
+    host::{Host, WAIT_TIMEOUT},
 };
 use serde_json::json;
 
@@ -51,7 +51,7 @@ fn failing_plugin(host: &Host) -> Result<()> {
     kubectl.run(&["delete", "pod", "deleted", "--wait=false"])?;
     kubectl.run(&["delete", "pod", "forced", "--force"])?;
     wait_for_teardowns(&root, 4)?;
-    eventually(DEADLINE, "an event reports the failure", || {
+    eventually(WAIT_TIMEOUT, "an event reports the failure", || {
         Ok(kubectl.run(&["events", "--for=pod/deleted"])?.contains("FailedKillPod").then_some(()))
     })?;
 
@@ -64,7 +64,7 @@ fn failing_plugin(host: &Host) -> Result<()> {
     fs::remove_file(root.join("run/failing"))?;
     kubectl.run(&["wait", "--for=condition=Ready", "--timeout=120s", "pod/pending"])?;
     let address = kubectl.run(&["get", "pod", "pending", "-o=jsonpath={.status.podIP}"])?;
-    eventually(DEADLINE, "only the running pod has an address", || {
+    eventually(WAIT_TIMEOUT, "only the running pod has an address", || {
         let phases = kubectl.run(&["get", "pods", "-o=jsonpath={.items[*].status.phase}"])?;
         let allocated = addresses(&root)?;
         ensure!(
@@ -77,7 +77,7 @@ fn failing_plugin(host: &Host) -> Result<()> {
 
 /// Starts the cluster and returns the node's root directory.
 fn start(host: &Host) -> Result<PathBuf> {
-    let tools = text(
+    let tools = checked_stdout(
         &Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/container-tools.sh"))
             .output()?,
     )?;
@@ -86,7 +86,7 @@ fn start(host: &Host) -> Result<PathBuf> {
         host.command(&["up", "--runtime=containerd", "--offline", "--servers=1", "--agents=1"]);
     up.env("CNI_PATH", format!("{tools}/usr/lib/cni"))
         .env("PATH", format!("{tools}/usr/bin:{}", std::env::var("PATH")?));
-    text(&up.output()?)?;
+    checked_stdout(&up.output()?)?;
     host.import_tiny()?;
     let init = fs::read_to_string(host.state().join("nodes").join(NODE).join("init.pid"))?;
     Ok(format!("/proc/{}/root", init.split_whitespace().next().context("init.pid is empty")?)
@@ -103,7 +103,7 @@ fn addresses(root: &Path) -> Result<Vec<String>> {
 /// Waits until the teardown of every pod has failed `count` times, and checks that no pod has taken
 /// a second address.
 fn wait_for_teardowns(root: &Path, count: usize) -> Result<()> {
-    eventually(DEADLINE, "every teardown is retried", || {
+    eventually(WAIT_TIMEOUT, "every teardown is retried", || {
         let calls = fs::read_to_string(root.join("run/failed-calls"))?;
         for name in PODS {
             let argument = format!("K8S_POD_NAME={name}");

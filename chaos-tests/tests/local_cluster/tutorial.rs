@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use kontiki_chaos_tests::{cluster::text, host::Host};
+use kontiki_chaos_tests::{cluster::checked_stdout, host::Host};
 
 pub const TESTS: &[(&str, crate::Test)] =
     &[("commands_print_the_documented_output", commands_print_the_documented_output)];
@@ -25,7 +25,7 @@ fn commands_print_the_documented_output(host: &Host) -> Result<()> {
         let (line, expected) = step.split_once('\n').unwrap_or((step, ""));
         let output = shell(host, line).with_context(|| format!("$ {line}"))?;
         ensure!(
-            fits(&Vec::from_iter(expected.lines()), &Vec::from_iter(output.lines())),
+            matches_output(&Vec::from_iter(expected.lines()), &Vec::from_iter(output.lines())),
             "$ {line}\n{output}"
         );
     }
@@ -44,14 +44,16 @@ fn shell(host: &Host, line: &str) -> Result<String> {
             None => shell.env_remove(name),
         };
     }
-    text(&shell.current_dir(host.directory()).output()?)
+    checked_stdout(&shell.current_dir(host.directory()).output()?)
 }
 
 /// `...` stands for any number of lines.
-fn fits(expected: &[&str], output: &[&str]) -> bool {
+fn matches_output(expected: &[&str], output: &[&str]) -> bool {
     match expected {
         [] => output.is_empty(),
-        ["...", rest @ ..] => (0..=output.len()).any(|skipped| fits(rest, &output[skipped..])),
-        [line, rest @ ..] => output.first() == Some(line) && fits(rest, &output[1..]),
+        ["...", rest @ ..] => {
+            (0..=output.len()).any(|skipped| matches_output(rest, &output[skipped..]))
+        }
+        [line, rest @ ..] => output.first() == Some(line) && matches_output(rest, &output[1..]),
     }
 }

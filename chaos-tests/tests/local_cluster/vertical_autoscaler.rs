@@ -3,8 +3,8 @@
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{eventually, text},
-    host::{DEADLINE, Host, TINY},
+    cluster::{checked_stdout, eventually},
+    host::{Host, TINY_IMAGE, WAIT_TIMEOUT},
     kubectl::Kubectl,
 };
 use serde_json::{Value, json};
@@ -23,7 +23,7 @@ const IDLE: &str = "exec sleep 9999";
 
 fn autoscaling(host: &Host) -> Result<()> {
     let up = |settings: &[(&str, &str)]| {
-        text(
+        checked_stdout(
             &host
                 .command(&["up", "--servers", "1", "--agents", "1"])
                 .envs(settings.iter().copied())
@@ -34,7 +34,7 @@ fn autoscaling(host: &Host) -> Result<()> {
     let kubectl = &host.kubectl()?;
     kubectl.run_with(
         &["apply", "-f", "-"],
-        &EXAMPLE.replace("nginx:1.21", TINY).replace("replicas: 2", "replicas: 0"),
+        &EXAMPLE.replace("nginx:1.21", TINY_IMAGE).replace("replicas: 2", "replicas: 0"),
     )?;
     host.import_tiny()?;
     create_workloads(kubectl)?;
@@ -75,7 +75,7 @@ fn object(api_version: &str, kind: &str, namespace: &str, spec: &Value) -> Value
 fn deployment(namespace: &str, replicas: u32, script: &str, resources: &Value) -> Value {
     let container = json!({
         "name": "main",
-        "image": TINY,
+        "image": TINY_IMAGE,
         "command": ["sh", "-ec", script],
         "resources": resources,
     });
@@ -217,8 +217,8 @@ fn mebibytes(quantity: &Value) -> u32 {
 }
 
 /// Waits until `check` succeeds; a timeout reports its last error.
-fn wait(what: &str, check: impl Fn() -> Result<()>) -> Result<()> {
-    eventually(DEADLINE, what, || check().map(Some))
+fn wait(description: &str, check: impl Fn() -> Result<()>) -> Result<()> {
+    eventually(WAIT_TIMEOUT, description, || check().map(Some))
 }
 
 fn wait_for_output(kubectl: &Kubectl, command: &str, expected: &str) -> Result<()> {

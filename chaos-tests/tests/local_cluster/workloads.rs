@@ -4,8 +4,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{eventually, text},
-    host::{DEADLINE, Host, TINY},
+    cluster::{checked_stdout, eventually},
+    host::{Host, TINY_IMAGE, WAIT_TIMEOUT},
     kubectl::Kubectl,
 };
 use serde_json::{Value, json};
@@ -45,12 +45,12 @@ fn rollback_and_bodies(host: &Host) -> Result<()> {
     }
 
     bodies_are_read_as_by_kube_apiserver(host, &kubectl)?;
-    eventually(DEADLINE, "a healthy revision is marked as good", || {
+    eventually(WAIT_TIMEOUT, "a healthy revision is marked as good", || {
         let sets = kubectl.get(&["replicasets", "--selector=app=stable"])?;
         Ok((sets["items"][0]["metadata"]["annotations"]["kontiki.io/good-revision"] == "true")
             .then_some(()))
     })?;
-    eventually(DEADLINE, "the invalid annotation is reported", || {
+    eventually(WAIT_TIMEOUT, "the invalid annotation is reported", || {
         let events = kubectl.run(&[
             "get",
             "events",
@@ -65,7 +65,7 @@ fn rollback_and_bodies(host: &Host) -> Result<()> {
     for (name, _, _, reason) in failures.into_iter().filter(|(name, ..)| *name != "image") {
         wait_for_rollback(&kubectl, name, reason)?;
     }
-    eventually(DEADLINE, "the template that was applied again fails again", || {
+    eventually(WAIT_TIMEOUT, "the template that was applied again fails again", || {
         Ok(kubectl
             .run(&["get", "pods", "--selector=app=image"])?
             .contains("InvalidImageName")
@@ -83,7 +83,7 @@ fn rollback_and_bodies(host: &Host) -> Result<()> {
 /// Creates a Deployment with automatic rollback and without a revision history.
 fn create(kubectl: &Kubectl, name: &str, strategy: &str, stabilization: &str) -> Result<()> {
     let labels = json!({ "app": name });
-    let container = json!({ "name": "main", "image": TINY, "command": ["sleep", "9999"] });
+    let container = json!({ "name": "main", "image": TINY_IMAGE, "command": ["sleep", "9999"] });
     let manifest = json!({
         "apiVersion": "apps/v1",
         "kind": "Deployment",
@@ -123,14 +123,14 @@ fn rollback_reason(deployment: &Value) -> Option<&str> {
 }
 
 fn wait_for_rollback(kubectl: &Kubectl, name: &str, reason: &str) -> Result<()> {
-    eventually(DEADLINE, &format!("{name} is rolled back"), || {
+    eventually(WAIT_TIMEOUT, &format!("{name} is rolled back"), || {
         Ok(rollback_reason(&kubectl.get(&["deployment", name])?).map(drop))
     })?;
     kubectl.run(&["rollout", "status", "deployment", name, "--timeout=120s"])?;
     let deployment = kubectl.get(&["deployment", name])?;
     let container = deployment.pointer(CONTAINER).context("no container")?;
     ensure!(
-        container["image"] == TINY
+        container["image"] == TINY_IMAGE
             && container["command"][0] == "sleep"
             && container["envFrom"].is_null(),
         "{container}"
@@ -200,7 +200,8 @@ fn bodies_are_read_as_by_kube_apiserver(host: &Host, kubectl: &Kubectl) -> Resul
             server.trim()
         ));
         let request = format!("{method} of {} bytes of {media_type}", body.len());
-        let response = text(&curl.output().context("run curl")?).context(request.clone())?;
+        let response =
+            checked_stdout(&curl.output().context("run curl")?).context(request.clone())?;
         ensure!(
             response.ends_with(&format!("HTTP/2 {code}")) && response.contains(expected),
             "{request}: {response}"
@@ -229,8 +230,8 @@ fn nested_cel_rules(host: &Host) -> Result<()> {
         });
         host.kubectl()?.run_with(&["create", "--validate=false", "-f", "-"], &crd.to_string())
     };
-    let refusal =
+    let rejection =
         create(300).err().context("a rule beyond the depth limit was accepted")?.to_string();
-    ensure!(refusal.contains("recursion limit exceeded"), "{refusal}");
+    ensure!(rejection.contains("recursion limit exceeded"), "{rejection}");
     create(240).map(drop)
 }

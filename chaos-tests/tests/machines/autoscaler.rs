@@ -10,11 +10,11 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::text,
+    cluster::checked_stdout,
     host::Host,
     kubectl::Kubectl,
     machine::{GATEWAY, Machine, NO_DISK_EVICTION},
-    process::Running,
+    process::ChildGuard,
 };
 use nix::sys::signal::Signal;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
@@ -23,9 +23,9 @@ use serde_json::json;
 use super::init;
 use crate::wait;
 
-const QUICK: &str = "--disable-agent --scan-interval 300ms --scale-down-delay-after-add 0s \
-                     --initial-node-group-backoff-duration 200ms --max-node-group-backoff-duration \
-                     200ms";
+const FAST_SCAN_FLAGS: &str = "--disable-agent --scan-interval 300ms --scale-down-delay-after-add \
+                               0s --initial-node-group-backoff-duration 200ms \
+                               --max-node-group-backoff-duration 200ms";
 
 /// Fake `ssh OPTIONS HOST SCRIPT`: runs the script locally, with only `PATH` and a per-host `HOME`
 /// set.
@@ -125,8 +125,10 @@ pub fn command(host: &Host) -> Result<()> {
         "server --cluster-init --scan-interval 1s",
         "--scan-interval requires --node-groups",
     )?;
-    let flags =
-        format!("{QUICK} --scale-down-unneeded-time 1s --node-groups {}", example.display());
+    let flags = format!(
+        "{FAST_SCAN_FLAGS} --scale-down-unneeded-time 1s --node-groups {}",
+        example.display()
+    );
     host.write("outcome", "succeeds")?;
     init(&mut server, &flags)?;
     let kubectl = server.kubectl()?;
@@ -241,7 +243,7 @@ fn write_certificates(host: &Host) -> Result<()> {
 pub fn grpc(host: &Host) -> Result<()> {
     let mut server = Machine::new(host, "server", 1)?;
     let mut agent = Machine::new(host, "vm", 2)?;
-    let tools = text(&Command::new(repository("tools/client-tools.sh")).output()?)?;
+    let tools = checked_stdout(&Command::new(repository("tools/client-tools.sh")).output()?)?;
     let address = format!("{GATEWAY}:8086");
     let calls = || Ok(fs::read_to_string(host.directory().join("calls"))?);
     let start_provider = |generation: &str, outcomes: &[&str]| {
@@ -251,7 +253,7 @@ pub fn grpc(host: &Host) -> Result<()> {
             .arg(repository("chaos-tests/tests/machines/autoscaler_provider.py"))
             .args([generation, &address])
             .args(outcomes);
-        Running::start(
+        ChildGuard::start(
             command.current_dir(host.directory()).env("PYTHONPATH", tools.trim()).stdout(log),
         )
     };
@@ -262,7 +264,7 @@ pub fn grpc(host: &Host) -> Result<()> {
     init(
         &mut server,
         &format!(
-            "{QUICK} --autoscaler-cloud-config {}",
+            "{FAST_SCAN_FLAGS} --autoscaler-cloud-config {}",
             host.write("cloud.yaml", config)?.display()
         ),
     )?;

@@ -177,13 +177,13 @@ fn bad_input_is_refused(
     backup: &Path,
     secret: &Path,
 ) -> Result<()> {
-    let whole = fs::read(backup)?;
-    let mut damaged = whole.clone();
-    damaged[whole.len() / 2] ^= 1;
+    let intact = fs::read(backup)?;
+    let mut damaged = intact.clone();
+    damaged[intact.len() / 2] ^= 1;
     let wrong_secret = host.write("wrong", "not the secret of this backup")?;
     let cases = [
         (backup.to_owned(), &*wrong_secret, "the secret is wrong"),
-        (host.write("truncated", &whole[..whole.len() - 1])?, secret, "truncated"),
+        (host.write("truncated", &intact[..intact.len() - 1])?, secret, "truncated"),
         (host.write("damaged", damaged)?, secret, "damaged"),
         (secret.to_owned(), secret, "not a Kontiki backup"),
         (secret.with_file_name("missing"), secret, "No such file"),
@@ -267,10 +267,10 @@ pub fn s3(host: &Host) -> Result<()> {
     let kubectl = server.kubectl()?;
     kubectl.run(&["create", "secret", "generic", "kept", "--from-literal=key=value"])?;
     // Enough data for a multipart upload.
-    let mut noise = vec![0; 1_000_000];
+    let mut random_bytes = vec![0; 1_000_000];
     for number in 0..6 {
-        rand::rng().fill_bytes(&mut noise);
-        let from_file = format!("--from-file={}", host.write("noise", &noise)?.display());
+        rand::rng().fill_bytes(&mut random_bytes);
+        let from_file = format!("--from-file={}", host.write("noise", &random_bytes)?.display());
         kubectl.run(&["create", "secret", "generic", &format!("large-{number}"), &from_file])?;
     }
     let backup = create(&server)?;

@@ -6,7 +6,7 @@ use std::{fs, path::Path};
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 use kontiki_chaos_tests::{
-    host::{Host, TINY},
+    host::{Host, TINY_IMAGE},
     kubectl::{Kubectl, program},
     machine::Machine,
     tiny_image::TinyImage,
@@ -17,19 +17,19 @@ use serde_json::json;
 use super::{init, rows, wait_healthy};
 use crate::wait;
 
-const SHORT: &str = "--certificate-lifetime 9s";
+const SHORT_LIFETIME: &str = "--certificate-lifetime 9s";
 
 pub fn renewal(host: &Host) -> Result<()> {
     let [mut first, mut second, mut agent] =
         [Machine::new(host, "s1", 1)?, Machine::new(host, "s2", 2)?, Machine::new(host, "a", 3)?];
     let image = host.write(
         "tiny.tar",
-        TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY)?,
+        TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY_IMAGE)?,
     )?;
     agent
         .kontiki(&format!("image import --data-dir /var/lib/kontiki/agent {}", image.display()))?;
-    let (join_server, join_agent) = init(&mut first, &format!("--disable-agent {SHORT}"))?;
-    second.start(&format!("{join_server} --disable-agent {SHORT}"))?;
+    let (join_server, join_agent) = init(&mut first, &format!("--disable-agent {SHORT_LIFETIME}"))?;
+    second.start(&format!("{join_server} --disable-agent {SHORT_LIFETIME}"))?;
     agent.start(&join_agent)?;
     wait_healthy(&first, 2, 1)?;
     // Renewal must not depend on a token.
@@ -102,7 +102,7 @@ fn runs_a_pod(server: &Machine<'_>, name: &str) -> Result<()> {
     let create = [
         "run",
         name,
-        &format!("--image={TINY}"),
+        &format!("--image={TINY_IMAGE}"),
         "--restart=Never",
         "--command",
         "--",

@@ -74,9 +74,10 @@ pub fn quarantine_and_resync(host: &Host) -> Result<()> {
     let listed = wait("the server serves", || config_maps(&first))?;
     ensure!(listed.contains("configmap/new") && !listed.contains("lost"), "{listed}");
     let entries = fs::read_dir(first.data("server/store"))?.flatten();
-    let kept = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("diverged-"));
+    let quarantined =
+        entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("diverged-"));
     ensure!(
-        kept.map(|entry| entry.path().join("state/CURRENT").exists()).eq([true]),
+        quarantined.map(|entry| entry.path().join("state/CURRENT").exists()).eq([true]),
         "the diverged data was not kept"
     );
     Ok(())

@@ -4,10 +4,10 @@ use anyhow::{Result, ensure};
 use kontiki_chaos_tests::host::Host;
 use nix::sys::signal::Signal;
 
-use crate::{explicit::Explicit, wait};
+use crate::{explicit::ExplicitCluster, wait};
 
 pub fn limits(host: &Host) -> Result<()> {
-    let mut cluster = Explicit::new(host, "rotateCertificates: true\n")?;
+    let mut cluster = ExplicitCluster::new(host, "rotateCertificates: true\n")?;
     (0..3).try_for_each(|index| cluster.start_server(index))?;
     (0..3).try_for_each(|index| cluster.wait_ready(index))?;
     cluster.start_agent()?;

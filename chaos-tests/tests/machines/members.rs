@@ -108,7 +108,7 @@ const HIDE_DATA: &str = "mount -t tmpfs tmpfs /var/lib/kontiki";
 
 pub fn missing_data(host: &Host) -> Result<()> {
     const START: &str = "server --cluster-init --disable-agent";
-    const REFUSAL: &str = "/var/lib/kontiki holds none of its data";
+    const MISSING_DATA_ERROR: &str = "/var/lib/kontiki holds none of its data";
     let mut server = Machine::new(host, "s1", 1)?;
     init(&mut server, "--disable-agent")?;
     let kubectl = server.kubectl()?;
@@ -120,11 +120,14 @@ pub fn missing_data(host: &Host) -> Result<()> {
         "/var/lib/mistyped holds none of its data",
     )?;
     server.shell(HIDE_DATA)?;
-    server.fails(START, REFUSAL)?;
-    server.fails(&format!("{START} --write-kubeconfig /var/lib/kontiki/config"), REFUSAL)?;
+    server.fails(START, MISSING_DATA_ERROR)?;
+    server.fails(
+        &format!("{START} --write-kubeconfig /var/lib/kontiki/config"),
+        MISSING_DATA_ERROR,
+    )?;
     // Version 0.3.0 leaves only its kubeconfig.
     server.shell("rm /etc/kontiki/member-*")?;
-    server.fails(START, REFUSAL)?;
+    server.fails(START, MISSING_DATA_ERROR)?;
     ensure!(
         server.shell("ls -A /var/lib/kontiki")?.is_empty()
             && fs::read(server.kubeconfig())? == kubeconfig
@@ -135,8 +138,8 @@ pub fn missing_data(host: &Host) -> Result<()> {
     server.stop(Signal::SIGKILL)?;
 
     server.shell(HIDE_DATA)?;
-    let refusal = format!("{:#}", server.kontiki(START).err().context("the server has started")?);
-    server.shell(refusal.split_once("first run: ").context("no command")?.1)?;
+    let rejection = format!("{:#}", server.kontiki(START).err().context("the server has started")?);
+    server.shell(rejection.split_once("first run: ").context("no command")?.1)?;
     server.start(START)?;
     let listed = wait("a new cluster serves", || kubectl.run(&["get", "configmaps"]))?;
     ensure!(!listed.contains("ledger"), "{listed}");
@@ -183,11 +186,11 @@ pub fn reset(host: &Host) -> Result<()> {
         first.kubectl()?.run(&["create", "configmap", "stray", "--request-timeout=5s"])
     })?;
     survivor.shell("iptables -F INPUT")?;
-    const CAUSE: &str = "the cluster was reset on 192.0.2.3, without this server";
+    const RESET_ERROR: &str = "the cluster was reset on 192.0.2.3, without this server";
     for former in [&mut first, &mut second] {
-        ensure!(!former.wait_for_exit()? && former.log().contains(CAUSE), "{}", former.log());
+        ensure!(!former.wait_for_exit()? && former.log().contains(RESET_ERROR), "{}", former.log());
     }
-    second.fails(&join, CAUSE)?;
+    second.fails(&join, RESET_ERROR)?;
     second.shell("rm -r /var/lib/kontiki/server")?;
     second.start(&join.replace(&first.address, &survivor.address))?;
     wait_healthy(&survivor, 2, 0)?;

@@ -10,7 +10,7 @@ use crate::wait;
 pub fn refused_joins(host: &Host) -> Result<()> {
     let mut server = Machine::new(host, "server", 1)?;
     let mut agent = Machine::new(host, "agent", 2)?;
-    let mut newcomer = Machine::new(host, "newcomer", 3)?;
+    let mut joining = Machine::new(host, "newcomer", 3)?;
     let (join_server, join_agent) = init(&mut server, "--tls-san listed.test")?;
     agent.shell(&format!("echo {} listed.test > /etc/hosts", server.address))?;
     agent.start(&join_agent.replace(&server.address, "listed.test"))?;
@@ -31,7 +31,7 @@ pub fn refused_joins(host: &Host) -> Result<()> {
     let listed = server.kontiki("token list")?;
     ensure!(listed.lines().count() == 4 && listed.matches("(expired)").count() == 1, "{listed}");
     ensure!(!listed.contains(agent_token.rsplit('.').next().context("no secret")?), "{listed}");
-    newcomer.shell(&format!("echo {} unlisted.test > /etc/hosts", server.address))?;
+    joining.shell(&format!("echo {} unlisted.test > /etc/hosts", server.address))?;
 
     for (command, cause) in [
         (
@@ -66,10 +66,10 @@ pub fn refused_joins(host: &Host) -> Result<()> {
         ),
         (join_agent.replace(":6443", ":6444"), "cannot reach the server: Connection refused"),
     ] {
-        newcomer.fails(&command, cause)?;
+        joining.fails(&command, cause)?;
     }
     ensure!(
-        !newcomer.data("server/pki").exists() && !newcomer.data("agent/pki").exists(),
+        !joining.data("server/pki").exists() && !joining.data("agent/pki").exists(),
         "a rejected machine received keys"
     );
     server.fails(
@@ -82,15 +82,15 @@ pub fn refused_joins(host: &Host) -> Result<()> {
     )?;
 
     // A firewall keeps the leader from reaching the new member.
-    newcomer.shell("iptables -A INPUT -p tcp --dport 2380 -j REJECT")?;
-    newcomer.fails(
+    joining.shell("iptables -A INPUT -p tcp --dport 2380 -j REJECT")?;
+    joining.fails(
         &format!("{join_server} --disable-agent"),
         "the cluster's leader cannot reach this server at 192.0.2.3:2380",
     )?;
     let members = rows(&server, "member list")?;
     ensure!(members.len() == 1, "{members:?}");
-    newcomer.shell("iptables -F INPUT")?;
-    newcomer.start(&format!("{join_server} --disable-agent"))?;
+    joining.shell("iptables -F INPUT")?;
+    joining.start(&format!("{join_server} --disable-agent"))?;
     wait_healthy(&server, 2, 2)?;
 
     // A client that trusts the cluster's CA must not accept a node's certificate as an API server

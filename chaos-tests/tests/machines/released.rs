@@ -21,11 +21,11 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::text,
+    cluster::checked_stdout,
     host::Host,
     kubectl::{self, Kubectl},
     machine::Machine,
-    process::Running,
+    process::ChildGuard,
 };
 use serde_json::{Value, json};
 
@@ -35,7 +35,7 @@ const RELEASE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/released/0.1.0");
 
 pub fn data_and_flags(host: &Host) -> Result<()> {
     let release = Path::new(RELEASE);
-    text(
+    checked_stdout(
         &Command::new("tar")
             .arg("-xf")
             .arg(release.join("store.tar.xz"))
@@ -51,7 +51,7 @@ pub fn data_and_flags(host: &Host) -> Result<()> {
         "--bump-revision=0",
     ])?;
     for directory in ["data", "restored"] {
-        let _store = Running::start_quietly(&mut host.command(&[
+        let _store = ChildGuard::start_quietly(&mut host.command(&[
             "store",
             "--name=released",
             "--data-dir",
@@ -111,7 +111,7 @@ fn server_and_backup(
 ) -> Result<()> {
     let release = Path::new(RELEASE).with_file_name(version);
     let files = host.directory().display();
-    text(
+    checked_stdout(
         &Command::new("tar")
             .arg("-xf")
             .arg(release.join("server.tar.xz"))

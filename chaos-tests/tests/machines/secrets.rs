@@ -10,7 +10,9 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 use base64::{Engine, prelude::BASE64_STANDARD};
-use kontiki_chaos_tests::{cluster::text, host::Host, machine::Machine, registry::test_files};
+use kontiki_chaos_tests::{
+    cluster::checked_stdout, host::Host, machine::Machine, registry::test_files,
+};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -297,7 +299,7 @@ fn etcdctl(server: &Machine<'_>, arguments: &[&str]) -> Result<String> {
     command
         .current_dir(server.data("server/pki"))
         .arg(format!("--endpoints=https://{}:2379", server.address));
-    text(
+    checked_stdout(
         &command
             .args(["--cacert=store-ca.crt", "--cert=store.pem", "--key=store.pem"])
             .args(arguments)

@@ -4,7 +4,9 @@
 use std::{fs, process::Command};
 
 use anyhow::{Context, Result, ensure};
-use kontiki_chaos_tests::{cluster::text, host::Host, kubectl::Kubectl, machine::Machine};
+use kontiki_chaos_tests::{
+    cluster::checked_stdout, host::Host, kubectl::Kubectl, machine::Machine,
+};
 use nix::sys::signal::Signal;
 
 use super::init;
@@ -109,7 +111,7 @@ fn endpoints(
             "--raw",
             path,
         ]);
-        let output = text(&command.args(credentials.split(' ')).output()?)
+        let output = checked_stdout(&command.args(credentials.split(' ')).output()?)
             .unwrap_or_else(|error| error.to_string());
         ensure!(output.contains(expected), "{server}{path}: {output}");
         Ok(())

@@ -10,7 +10,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::text,
+    cluster::checked_stdout,
     host::Host,
     machine::Machine,
     suites::{self, Case},
@@ -37,7 +37,7 @@ pub fn cases() -> Vec<Case> {
 
 /// Runs a script in the test's own network namespace, which is the machines' switch and router.
 fn on_router(script: &str) -> Result<String> {
-    text(&Command::new("sh").args(["-ec", script]).output()?)
+    checked_stdout(&Command::new("sh").args(["-ec", script]).output()?)
 }
 
 /// Makes the switch drop matching packets, replacing any previous drop rule.

@@ -29,7 +29,7 @@ const STARTUP: &[u8] = b"\0\x03\0\0user\0postgres\0\0";
 /// Timeout of a connection attempt and of a response.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between inserts.
-const PACE: Duration = Duration::from_millis(50);
+const INSERT_INTERVAL: Duration = Duration::from_millis(50);
 /// How many more acknowledged rows show that the database accepts writes.
 const BATCH: usize = 60;
 
@@ -99,9 +99,9 @@ impl Client {
         std::thread::spawn(move || {
             let mut connection = None;
             // An ID is never repeated, because an insert that failed may have been committed.
-            for id in
-                (1..).take_while(|_| dropped.recv_timeout(PACE) == Err(RecvTimeoutError::Timeout))
-            {
+            for id in (1..).take_while(|_| {
+                dropped.recv_timeout(INSERT_INTERVAL) == Err(RecvTimeoutError::Timeout)
+            }) {
                 match insert(connection.take(), address, id) {
                     Ok(open) => {
                         connection = Some(open);

@@ -10,7 +10,7 @@ use std::{fs, io::Write, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{binary, text},
+    cluster::{binary, checked_stdout},
     host::Host,
     machine::Machine,
     suites::{Case, Test},
@@ -110,7 +110,7 @@ fn partition_with_eviction(host: &Host) -> Result<()> {
     // These only shorten the 350 s until the eviction.
     up.env("KONTIKI_NODE_MONITOR_GRACE_PERIOD_SECONDS", "20")
         .env("KONTIKI_DEFAULT_UNREACHABLE_TOLERATION_SECONDS", "2");
-    text(&up.output()?)?;
+    checked_stdout(&up.output()?)?;
     let client = start_database(host)?;
     let evicted = active_pods(host)?.pop().context("no pod")?;
 
@@ -150,7 +150,9 @@ fn upgrade_by_up(host: &Host) -> Result<()> {
     fs::copy(binary().context("no binary")?, &previous)?;
     fs::File::options().append(true).open(&previous)?.write_all(&[0])?;
     wait("the copy can be executed", || Ok(Command::new(&previous).arg("--version").output()?))?;
-    text(&host.command_of(&previous, &["up", "--servers=1", "--agents=1"]).output()?)?;
+    checked_stdout(
+        &host.command_with_binary(&previous, &["up", "--servers=1", "--agents=1"]).output()?,
+    )?;
     let client = start_database(host)?;
     let started =
         || run(host, "exec deployment/db -- psql -h /tmp -Atc select(pg_postmaster_start_time())");

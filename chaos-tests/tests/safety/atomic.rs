@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use kontiki_chaos_tests::{host::Host, node::signal, process::Running, suites::Test};
+use kontiki_chaos_tests::{host::Host, node::signal, process::ChildGuard, suites::Test};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -25,12 +25,12 @@ pub const TESTS: &[(&str, Test)] = &[
 ];
 
 /// An atomic apply that has written its objects and waits for a pod that never runs.
-pub struct Stuck {
-    process: Running,
+pub struct StuckApply {
+    process: ChildGuard,
     log: PathBuf,
 }
 
-impl Stuck {
+impl StuckApply {
     pub fn start(host: &Host, flags: &str, objects: &[Value]) -> Result<Self> {
         let spec = json!({
             "nodeSelector": { "no": "node" },
@@ -42,7 +42,7 @@ impl Stuck {
         )?;
         let mut command = host.command(&["apply", "--atomic", "-f", &file]);
         let log = host.directory().join("atomic.log");
-        let process = Running::start(
+        let process = ChildGuard::start(
             command
                 .args(flags.split_whitespace())
                 .stdout(Stdio::null())
@@ -72,7 +72,7 @@ fn older_claims_and_volumes_keep_their_data(host: &Host) -> Result<()> {
     run(host, "delete statefulset db --cascade=foreground")?;
 
     // The new StatefulSet adopts both existing PVCs and creates a third.
-    let stuck = Stuck::start(host, "", &[set(3, json!({ "whenDeleted": "Delete" }))])?;
+    let stuck = StuckApply::start(host, "", &[set(3, json!({ "whenDeleted": "Delete" }))])?;
     run(host, "rollout status statefulset/db --timeout=2m")?;
     let report = stuck.interrupt()?;
     contains(&report, "All changes were undone")?;
@@ -86,7 +86,7 @@ fn older_claims_and_volumes_keep_their_data(host: &Host) -> Result<()> {
     // count.
     apply(host, &[set(1, json!({ "whenScaled": "Delete" }))])?;
     has_data(host, "db-0")?;
-    let stuck = Stuck::start(host, "", &[set(2, json!({ "whenScaled": "Delete" }))])?;
+    let stuck = StuckApply::start(host, "", &[set(2, json!({ "whenScaled": "Delete" }))])?;
     has_data(host, "db-1")?;
     contains(
         &stuck.interrupt()?,
@@ -110,7 +110,7 @@ fn older_claims_and_volumes_keep_their_data(host: &Host) -> Result<()> {
     adopter["spec"]["volumeName"] = name.clone().into();
     let objects = [adopter, set(1, json!({}))];
     contains(
-        &Stuck::start(host, "", &objects)?.interrupt()?,
+        &StuckApply::start(host, "", &objects)?.interrupt()?,
         &format!("would release persistentvolume/{name}"),
     )?;
     apply(host, &objects)?;
@@ -120,7 +120,7 @@ fn older_claims_and_volumes_keep_their_data(host: &Host) -> Result<()> {
 fn used_by_another_client(host: &Host) -> Result<()> {
     one_node(host)?;
     let maps = ["db", "settings"].map(|name| object("v1", "ConfigMap", name, json!({})));
-    let stuck = Stuck::start(host, "", &[&maps[..], &[claim("data-db-0")]].concat())?;
+    let stuck = StuckApply::start(host, "", &[&maps[..], &[claim("data-db-0")]].concat())?;
     let mut set = database(&json!({}));
     set["spec"]["template"]["spec"]["containers"][0]["envFrom"] =
         json!([{ "configMapRef": { "name": "settings" } }]);
@@ -155,12 +155,12 @@ fn namespace_and_crd(host: &Host) -> Result<()> {
         web,
     ];
 
-    let stuck = Stuck::start(host, "-n shop", &objects)?;
+    let stuck = StuckApply::start(host, "-n shop", &objects)?;
     run(host, "rollout status -n shop deployment/web --timeout=2m")?;
     contains(&stuck.interrupt()?, "All changes were undone")?;
     ensure!(run(host, "get namespace/shop crd/boats.example.test --ignore-not-found")?.is_empty());
 
-    let stuck = Stuck::start(host, "-n shop", &objects)?;
+    let stuck = StuckApply::start(host, "-n shop", &objects)?;
     run(
         host,
         &format!(
@@ -211,7 +211,7 @@ fn repeated_hangups(host: &Host) -> Result<()> {
         (0..40).map(map).collect::<Vec<_>>()
     };
     apply(host, &maps("1"))?;
-    let mut stuck = Stuck::start(host, "", &maps("2"))?;
+    let mut stuck = StuckApply::start(host, "", &maps("2"))?;
     wait("the apply exits", || {
         signal(stuck.process.0.id().try_into()?, Signal::SIGHUP)?;
         ensure!(stuck.process.0.try_wait()?.is_some());

@@ -11,7 +11,9 @@ use kontiki_chaos_tests::{host::Host, suites::Test};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
 
-use super::{atomic::Stuck, claim, contains, database, manifest, object, refused, run, workload};
+use super::{
+    atomic::StuckApply, claim, contains, database, expect_failure, manifest, object, run, workload,
+};
 use crate::wait;
 
 pub const TESTS: &[(&str, Test)] =
@@ -24,12 +26,12 @@ const KINDS: &str = "configmaps,services,deployments,statefulsets,pvc,pods";
 type State = BTreeMap<String, Value>;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Rights {
+enum Permissions {
     Admin,
     /// The `edit` role, which cannot list every kind.
     Edit,
     /// A role that cannot list PVCs, ConfigMaps or Services.
-    Blind,
+    NoList,
     NoDelete,
 }
 
@@ -43,18 +45,18 @@ fn all_seeds(host: &Host) -> Result<()> {
     run(host, "up --servers 1 --agents 0")?;
     let kubectl = host.kubectl()?;
     for line in [
-        "clusterrole Blind --verb=get,create,patch,delete --resource=configmaps,services,pvc",
+        "clusterrole NoList --verb=get,create,patch,delete --resource=configmaps,services,pvc",
         "clusterrole workloads --verb=* --resource=deployments,statefulsets,replicasets,pods",
         &format!("clusterrole NoDelete --verb=get,list,watch,create,patch --resource={KINDS}"),
         "clusterrolebinding a --user=Admin --clusterrole=cluster-admin",
         "clusterrolebinding b --user=Edit --clusterrole=edit",
-        "clusterrolebinding c --user=Blind --clusterrole=Blind",
-        "clusterrolebinding d --user=Blind --clusterrole=workloads",
+        "clusterrolebinding c --user=NoList --clusterrole=NoList",
+        "clusterrolebinding d --user=NoList --clusterrole=workloads",
         "clusterrolebinding e --user=NoDelete --clusterrole=NoDelete",
     ] {
         kubectl.run(&["create"].into_iter().chain(line.split(' ')).collect::<Vec<_>>())?;
     }
-    for user in ["Admin", "Edit", "Blind", "NoDelete"] {
+    for user in ["Admin", "Edit", "NoList", "NoDelete"] {
         host.write(user, run(host, &format!("kubeconfig create {user}"))?)?;
     }
     let seeds = std::env::var("SEED")
@@ -71,8 +73,8 @@ fn all_seeds(host: &Host) -> Result<()> {
 
 /// The application's objects. Its pods are unschedulable, which keeps each test case fast.
 fn application(release: &str) -> Vec<Value> {
-    let nowhere = json!({ "no": "node" });
-    let mut set = database(&nowhere);
+    let unschedulable = json!({ "no": "node" });
+    let mut set = database(&unschedulable);
     set["spec"]["podManagementPolicy"] = "Parallel".into();
     set["spec"]["persistentVolumeClaimRetentionPolicy"] = json!({ "whenDeleted": "Delete" });
     let service = object(
@@ -88,7 +90,7 @@ fn application(release: &str) -> Vec<Value> {
         json!({ "data": { "release": release, release: "added" } }),
     );
     let mut objects =
-        vec![map, service, claim("files"), workload("Deployment", "web", &nowhere), set];
+        vec![map, service, claim("files"), workload("Deployment", "web", &unschedulable), set];
     for object in &mut objects {
         object["metadata"]["labels"] = json!({ "release": release });
     }
@@ -135,29 +137,34 @@ impl Trial<'_> {
 
     fn check(&mut self) -> Result<()> {
         let method = if self.random.random() { "--server-side" } else { "--validate=strict" };
-        let rights = [Rights::Admin, Rights::Admin, Rights::Edit, Rights::Blind, Rights::NoDelete]
-            [self.random.random_range(0..5)];
+        let permissions = [
+            Permissions::Admin,
+            Permissions::Admin,
+            Permissions::Edit,
+            Permissions::NoList,
+            Permissions::NoDelete,
+        ][self.random.random_range(0..5)];
         let earlier = self.create_earlier(method)?;
-        let flags = format!("{method} --kubeconfig {rights:?} -n {}", self.namespace);
+        let flags = format!("{method} --kubeconfig {permissions:?} -n {}", self.namespace);
         let mut objects = application("2");
         let (report, foreign) = if self.random.random_ratio(1, 3) {
             let invalid = object("v1", "LimitRange", "Invalid", json!({}));
             objects.insert(self.random.random_range(1..=objects.len()), invalid);
             (
-                refused(
+                expect_failure(
                     self.host,
                     &format!("apply --atomic {flags} -f {}", manifest(self.host, &objects)?),
                 )?,
                 Vec::new(),
             )
         } else {
-            let stuck = Stuck::start(self.host, &flags, &objects)?;
+            let stuck = StuckApply::start(self.host, &flags, &objects)?;
             let foreign = self.interfere()?;
             (stuck.interrupt()?, foreign)
         };
         self.verify(&earlier, &foreign, &report)
             .with_context(|| format!("{flags}, {foreign:?}:\n{report}"))?;
-        if foreign.is_empty() && rights == Rights::Admin {
+        if foreign.is_empty() && permissions == Permissions::Admin {
             contains(&report, "All changes were undone")?;
         }
         if foreign.iter().all(|(_, label)| *label != "release") {

@@ -5,7 +5,7 @@ use kontiki_chaos_tests::{host::Host, suites::Test};
 use serde_json::json;
 
 use super::{
-    atomic::crd, contains, database, has_data, manifest, object, one_node, refused, run,
+    atomic::crd, contains, database, expect_failure, has_data, manifest, object, one_node, run,
     start_database, volume, workload,
 };
 use crate::wait;
@@ -38,7 +38,7 @@ fn volume_is_deleted_only_with_its_claim(host: &Host) -> Result<()> {
             )?;
         }
     }
-    contains(&refused(host, "drain -l \t")?, "is blank")?;
+    contains(&expect_failure(host, "drain -l \t")?, "is blank")?;
 
     let warning =
         host.command(&["delete", "node", "server-1", "--dry-run=server"]).output()?.stderr;
@@ -89,7 +89,7 @@ fn diff_shows_what_apply_does(host: &Host) -> Result<()> {
         object("v1", "Secret", "login", json!({ "stringData": { "key": "hidden" } })),
         web.clone(),
     ];
-    let diff = refused(host, &format!("diff -n shop -f {}", manifest(host, &dependents)?))?;
+    let diff = expect_failure(host, &format!("diff -n shop -f {}", manifest(host, &dependents)?))?;
     ["MERGED/example.test.v1.Boat.shop.raft", "+  revisionHistoryLimit: 10", "+  key: '***'"]
         .iter()
         .try_for_each(|text| contains(&diff, text))?;
@@ -102,7 +102,7 @@ fn diff_shows_what_apply_does(host: &Host) -> Result<()> {
     host.kubectl()?.run_with(&["apply", "--validate=false", "-f", "-"], &web.to_string())?;
     let spec = |line: &str| run(host, &format!("{line} -f {reduced} -o jsonpath={{.spec}}"));
     contains(
-        &refused(host, &format!("diff --server-side -f {reduced}"))?,
+        &expect_failure(host, &format!("diff --server-side -f {reduced}"))?,
         "-        - name: DROPPED",
     )?;
     let predicted = spec("apply --server-side --dry-run=server")?;

@@ -4,11 +4,12 @@
 use std::{fs, path::Path};
 
 use anyhow::{Context, Result, ensure};
-use kontiki_chaos_tests::{cluster::text, host::Host, suites::Test};
+use kontiki_chaos_tests::{cluster::checked_stdout, host::Host, suites::Test};
 use serde_json::json;
 
 use super::{
-    apply, contains, database, has_data, object, one_node, refused, run, start_database, volume,
+    apply, contains, database, expect_failure, has_data, object, one_node, run, start_database,
+    volume,
 };
 use crate::wait;
 
@@ -24,7 +25,7 @@ pub const TESTS: &[(&str, Test)] = &[
 fn node_removal(host: &Host) -> Result<()> {
     let mut up = host.command(&["up", "--servers", "1", "--agents", "0", "--max-agents", "2"]);
     up.env("KONTIKI_SCAN_INTERVAL", "300ms").env("KONTIKI_SCALE_DOWN_UNNEEDED_TIME", "2s");
-    text(&up.env("KONTIKI_SCALE_DOWN_DELAY_AFTER_ADD", "0s").output()?)?;
+    checked_stdout(&up.env("KONTIKI_SCALE_DOWN_DELAY_AFTER_ADD", "0s").output()?)?;
     host.import_tiny()?;
     start_database(host, &database(&json!({ "kontiki.io/node-group": "agents" })))?;
     let held = format!("volume {} of claim default/data-db-0", volume(host)?);
@@ -39,15 +40,15 @@ fn node_removal(host: &Host) -> Result<()> {
     run(host, "scale statefulset/db --replicas=0")?;
     let report = run(host, "node remove agent-1")?;
     contains(&report, &held)?;
-    let kept = Path::new(report.split_whitespace().last().context("no path")?).join("table");
-    ensure!(fs::read_to_string(&kept)? == "rows\n");
+    let saved = Path::new(report.split_whitespace().last().context("no path")?).join("table");
+    ensure!(fs::read_to_string(&saved)? == "rows\n");
     let reason = || run(host, "get pvc data-db-0 -o jsonpath={.status.conditions[*].reason}");
     wait("the claim reports the loss", || contains(&reason()?, "NodeGone"))?;
 
     // A new node of the same name does not have the data.
     run(host, "node add")?;
     wait("the claim reports the directory", || contains(&reason()?, "DirectoryGone"))?;
-    contains(&refused(host, "status")?, "claim default/data-db-0 has lost its data")?;
+    contains(&expect_failure(host, "status")?, "claim default/data-db-0 has lost its data")?;
     run(host, "down")?;
     ensure!(!host.state().exists());
     Ok(())
@@ -56,11 +57,14 @@ fn node_removal(host: &Host) -> Result<()> {
 fn image_removal(host: &Host) -> Result<()> {
     one_node(host)?;
     start_database(host, &database(&json!({})))?;
-    contains(&refused(host, "image remove tiny:1")?, "pod default/db-0 uses")?;
+    contains(&expect_failure(host, "image remove tiny:1")?, "pod default/db-0 uses")?;
     run(host, "delete statefulset db --cascade=foreground")?;
     run(host, "image import tiny.tar --tag other:1")?;
-    contains(&refused(host, "image remove tiny:1")?, "is also called docker.io/library/other:1")?;
-    contains(&refused(host, "image remove tiny:1 other:1 ")?, "there is no image \"\"")?;
+    contains(
+        &expect_failure(host, "image remove tiny:1")?,
+        "is also called docker.io/library/other:1",
+    )?;
+    contains(&expect_failure(host, "image remove tiny:1 other:1 ")?, "there is no image \"\"")?;
     let listed = run(host, "image list")?;
     ensure!(
         listed.lines().count() == 2 && listed.contains("tiny:1") && listed.ends_with("yes\n"),
@@ -98,7 +102,7 @@ fn backup_and_restore(host: &Host) -> Result<()> {
         format!("backup restore {backup} --secret-file {} --local {}", secret.display(), host.name)
     };
     let in_place = restore(backup, &host.state().join("nodes/server-2/server/backup-secret"));
-    contains(&refused(host, &in_place)?, "is running")?;
+    contains(&expect_failure(host, &in_place)?, "is running")?;
     run(host, "down --keep-data")?;
     contains(&run(host, &in_place)?, "previous data is kept")?;
     run(host, "up")?;
@@ -107,13 +111,13 @@ fn backup_and_restore(host: &Host) -> Result<()> {
     wait("the cluster is healthy", || run(host, "status"))?;
 
     let report = run(host, "down")?;
-    let kept = Path::new(report.split_whitespace().last().context("no path")?)
+    let saved = Path::new(report.split_whitespace().last().context("no path")?)
         .join(Path::new(backup).file_name().context("no name")?);
-    run(host, &restore(&kept.to_string_lossy(), &kept.with_extension("secret")))?;
+    run(host, &restore(&saved.to_string_lossy(), &saved.with_extension("secret")))?;
     run(host, "up --servers 3 --agents 1")?;
     ensure!(run(host, "get secrets -o name")? == "secret/before\n");
     wait("the volume went with the cluster", || {
-        contains(&refused(host, "status")?, "data-db-0 has lost its data")
+        contains(&expect_failure(host, "status")?, "data-db-0 has lost its data")
     })
 }
 
@@ -134,7 +138,7 @@ fn edited_key(host: &Host) -> Result<()> {
     run(host, "get secret kept")?;
     run(host, "down --keep-data")?;
     wipe(host, "server-1")?;
-    contains(&refused(host, "up")?, "has its data; put")
+    contains(&expect_failure(host, "up")?, "has its data; put")
 }
 
 fn no_token_outlives_a_join(host: &Host) -> Result<()> {
@@ -162,7 +166,7 @@ fn wipe(host: &Host, server: &str) -> Result<()> {
 
 /// Simulates 32 CPUs with `TOKIO_WORKER_THREADS`, which overrides the size of Tokio's runtimes.
 fn many_cores(host: &Host) -> Result<()> {
-    text(
+    checked_stdout(
         &host
             .command(&["up", "--servers", "3", "--agents", "1"])
             .env("TOKIO_WORKER_THREADS", "32")

@@ -14,7 +14,7 @@ mod volumes;
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    host::{Host, TINY},
+    host::{Host, TINY_IMAGE},
     machine::Machine,
     suites::{self, Case},
     tiny_image::TinyImage,
@@ -42,7 +42,7 @@ pub fn run(host: &Host, line: &str) -> Result<String> {
 }
 
 /// Returns all output of a command that must fail.
-fn refused(host: &Host, line: &str) -> Result<String> {
+fn expect_failure(host: &Host, line: &str) -> Result<String> {
     Ok(format!("{:#}", run(host, line).err().with_context(|| format!("kontiki {line} succeeded"))?))
 }
 
@@ -56,11 +56,11 @@ fn one_node(host: &Host) -> Result<()> {
     host.import_tiny()
 }
 
-/// Imports [`TINY`] into a machine's agent.
+/// Imports [`TINY_IMAGE`] into a machine's agent.
 pub fn import(host: &Host, machine: &Machine<'_>) -> Result<()> {
     let image = host.write(
         "tiny.tar",
-        TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY)?,
+        TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY_IMAGE)?,
     )?;
     machine
         .kontiki(&format!("image import --data-dir /var/lib/kontiki/agent {}", image.display()))
@@ -100,7 +100,7 @@ pub fn claim(name: &str) -> Value {
 /// A workload whose pods sleep.
 pub fn workload(kind: &str, name: &str, node_selector: &Value) -> Value {
     let labels = json!({ "app": name });
-    let container = json!({ "name": "main", "image": TINY, "command": ["sleep", "86400"] });
+    let container = json!({ "name": "main", "image": TINY_IMAGE, "command": ["sleep", "86400"] });
     let pod = json!({
         "terminationGracePeriodSeconds": 1,
         "nodeSelector": node_selector,

@@ -83,14 +83,14 @@ fn volume_survives(host: &Host) -> Result<()> {
 fn former_servers(host: &Host) -> Result<()> {
     let mut survivor = Machine::new(host, "s1", 1)?;
     let mut agent = Machine::new(host, "agent", 4)?;
-    let mut formers = [Machine::new(host, "s2", 2)?, Machine::new(host, "s3", 3)?];
+    let mut former_servers = [Machine::new(host, "s2", 2)?, Machine::new(host, "s3", 3)?];
     let (join, join_agent) = init(&mut survivor, WITH_VIP)?;
     let join = join + " --disable-agent";
     let restart = "server --cluster-init --disable-agent";
-    formers.iter_mut().try_for_each(|server| server.start(&join))?;
+    former_servers.iter_mut().try_for_each(|server| server.start(&join))?;
     agent.start(&join_agent)?;
     wait_healthy(&survivor, 3, 1)?;
-    formers.iter_mut().try_for_each(Machine::power_off)?;
+    former_servers.iter_mut().try_for_each(Machine::power_off)?;
     survivor.stop(Signal::SIGKILL)?;
     survivor.kontiki("server --cluster-reset")?;
     survivor.start(restart)?;
@@ -102,8 +102,10 @@ fn former_servers(host: &Host) -> Result<()> {
     // --join URL.
     survivor.stop(Signal::SIGTERM)?;
     agent.stop(Signal::SIGTERM)?;
-    formers.iter_mut().try_for_each(|server| server.boot().and_then(|()| server.start(&join)))?;
-    let kubectl = formers[0].kubectl()?;
+    former_servers
+        .iter_mut()
+        .try_for_each(|server| server.boot().and_then(|()| server.start(&join)))?;
+    let kubectl = former_servers[0].kubectl()?;
     wait("the former servers serve", || {
         kubectl.run(&["delete", "node", "agent", "--ignore-not-found", "--request-timeout=2s"])
     })?;
@@ -117,11 +119,11 @@ fn former_servers(host: &Host) -> Result<()> {
     );
 
     survivor.start(restart)?;
-    formers.iter_mut().try_for_each(|server| server.wait_for_exit().map(drop))?;
+    former_servers.iter_mut().try_for_each(|server| server.wait_for_exit().map(drop))?;
     wait_healthy(&survivor, 1, 1)?;
     survivor.power_off()?;
-    formers.iter().try_for_each(|server| server.fails(&join, "the cluster was reset on"))?;
-    formers[0].fails("server --cluster-reset", "the cluster was reset on")
+    former_servers.iter().try_for_each(|server| server.fails(&join, "the cluster was reset on"))?;
+    former_servers[0].fails("server --cluster-reset", "the cluster was reset on")
 }
 
 fn foreign_vip(host: &Host) -> Result<()> {

@@ -5,7 +5,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    host::{Host, TINY},
+    host::{Host, TINY_IMAGE},
     machine::Machine,
     suites::Case,
     tiny_image::TinyImage,
@@ -61,7 +61,7 @@ const ROWS: &[Row] = &[
             "s2: the disk of /var/lib/kontiki/server/store is nearly full",
         ),
         repair: |cluster, commands| {
-            follow(cluster, commands)
+            run_commands(cluster, commands)
                 .and(cluster.second.shell("rm /var/lib/kontiki/filler").map(drop))
         },
     },
@@ -127,7 +127,7 @@ const ROWS: &[Row] = &[
             apply(cluster.host, &[object("v1", "ConfigMap", "kube-dns", fields)])
         },
         expected: (&["ClusterDNSMisconfigured"], "stubDomains"),
-        repair: follow,
+        repair: run_commands,
     },
     Row {
         name: "failing_certificate_renewal",
@@ -140,7 +140,7 @@ const ROWS: &[Row] = &[
             cluster
                 .agent
                 .shell("umount -l /var/lib/kontiki/agent/pki")
-                .and_then(|_| follow(cluster, commands))
+                .and_then(|_| run_commands(cluster, commands))
         },
     },
     Row {
@@ -173,7 +173,7 @@ const ROWS: &[Row] = &[
             cluster
                 .second
                 .shell("umount -l /var/lib/kontiki/backups")
-                .and_then(|_| follow(cluster, commands))
+                .and_then(|_| run_commands(cluster, commands))
         },
     },
     Row {
@@ -196,7 +196,7 @@ const ROWS: &[Row] = &[
         },
         expected: (&["VolumeLost"], "claim default/data-db-0 has lost its data"),
         repair: |cluster, commands| {
-            follow(cluster, commands)
+            run_commands(cluster, commands)
                 .and_then(|()| start_database(cluster.host, &database(&json!({}))))
         },
     },
@@ -218,9 +218,9 @@ const ROWS: &[Row] = &[
             "node agent is not Ready, and pods are stuck on it (default/web)",
         ),
         repair: |cluster, commands| {
-            follow(cluster, commands)?;
+            run_commands(cluster, commands)?;
             let commands = cluster.remedy((&["PodStuck"], "default/web"))?;
-            follow(cluster, &commands)
+            run_commands(cluster, &commands)
         },
     },
     Row {
@@ -232,7 +232,7 @@ const ROWS: &[Row] = &[
                 let mounts = json!([{ "name": "node", "mountPath": "/node" }]);
                 let container = json!({
                     "name": "main",
-                    "image": TINY,
+                    "image": TINY_IMAGE,
                     "command": command,
                     "volumeMounts": mounts,
                 });
@@ -253,7 +253,7 @@ const ROWS: &[Row] = &[
             run(cluster.host, "wait job/twice --for=condition=Complete --timeout=2m").map(drop)
         },
         expected: (&["JobFailed"], "job default/once failed"),
-        repair: follow,
+        repair: run_commands,
     },
     Row {
         name: "lost_quorum",
@@ -269,7 +269,7 @@ const ROWS: &[Row] = &[
         expected: (&["NoQuorum", "ServerDown"], "the store has no leader"),
         repair: |cluster, commands| {
             cluster.server.stop(Signal::SIGTERM)?;
-            follow(cluster, commands)?;
+            run_commands(cluster, commands)?;
             cluster.server.start(SERVER)
         },
     },
@@ -338,15 +338,15 @@ impl<'a> Cluster<'a> {
     }
 }
 
-fn follow(cluster: &mut Cluster<'_>, commands: &[String]) -> Result<()> {
+fn run_commands(cluster: &mut Cluster<'_>, commands: &[String]) -> Result<()> {
     commands.iter().try_for_each(|command| cluster.server.kontiki(command).map(drop))
 }
 
 fn drain_and_fix(cluster: &mut Cluster<'_>, commands: &[String], fix: &str) -> Result<()> {
-    follow(cluster, commands)?;
+    run_commands(cluster, commands)?;
     cluster.agent.shell(fix)?;
     let commands = cluster.remedy((&["NodeCordoned"], "agent"))?;
-    follow(cluster, &commands)
+    run_commands(cluster, &commands)
 }
 
 /// Fills the small file system at `directory` until only `free_kib` KiB are free.

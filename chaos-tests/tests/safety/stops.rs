@@ -3,7 +3,9 @@
 use std::{fs, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use kontiki_chaos_tests::{cluster::text, host::Host, suites::Test, tiny_image::TinyImage};
+use kontiki_chaos_tests::{
+    cluster::checked_stdout, host::Host, suites::Test, tiny_image::TinyImage,
+};
 use serde_json::{Value, json};
 
 use super::{apply, contains, object, run};
@@ -104,7 +106,7 @@ pub fn pods_run_again(host: &Host, stops: usize) -> Result<()> {
 /// Returns the progress messages of a command.
 fn progress(host: &Host, line: &str) -> Result<String> {
     let output = host.command(&line.split(' ').collect::<Vec<_>>()).output()?;
-    text(&output).with_context(|| format!("kontiki {line}"))?;
+    checked_stdout(&output).with_context(|| format!("kontiki {line}"))?;
     Ok(String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
@@ -161,10 +163,10 @@ fn abandoned_stop(host: &Host) -> Result<()> {
     wait("the pod starts", || expect_log(host, "server", "started\n"))?;
 
     let mut down = host.command(&["down", "--keep-data"]).spawn()?;
-    let has_begun = wait("the hook runs", || expect_log(host, "server", "started\nhook\n"));
+    let hook_started = wait("the hook runs", || expect_log(host, "server", "started\nhook\n"));
     down.kill()?;
     down.wait()?;
-    has_begun?;
+    hook_started?;
     run(host, "up")?;
     wait("the container is stopped and runs again", || {
         expect_log(host, "server", &format!("{ONE_RUN}started\n"))

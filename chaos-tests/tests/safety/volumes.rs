@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    host::{Host, TINY},
+    host::{Host, TINY_IMAGE},
     suites::Test,
 };
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ fn pod(name: &str, step: &str) -> Value {
         "terminationGracePeriodSeconds": 3600,
         "containers": [{
             "name": "main",
-            "image": TINY,
+            "image": TINY_IMAGE,
             "command": ["sh", "-c", script],
             "volumeMounts": mounts,
         }],
@@ -62,25 +62,25 @@ fn pod_waits_for_terminating_users_of_its_claim(host: &Host) -> Result<()> {
     let volume_name = run(host, "get pvc data -o jsonpath={.spec.volumeName}")?;
     let volume =
         host.state().join(format!("nodes/{NODE}/agent/kubelet/local-volumes/{volume_name}"));
-    let turns = || -> Result<Vec<String>> {
+    let writers = || -> Result<Vec<String>> {
         let mut lines: Vec<_> =
             fs::read_to_string(volume.join("journal"))?.lines().map(str::to_owned).collect();
         lines.dedup();
         Ok(lines)
     };
-    let expect_turns = |expected: &[&str]| -> Result<()> {
+    let expect_writers = |expected: &[&str]| -> Result<()> {
         let newest = expected.last().context("no writer")?;
-        wait(newest, || contains(&turns()?.join(" "), newest))?;
+        wait(newest, || contains(&writers()?.join(" "), newest))?;
         // An earlier writer that is still running would append a line in this time.
         let size = || Ok::<_, anyhow::Error>(volume.join("journal").metadata()?.len());
         let before = size()?;
         wait("the journal grows", || (size()? > before + 50).then_some(()).context("it does not"))?;
-        let turns = turns()?;
-        ensure!(turns == expected, "the writers took these turns: {turns:?}");
+        let writers = writers()?;
+        ensure!(writers == expected, "the writers took these turns: {writers:?}");
         Ok(())
     };
     apply(host, &[writer("old", "first")])?;
-    expect_turns(&["first"])?;
+    expect_writers(&["first"])?;
 
     // The node learns of the deletion and of the replacement at once.
     run(host, &format!("node isolate {NODE}"))?;
@@ -105,14 +105,14 @@ fn pod_waits_for_terminating_users_of_its_claim(host: &Host) -> Result<()> {
     fs::write(volume.join("end-peer"), "")?;
     run(host, "wait pod/reader --for=condition=Ready --timeout=2m")?;
     wait("the peer restarts", || contains(&container_status(host, "peer", "restartCount")?, "1"))?;
-    expect_turns(&["first"])?;
+    expect_writers(&["first"])?;
     fs::write(volume.join("end-old"), "")?;
-    expect_turns(&["first", "second"])?;
+    expect_writers(&["first", "second"])?;
 
     // A force-deleted pod is replaced under its own name, as in a StatefulSet.
     kubectl.run(&["delete", "pod", "new", "--force"])?;
     apply(host, &[writer("new", "third")])?;
-    expect_turns(&["first", "second", "third"])?;
+    expect_writers(&["first", "second", "third"])?;
 
     // The restarted agent knows the force-deleted pod only from the runtime.
     run(host, &format!("node isolate {NODE}"))?;
@@ -120,7 +120,7 @@ fn pod_waits_for_terminating_users_of_its_claim(host: &Host) -> Result<()> {
     apply(host, &[writer("new", "fourth")])?;
     run(host, &format!("node crash {NODE}"))?;
     run(host, &format!("node rejoin {NODE}"))?;
-    expect_turns(&["first", "second", "third", "fourth"])?;
+    expect_writers(&["first", "second", "third", "fourth"])?;
     // The pods would otherwise use up their grace period when the cluster stops.
     kubectl.run(&["delete", "pods", "--all", "--force"]).map(drop)
 }

@@ -4,8 +4,8 @@ use std::{fs, path::Path};
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{binary, text},
-    host::{Host, TINY},
+    cluster::{binary, checked_stdout},
+    host::{Host, TINY_IMAGE},
     kubectl::Kubectl,
     suites::Test,
     tiny_image::TinyImage,
@@ -52,7 +52,7 @@ fn upgrade(host: &Host, version: &str) -> Result<()> {
     run(host, &released, &["up", "--servers", "3", "--agents", "1"])?;
     host.write(
         "tiny.tar",
-        TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY)?,
+        TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY_IMAGE)?,
     )?;
     run(host, &released, &["image", "import", "tiny.tar"])?;
     let kubectl = host.kubectl()?;
@@ -73,11 +73,11 @@ fn upgrade(host: &Host, version: &str) -> Result<()> {
     let before = kubectl.run(&objects)?;
     workloads_run(&kubectl)?;
     stops::start_pods(host, |arguments| run(host, &released, arguments))?;
-    ensure!(processes_of(&released)? > 0);
+    ensure!(count_processes(&released)? > 0);
 
     host.kontiki(&["up"])?;
     ensure!(
-        processes_of(&released)? == 0 && processes_of(&binary().context("no binary")?)? > 0,
+        count_processes(&released)? == 0 && count_processes(&binary().context("no binary")?)? > 0,
         "the released build still runs"
     );
     ensure!(kubectl.run(&objects)? == before);
@@ -112,7 +112,7 @@ fn status_names_a_wrong_key(host: &Host) -> Result<()> {
 
 /// Runs another binary in the host's environment.
 fn run(host: &Host, binary: &Path, arguments: &[&str]) -> Result<String> {
-    text(&host.command_of(binary, arguments).output()?)
+    checked_stdout(&host.command_with_binary(binary, arguments).output()?)
 }
 
 /// Waits until the volume has its file and the Service responds with the contents of the Secret.
@@ -133,12 +133,12 @@ fn workloads_run(kubectl: &Kubectl) -> Result<()> {
 }
 
 /// Counts the processes running `binary`. Compares inodes, because the path differs inside a node.
-fn processes_of(binary: &Path) -> Result<usize> {
+fn count_processes(binary: &Path) -> Result<usize> {
     use std::os::unix::fs::MetadataExt;
     let identity = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino()));
-    let wanted = identity(binary)?;
+    let expected = identity(binary)?;
     Ok(fs::read_dir("/proc")?
         .flatten()
-        .filter(|entry| identity(&entry.path().join("exe")).ok() == Some(wanted))
+        .filter(|entry| identity(&entry.path().join("exe")).ok() == Some(expected))
         .count())
 }

@@ -9,8 +9,8 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 use kontiki_chaos_tests::{
-    cluster::{binary, text},
-    host::{Host, TINY},
+    cluster::{binary, checked_stdout},
+    host::{Host, TINY_IMAGE},
     kubectl::Kubectl,
     machine::Machine,
     registry::test_files,
@@ -21,19 +21,19 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::released_binary;
-use crate::{explicit::Explicit, wait};
+use crate::{explicit::ExplicitCluster, wait};
 
 pub const TESTS: &[(&str, Test)] =
     &[("no_write_is_lost_and_no_pod_restarts", no_write_is_lost_and_no_pod_restarts)];
 
 fn no_write_is_lost_and_no_pod_restarts(host: &Host) -> Result<()> {
-    let mut cluster = Explicit::new(host, "rotateCertificates: true\n")?;
+    let mut cluster = ExplicitCluster::new(host, "rotateCertificates: true\n")?;
     for machine in cluster.servers.iter_mut().chain([&mut cluster.agent]) {
         machine.binary = released_binary("0.1.0")?;
     }
     let image = host.write(
         "tiny.tar",
-        TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY)?,
+        TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY_IMAGE)?,
     )?;
     cluster
         .agent
@@ -87,7 +87,7 @@ pub fn under_writes(
     Ok(())
 }
 
-fn upgrade(cluster: &mut Explicit<'_>, observer: &Observer<'_>) -> Result<()> {
+fn upgrade(cluster: &mut ExplicitCluster<'_>, observer: &Observer<'_>) -> Result<()> {
     let current = binary().context("no binary")?;
     observer.check("released").context("before the upgrade")?;
     for index in 0..3 {
@@ -164,7 +164,7 @@ impl Observer<'_> {
             "create",
             "job",
             step,
-            &format!("--image={TINY}"),
+            &format!("--image={TINY_IMAGE}"),
             "--",
             "sh",
             "-c",
@@ -186,7 +186,7 @@ impl Observer<'_> {
             command
                 .current_dir(self.host.directory())
                 .arg(format!("--endpoints=https://{}:2379", server.address));
-            text(
+            checked_stdout(
                 &command
                     .args(["--cacert=store-ca.crt", "--cert=s1-store.crt", "--key=s1-store.key"])
                     .args(arguments)

@@ -11,7 +11,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use kontiki_chaos_tests::host::Host;
 use serde_json::{Value, json};
 
-use super::{Run, kontiki, kubectl, kubectl::same, words};
+use super::{Run, kontiki, kubectl, kubectl::same, split_arguments};
 
 pub fn commands_match(host: &Host) -> Result<()> {
     host.up(&[])?;
@@ -56,7 +56,7 @@ fn content(host: &Host, namespace: &str) -> Result<Vec<Value>> {
          {namespace}"
     );
     let mut objects: Vec<Value> =
-        serde_json::from_value(host.kubectl()?.get(&words(&line))?["items"].take())?;
+        serde_json::from_value(host.kubectl()?.get(&split_arguments(&line))?["items"].take())?;
     for object in &mut objects {
         object["status"].take();
         object["metadata"]["annotations"]["deployment.kubernetes.io/revision"].take();
@@ -88,9 +88,9 @@ fn taint(host: &Host) -> Result<()> {
 
 fn edit(host: &Host) -> Result<()> {
     let edit = |editor: &str| {
-        let mut command = host.command(&words("edit deployment/web -n ours"));
+        let mut command = host.command(&split_arguments("edit deployment/web -n ours"));
         let program = command.get_program().to_owned();
-        Run::of(
+        Run::capture(
             command
                 .env("KUBE_EDITOR", editor)
                 .env("KONTIKI", program)
@@ -117,7 +117,7 @@ fn edit(host: &Host) -> Result<()> {
 fn run_and_copy(host: &Host) -> Result<()> {
     let script = File::open(host.write("script", "echo $((6 * 7)); exit 3\n")?)?;
     let run = "run once --image=tiny:1 --restart=Never --rm --command";
-    Run::of(host.command(&words(&format!("{run} -i -- sh"))).stdin(script))?
+    Run::capture(host.command(&split_arguments(&format!("{run} -i -- sh"))).stdin(script))?
         .expect(3, &["42\npod \"once\" deleted"])?;
     kontiki(host, &format!("{run} --attach -- echo early"))?.expect(0, &["early\n"])?;
     kontiki(host, "get pod once")?.expect(1, &["not found"])?;
@@ -171,8 +171,9 @@ fn copy_keeps_owners_and_modes(host: &Host) -> Result<()> {
 
 fn credential_plugin(host: &Host) -> Result<()> {
     const VERSION: &str = "client.authentication.k8s.io/v1beta1";
-    let mut config: Value =
-        serde_json::from_str(&host.kontiki(&words("config view --minify --raw -o json"))?)?;
+    let mut config: Value = serde_json::from_str(
+        &host.kontiki(&split_arguments("config view --minify --raw -o json"))?,
+    )?;
     let user = std::mem::replace(
         &mut config["users"][0]["user"],
         json!({"exec": {"apiVersion": VERSION, "command": "cat", "args": ["credential"]}}),
@@ -185,9 +186,9 @@ fn credential_plugin(host: &Host) -> Result<()> {
         )
     };
 
-    provide(
-        json!({"token": host.kontiki(&words("create token default --duration=10m -n ours"))?}),
-    )?;
+    provide(json!({
+        "token": host.kontiki(&split_arguments("create token default --duration=10m -n ours"))?,
+    }))?;
     kontiki(host, "get nodes --kubeconfig=plugin")?
         .expect(1, &["system:serviceaccount:ours:default"])?;
     let pem = |field: &str| {
@@ -233,10 +234,10 @@ pub fn contexts(host: &Host) -> Result<()> {
             "view --raw -o jsonpath={.users}",
         ] {
             let mut command = Command::new(&program);
-            let run = Run::of(
+            let run = Run::capture(
                 command
                     .arg("config")
-                    .args(words(line))
+                    .args(split_arguments(line))
                     .env("KUBECONFIG", &paths)
                     .current_dir(host.directory()),
             )?;

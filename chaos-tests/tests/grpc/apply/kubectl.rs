@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::host::Host;
 use serde_json::Value;
 
-use super::{Run, kontiki, kubectl, words};
+use super::{Run, kontiki, kubectl, split_arguments};
 
 const CRD: &str = "
 apiVersion: apiextensions.k8s.io/v1
@@ -185,8 +185,8 @@ fn apply(host: &Host) -> Result<()> {
     kubectl(host, "apply -f v1.yaml -n mixed")?.expect(0, &[])?;
     rolled_out(host)?;
     kubectl(host, "apply -f v1.yaml -n theirs")?.expect(0, &[])?;
-    let mut from_stdin = host.command(&words("apply -f - -n ours"));
-    Run::of(from_stdin.stdin(File::open(host.directory().join("v1.yaml"))?))?
+    let mut from_stdin = host.command(&split_arguments("apply -f - -n ours"));
+    Run::capture(from_stdin.stdin(File::open(host.directory().join("v1.yaml"))?))?
         .expect(0, &["configmap/settings configured"])?;
     same_content(host, "ours")?;
     same_content(host, "mixed")?;
@@ -213,8 +213,8 @@ fn diff(host: &Host) -> Result<()> {
         "{}",
         ours.stdout
     );
-    let mut external = host.command(&words("diff -R -f v2 -n ours"));
-    Run::of(external.env("KUBECTL_EXTERNAL_DIFF", "diff -q"))?
+    let mut external = host.command(&split_arguments("diff -R -f v2 -n ours"));
+    Run::capture(external.env("KUBECTL_EXTERNAL_DIFF", "diff -q"))?
         .expect(1, &["v1.ConfigMap.ours.settings differ"])?;
     kontiki(host, "diff -f absent.yaml")?.expect(2, &["does not exist"]).map(drop)
 }

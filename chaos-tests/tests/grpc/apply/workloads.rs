@@ -7,8 +7,8 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    host::{Host, TINY},
-    process::Running,
+    host::{Host, TINY_IMAGE},
+    process::ChildGuard,
 };
 use nix::{
     sys::signal::{Signal, kill},
@@ -16,12 +16,13 @@ use nix::{
 };
 use serde_json::{Value, json};
 
-use super::{kontiki, words};
+use super::{kontiki, split_arguments};
 
 /// Builds a single-pod workload whose container sleeps. Fields in `container` override the
 /// container's defaults.
 fn workload(kind: &str, name: &str, container: &Value) -> Value {
-    let mut main = json!({"name": "main", "image": TINY, "command": ["sh", "-c", "sleep 1000"]});
+    let mut main =
+        json!({"name": "main", "image": TINY_IMAGE, "command": ["sh", "-c", "sleep 1000"]});
     container
         .as_object()
         .into_iter()
@@ -39,7 +40,7 @@ fn workload(kind: &str, name: &str, container: &Value) -> Value {
 fn job(name: &str, script: &str) -> Value {
     let spec = json!({
         "restartPolicy": "Never",
-        "containers": [{"name": "main", "image": TINY, "command": ["sh", "-c", script]}],
+        "containers": [{"name": "main", "image": TINY_IMAGE, "command": ["sh", "-c", script]}],
     });
     json!({
         "apiVersion": "batch/v1",
@@ -146,7 +147,7 @@ pub fn wait_and_atomic(host: &Host) -> Result<()> {
         .expect(1, &["deployment.apps/slow is not ready after 100ms"])?;
     kontiki(host, "delete -f app.json --cascade=foreground")?.expect(0, &[])?;
     ensure!(
-        host.kontiki(&words("get pods -l app=slow -o name"))?.is_empty(),
+        host.kontiki(&split_arguments("get pods -l app=slow -o name"))?.is_empty(),
         "delete did not wait"
     );
     Ok(())
@@ -208,8 +209,8 @@ fn interrupt_when_stuck(host: &Host, changed: Value) -> Result<()> {
         ("deployment.apps/claim:", "unbound claim (data)"),
         ("deployment.apps/quota in limited:", "exceeded quota: none"),
     ];
-    let mut command = host.command(&words("apply -f app.json --atomic --timeout=2m"));
-    let mut apply = Running::start(command.stdout(Stdio::null()).stderr(Stdio::piped()))?;
+    let mut command = host.command(&split_arguments("apply -f app.json --atomic --timeout=2m"));
+    let mut apply = ChildGuard::start(command.stdout(Stdio::null()).stderr(Stdio::piped()))?;
     let mut printed = String::new();
     for line in BufReader::new(apply.0.stderr.take().context("no stderr")?).lines() {
         let line = line?;

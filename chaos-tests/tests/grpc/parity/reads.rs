@@ -223,12 +223,12 @@ async fn tables(server: &Server) -> Result<()> {
         ("", "None", "?includeObject=None", json!([["none", ""], ["two", "2"]])),
         ("two", "Object", "/two?includeObject=Object", json!([["two", "2"]])),
     ] {
-        let wanted = pb::TableRequest {
+        let requested = pb::TableRequest {
             list: Some(list.clone()),
             name: name.into(),
             include_object: include.into(),
         };
-        let table = server.resources().get_table(request("admin", wanted)).await?.into_inner();
+        let table = server.resources().get_table(request("admin", requested)).await?.into_inner();
         let expected: Value =
             serde_json::from_slice(&server.get(&format!("{path}{suffix}"), TABLE).await?)?;
         ensure!(

@@ -3,17 +3,17 @@
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{
     cluster::eventually,
-    host::{DEADLINE, Host},
+    host::{Host, WAIT_TIMEOUT},
 };
 
-use super::{fails, ours, same, theirs};
+use super::{fails, kontiki_outcome, kubectl_outcome, same};
 
 /// The version of kubectl whose output is matched exactly. Each release adds or changes a few
 /// lines.
 const REFERENCE: &str = "Client Version: v1.33.";
 
 pub fn layouts(host: &Host) -> Result<()> {
-    let is_reference = theirs(host, "version --client")?.stdout.contains(REFERENCE);
+    let is_reference = kubectl_outcome(host, "version --client")?.stdout.contains(REFERENCE);
     for objects in [
         "pods",
         "node agent-1",
@@ -25,23 +25,32 @@ pub fn layouts(host: &Host) -> Result<()> {
     ] {
         let line = format!("describe {objects}");
         // Retry, because objects may change between the two commands until the cluster has settled.
-        eventually(DEADLINE, &line, || {
-            let theirs = theirs(host, &line)?;
-            let ours = ours(host, &line)?;
-            ensure!((ours.code, theirs.code) == (Some(0), Some(0)), "{ours:?}\n{theirs:?}");
-            let theirs = without_ages(&theirs.stdout);
-            let ours = without_ages(&ours.stdout);
-            let shared = theirs.iter().filter(|line| {
-                ours.iter().any(|one| one.split_whitespace().eq(line.split_whitespace()))
+        eventually(WAIT_TIMEOUT, &line, || {
+            let kubectl_outcome = kubectl_outcome(host, &line)?;
+            let kontiki_outcome = kontiki_outcome(host, &line)?;
+            ensure!(
+                (kontiki_outcome.code, kubectl_outcome.code) == (Some(0), Some(0)),
+                "{kontiki_outcome:?}\n{kubectl_outcome:?}"
+            );
+            let kubectl_outcome = without_ages(&kubectl_outcome.stdout);
+            let kontiki_outcome = without_ages(&kontiki_outcome.stdout);
+            let shared = kubectl_outcome.iter().filter(|line| {
+                kontiki_outcome.iter().any(|one| one.split_whitespace().eq(line.split_whitespace()))
             });
-            let matches =
-                if is_reference { ours == theirs } else { shared.count() * 10 >= theirs.len() * 8 };
-            let first = ours.iter().zip(&theirs).find(|(ours, theirs)| ours != theirs);
+            let matches = if is_reference {
+                kontiki_outcome == kubectl_outcome
+            } else {
+                shared.count() * 10 >= kubectl_outcome.len() * 8
+            };
+            let first = kontiki_outcome
+                .iter()
+                .zip(&kubectl_outcome)
+                .find(|(kontiki_outcome, kubectl_outcome)| kontiki_outcome != kubectl_outcome);
             ensure!(
                 matches,
                 "{first:?}\nkontiki:\n{}\nkubectl:\n{}",
-                ours.join("\n"),
-                theirs.join("\n")
+                kontiki_outcome.join("\n"),
+                kubectl_outcome.join("\n")
             );
             Ok(Some(()))
         })?;
@@ -57,7 +66,7 @@ pub fn layouts(host: &Host) -> Result<()> {
     )?;
     ensure!(partial.stdout.ends_with("password:  7 bytes\n"), "{partial:?}");
     host.write("secret.yaml", "{apiVersion: v1, kind: Secret, metadata: {name: password}}")?;
-    ensure!(ours(host, "describe -f secret.yaml")?.stdout == partial.stdout);
+    ensure!(kontiki_outcome(host, "describe -f secret.yaml")?.stdout == partial.stdout);
     Ok(())
 }
 

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{
     cluster::eventually,
-    host::{DEADLINE, Host},
+    host::{Host, WAIT_TIMEOUT},
 };
 
-use super::{fails, ours, same, streams::Background, theirs};
+use super::{fails, kontiki_outcome, kubectl_outcome, same, streams::Background};
 
 pub fn top(host: &Host) -> Result<()> {
     for line in [
@@ -19,12 +19,12 @@ pub fn top(host: &Host) -> Result<()> {
         "top pods -A -l app=web --sum",
     ] {
         // Retry, because the server may scrape new metrics between the two commands.
-        eventually(DEADLINE, line, || {
+        eventually(WAIT_TIMEOUT, line, || {
             Ok(Some(same(host, line)?).filter(|outcome| outcome.stdout.contains("Mi")))
         })?;
     }
     ensure!(
-        ours(host, "top node")?
+        kontiki_outcome(host, "top node")?
             .stdout
             .starts_with("NAME       CPU(cores)   CPU(%)   MEMORY(bytes)   MEMORY(%)")
     );
@@ -53,19 +53,23 @@ pub fn drain(host: &Host) -> Result<()> {
     fails(host, "cordon agent-1 absent", "nodes \"absent\" not found")?;
     for flags in ["--dry-run=client", "--dry-run=server --pod-selector app=rich"] {
         let line = format!("{ALL} {flags}");
-        let ours = ours(host, &line)?;
-        let theirs = theirs(host, &line)?;
-        let [ours_sorted, theirs_sorted] =
-            [&ours, &theirs].map(|one| one.stdout.lines().collect::<BTreeSet<_>>());
+        let kontiki_outcome = kontiki_outcome(host, &line)?;
+        let kubectl_outcome = kubectl_outcome(host, &line)?;
+        let [kontiki_sorted, kubectl_sorted] = [&kontiki_outcome, &kubectl_outcome]
+            .map(|one| one.stdout.lines().collect::<BTreeSet<_>>());
         ensure!(
-            ours.code == Some(0) && ours_sorted == theirs_sorted,
-            "{line}\n{ours:?}\n{theirs:?}"
+            kontiki_outcome.code == Some(0) && kontiki_sorted == kubectl_sorted,
+            "{line}\n{kontiki_outcome:?}\n{kubectl_outcome:?}"
         );
     }
     ensure!(!is_cordoned()?);
-    ensure!(ours(host, "cordon agent-1")?.stdout == "node/agent-1 cordoned\n" && is_cordoned()?);
     ensure!(
-        ours(host, "uncordon agent-1")?.stdout == "node/agent-1 uncordoned\n" && !is_cordoned()?
+        kontiki_outcome(host, "cordon agent-1")?.stdout == "node/agent-1 cordoned\n"
+            && is_cordoned()?
+    );
+    ensure!(
+        kontiki_outcome(host, "uncordon agent-1")?.stdout == "node/agent-1 uncordoned\n"
+            && !is_cordoned()?
     );
 
     let refused =
@@ -84,11 +88,11 @@ pub fn drain(host: &Host) -> Result<()> {
     ensure!(pods()? == before, "a pod was evicted");
 
     let mut drain = Background::start(host, &format!("{ALL} --grace-period 1"))?;
-    drain.prints(
+    drain.wait_for_output(
         "(will retry after 5s): Cannot evict pod as it would violate the pod's disruption budget.",
     )?;
     kubectl.run(&["delete", "pdb", "web"])?;
-    let output = drain.prints("node/agent-1 drained\n")?;
+    let output = drain.wait_for_output("node/agent-1 drained\n")?;
     ensure!(
         output.starts_with("node/agent-1 already cordoned\nWarning: ")
             && output.contains("pod/rich evicted\n"),

@@ -12,15 +12,15 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
     cluster::eventually,
-    host::{DEADLINE, Host},
-    process::Running,
+    host::{Host, WAIT_TIMEOUT},
+    process::ChildGuard,
 };
 
-use super::{fails, ours, outcome, same, words};
+use super::{fails, kontiki_outcome, outcome, same, split_arguments};
 
 /// A command in the background, whose standard output and standard error go to a file.
 pub struct Background {
-    process: Running,
+    process: ChildGuard,
     output: PathBuf,
 }
 
@@ -29,16 +29,16 @@ impl Background {
         let output = host.directory().join(format!("output-{:08x}", rand::random::<u32>()));
         let file = File::create(&output)?;
         Ok(Self {
-            process: Running::start(
-                host.command(&words(line)).stderr(file.try_clone()?).stdout(file),
+            process: ChildGuard::start(
+                host.command(&split_arguments(line)).stderr(file.try_clone()?).stdout(file),
             )?,
             output,
         })
     }
 
     /// Waits until the output contains `part`, and returns the whole output.
-    pub fn prints(&self, part: &str) -> Result<String> {
-        eventually(DEADLINE, part, || {
+    pub fn wait_for_output(&self, part: &str) -> Result<String> {
+        eventually(WAIT_TIMEOUT, part, || {
             let text = String::from_utf8_lossy(&fs::read(&self.output)?).into_owned();
             ensure!(text.contains(part), "{text}");
             Ok(Some(text))
@@ -46,7 +46,7 @@ impl Background {
     }
 
     pub fn exit_code(&mut self) -> Result<Option<i32>> {
-        Ok(eventually(DEADLINE, "the command exits", || Ok(self.process.0.try_wait()?))?.code())
+        Ok(eventually(WAIT_TIMEOUT, "the command exits", || Ok(self.process.0.try_wait()?))?.code())
     }
 }
 
@@ -66,13 +66,13 @@ pub fn logs(host: &Host) -> Result<()> {
     ] {
         same(host, line)?;
     }
-    let exact = host.command(&words("logs rich -c side")).output()?.stdout;
+    let exact = host.command(&split_arguments("logs rich -c side")).output()?.stdout;
     ensure!(
-        exact == host.kubectl()?.command(&words("logs rich -c side")).output()?.stdout
+        exact == host.kubectl()?.command(&split_arguments("logs rich -c side")).output()?.stdout
             && exact.contains(&0x1b),
         "{exact:?}"
     );
-    let all = ours(host, "logs rich --all-containers --prefix --tail 1")?.stdout;
+    let all = kontiki_outcome(host, "logs rich --all-containers --prefix --tail 1")?.stdout;
     ensure!(
         all.starts_with("[pod/rich/init] initialized\n[pod/rich/side] ")
             && all.ends_with("[pod/rich/main] 15\n"),
@@ -86,20 +86,20 @@ pub fn logs(host: &Host) -> Result<()> {
         "attempting to follow 3 log streams",
     )?;
     fails(host, "logs sts/database --pod-running-timeout 0", "timed out waiting for a pod")?;
-    eventually(DEADLINE, "the previous log", || {
-        Ok((ours(host, "logs pod/agent-1 -p")?.stdout == "first\n").then_some(()))
+    eventually(WAIT_TIMEOUT, "the previous log", || {
+        Ok((kontiki_outcome(host, "logs pod/agent-1 -p")?.stdout == "first\n").then_some(()))
     })?;
 
     let followed = Background::start(host, "logs -f deployment/web --all-pods")?;
-    followed.prints("serving")?;
+    followed.wait_for_output("serving")?;
     host.kontiki(&["exec", "deployment/web", "--", "sh", "-c", "echo later > /proc/1/fd/1"])?;
-    followed.prints("/web] later\n").map(drop)
+    followed.wait_for_output("/web] later\n").map(drop)
 }
 
 /// Tests `kontiki logs` for nodes. The name `agent-1` is ambiguous: both a node and a pod have it.
 pub fn node_logs(host: &Host) -> Result<()> {
-    ensure!(ours(host, "logs server-1")?.stdout.contains("==> server <=="));
-    ensure!(ours(host, "logs agent-1")?.stdout.contains("INFO"));
+    ensure!(kontiki_outcome(host, "logs server-1")?.stdout.contains("==> server <=="));
+    ensure!(kontiki_outcome(host, "logs agent-1")?.stdout.contains("INFO"));
     fails(host, "logs agent-1 --tail 1", "for a pod, use pod/agent-1")?;
     fails(host, "logs agent-1 --part server", "invalid --part")?;
     fails(host, "logs rich --part agent", "has no node rich")?;
@@ -119,7 +119,7 @@ pub fn node_logs(host: &Host) -> Result<()> {
         let mut command = Command::new("/proc/self/fd/0");
         command
             .stdin(File::open(host.command(&[]).get_program())?)
-            .args(words(line))
+            .args(split_arguments(line))
             .current_dir("/")
             .uid(65534)
             .gid(65534);
@@ -151,9 +151,9 @@ pub fn exec(host: &Host) -> Result<()> {
     fails(host, "exec rich ls", "Use exec [POD] -- [COMMAND] instead")?;
     fails(host, "exec rich -- /absent", "/absent")?;
 
-    let data = noise(3 << 20);
+    let data = random_bytes(3 << 20);
     let echoed = host
-        .command(&words("exec -i rich -- cat"))
+        .command(&split_arguments("exec -i rich -- cat"))
         .stdin(File::open(host.write("input", &data)?)?)
         .output()?;
     ensure!(
@@ -164,7 +164,7 @@ pub fn exec(host: &Host) -> Result<()> {
     );
     // The command exits although its input never ends.
     ensure!(
-        host.command(&words("exec -i rich -- head -c 3"))
+        host.command(&split_arguments("exec -i rich -- head -c 3"))
             .stdin(File::open("/dev/zero")?)
             .output()?
             .stdout
@@ -183,42 +183,42 @@ pub fn port_forward(host: &Host) -> Result<()> {
     };
     let connect = |address: &str, port: u16| {
         let socket = TcpStream::connect((address, port))?;
-        socket.set_read_timeout(Some(DEADLINE))?;
+        socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
         anyhow::Ok(socket)
     };
     let service = Background::start(host, "port-forward service/web web")?;
-    service.prints("Forwarding from 127.0.0.1:80 -> 8080\n")?;
+    service.wait_for_output("Forwarding from 127.0.0.1:80 -> 8080\n")?;
     // Open all connections first, then use them in reverse order.
     let sockets = (0..40).map(|_| connect("127.0.0.1", 80)).collect::<Result<Vec<_>>>()?;
     sockets.into_iter().rev().try_for_each(fetch)?;
-    service.prints("Handling connection for 80\n")?;
+    service.wait_for_output("Handling connection for 80\n")?;
 
     let deployment =
         Background::start(host, "port-forward deployment/web :http --address 127.0.0.2")?;
-    let announced = deployment.prints(" -> 8080\n")?;
+    let announced = deployment.wait_for_output(" -> 8080\n")?;
     let port = announced
         .strip_prefix("Forwarding from 127.0.0.2:")
         .and_then(|rest| rest.split(' ').next())
         .context("no port")?;
     fetch(connect("127.0.0.2", port.parse()?)?)?;
 
-    let taken = TcpListener::bind("127.0.0.1:7002")?;
+    let occupied_port = TcpListener::bind("127.0.0.1:7002")?;
     ensure!(
         fails(host, "port-forward rich 7000 7002", "unable to listen on 127.0.0.1:7002")?
             .stdout
             .is_empty()
     );
-    drop(taken);
+    drop(occupied_port);
     fails(host, "port-forward service/web 82", "Service web does not have a service port 82")?;
     fails(host, "port-forward job/once 80", "pod is not running")?;
 
     // A refused connection leaves the other port working, and a half-close reaches the pod.
     let pod = Background::start(host, "port-forward rich echo 7001")?;
-    pod.prints("-> 7001\n")?;
+    pod.wait_for_output("-> 7001\n")?;
     drop(connect("127.0.0.1", 7001)?);
-    pod.prints("an error occurred forwarding 7001 -> 7001")?;
+    pod.wait_for_output("an error occurred forwarding 7001 -> 7001")?;
     let mut socket = connect("127.0.0.1", 7000)?;
-    let data = noise(3 << 20);
+    let data = random_bytes(3 << 20);
     let mut echoed = Vec::new();
     let mut writer = socket.try_clone()?;
     let sent = data.clone();
@@ -228,15 +228,15 @@ pub fn port_forward(host: &Host) -> Result<()> {
     socket.read_to_end(&mut echoed)?;
     ensure!(echoed == data, "{} of {} bytes came back", echoed.len(), data.len());
 
-    let mut doomed = Background::start(host, "port-forward pod/agent-1 7003")?;
-    doomed.prints("-> 7003\n")?;
+    let mut deleted_pod_forward = Background::start(host, "port-forward pod/agent-1 7003")?;
+    deleted_pod_forward.wait_for_output("-> 7003\n")?;
     host.kubectl()?.run(&["delete", "pod", "agent-1"])?;
     drop(connect("127.0.0.1", 7003)?);
-    doomed.prints("error: lost connection to pod")?;
-    ensure!(doomed.exit_code()? == Some(1));
+    deleted_pod_forward.wait_for_output("error: lost connection to pod")?;
+    ensure!(deleted_pod_forward.exit_code()? == Some(1));
     Ok(())
 }
 
-fn noise(length: usize) -> Vec<u8> {
+fn random_bytes(length: usize) -> Vec<u8> {
     (0..length).map(|index| (index % 251) as u8).collect()
 }

@@ -10,8 +10,8 @@ use std::{
 use anyhow::{Result, ensure};
 use kontiki_chaos_tests::{
     cluster::eventually,
-    host::{DEADLINE, Host},
-    process::Running,
+    host::{Host, WAIT_TIMEOUT},
+    process::ChildGuard,
 };
 use nix::{
     fcntl::{FcntlArg, OFlag, fcntl},
@@ -23,13 +23,13 @@ use nix::{
     unistd::Pid,
 };
 
-use super::words;
+use super::split_arguments;
 
 /// `kontiki` on a terminal of 24 rows and 80 columns.
 struct Terminal {
     master: File,
     slave: OwnedFd,
-    process: Running,
+    process: ChildGuard,
     screen: Vec<u8>,
 }
 
@@ -38,7 +38,7 @@ impl Terminal {
         let pty = openpty(None, None)?;
         fcntl(&pty.master, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         resize(&pty.slave, "24", "80")?;
-        let mut command = host.command(&words(line));
+        let mut command = host.command(&split_arguments(line));
         command
             .stdin(pty.slave.try_clone()?)
             .stdout(pty.slave.try_clone()?)
@@ -46,14 +46,14 @@ impl Terminal {
         Ok(Self {
             master: pty.master.into(),
             slave: pty.slave,
-            process: Running(command.spawn()?),
+            process: ChildGuard(command.spawn()?),
             screen: Vec::new(),
         })
     }
 
     /// Types `keys` until the screen contains `part`, and returns the screen.
     fn shows(&mut self, keys: &str, part: &str) -> Result<String> {
-        eventually(DEADLINE, part, || {
+        eventually(WAIT_TIMEOUT, part, || {
             match self.master.read_to_end(&mut self.screen) {
                 Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error.into()),
                 _ => {}
@@ -76,7 +76,8 @@ impl Terminal {
     }
 
     fn exits_restored(&mut self, code: i32) -> Result<()> {
-        let status = eventually(DEADLINE, "kontiki exits", || Ok(self.process.0.try_wait()?))?;
+        let status =
+            eventually(WAIT_TIMEOUT, "kontiki exits", || Ok(self.process.0.try_wait()?))?;
         ensure!(
             status.code() == Some(code) && !self.is_raw()?,
             "{status}, raw: {}",

@@ -5,8 +5,8 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
-    cluster::{Records, Size, eventually},
-    host::{DEADLINE, Host, TINY},
+    cluster::{ClusterHandle, ClusterSize, eventually},
+    host::{Host, TINY_IMAGE, WAIT_TIMEOUT},
 };
 use serde_json::{Value, json};
 
@@ -17,12 +17,12 @@ const NODE: &str = "server-1";
 pub fn run(host: &Host) -> Result<()> {
     host.kontiki(&["up", "--servers", "1", "--agents", "0"])?;
     host.import_tiny()?;
-    let records = Records {
+    let handle = ClusterHandle {
         name: host.name.clone(),
         root: host.state(),
-        size: Size { servers: 1, agents: 0 },
+        size: ClusterSize { servers: 1, agents: 0 },
     };
-    let cluster = Cluster { host, kubectl: host.kubectl()?, records };
+    let cluster = Cluster { host, kubectl: host.kubectl()?, handle };
     let path = |path: &str| cluster.path(NODE, path);
     let ready = |object: &str| {
         cluster.kubectl.run(&["wait", "--for=condition=Ready", "--timeout=120s", object])
@@ -42,7 +42,7 @@ pub fn run(host: &Host) -> Result<()> {
             "volumes": [{ "name": "netns", "hostPath": { "path": "/var/run/netns" } }],
             "containers": [{
                 "name": "main",
-                "image": TINY,
+                "image": TINY_IMAGE,
                 "command": ["sleep", "3600"],
                 "volumeMounts": [mount],
             }],
@@ -87,12 +87,12 @@ pub fn run(host: &Host) -> Result<()> {
 
     // DEL uses the configuration of ADD.
     fs::remove_file(&file)?;
-    eventually(DEADLINE, "the configuration is published again", || {
+    eventually(WAIT_TIMEOUT, "the configuration is published again", || {
         Ok(file.exists().then_some(()))
     })?;
     fs::remove_file(path("tmp/calls")?)?;
     cluster.kubectl.run(&["delete", "pod", "web"])?;
-    eventually(DEADLINE, "DEL runs and the namespace is freed", || {
+    eventually(WAIT_TIMEOUT, "DEL runs and the namespace is freed", || {
         Ok((fs::read_to_string(path("tmp/calls")?)?.starts_with("DEL ") && namespaces()? == 0)
             .then_some(()))
     })
