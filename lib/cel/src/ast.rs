@@ -10,7 +10,7 @@ const DEPTH_MAX: usize = 250;
 #[derive(Clone, Debug)]
 pub struct Expr {
     /// Byte offset in the source.
-    pub at: usize,
+    pub offset: usize,
     pub kind: Kind,
     /// Height of the subtree; 0 for a leaf.
     depth: usize,
@@ -42,16 +42,16 @@ pub enum Kind {
         arguments: Vec<Expr>,
     },
     /// `[a, ?b]`.
-    List(Vec<(Expr, bool)>),
+    List(Vec<ListElement>),
     /// `{k: v, ?k: v}`.
-    Map(Vec<(Expr, Expr, bool)>),
+    Map(Vec<MapEntry>),
     /// `Name{field: value}`.
     Object {
         name: String,
-        fields: Vec<(String, Expr, bool)>,
+        fields: Vec<ObjectField>,
     },
     /// A loop over a list or map.
-    Loop(Box<Loop>),
+    Comprehension(Box<Comprehension>),
     /// `cel.bind(name, value, body)`.
     Bind {
         name: String,
@@ -67,9 +67,35 @@ pub enum Kind {
     },
 }
 
+/// An element of a list literal.
+#[derive(Clone, Debug)]
+pub struct ListElement {
+    pub value: Expr,
+    /// `?value`: the element is omitted if the optional is empty.
+    pub optional: bool,
+}
+
+/// An entry of a map literal.
+#[derive(Clone, Debug)]
+pub struct MapEntry {
+    pub key: Expr,
+    pub value: Expr,
+    /// `?key: value`: the entry is omitted if the optional is empty.
+    pub optional: bool,
+}
+
+/// A field of an object literal.
+#[derive(Clone, Debug)]
+pub struct ObjectField {
+    pub name: String,
+    pub value: Expr,
+    /// `?name: value`: the field is omitted if the optional is empty.
+    pub optional: bool,
+}
+
 /// The macro that a comprehension was expanded from, which determines its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LoopKind {
+pub enum ComprehensionKind {
     /// Whether the body is true for every item.
     All,
     /// Whether the body is true for at least one item.
@@ -90,8 +116,8 @@ pub enum LoopKind {
 
 /// A comprehension.
 #[derive(Clone, Debug)]
-pub struct Loop {
-    pub kind: LoopKind,
+pub struct Comprehension {
+    pub kind: ComprehensionKind,
     /// The list or map to iterate over.
     pub range: Expr,
     /// First loop variable. On its own, it is the list item or map key. If there is a second
@@ -107,46 +133,50 @@ pub struct Loop {
 
 impl Expr {
     /// Creates a node and computes its depth.
-    pub fn new(at: usize, kind: Kind) -> Result<Self, Issue> {
+    pub fn new(offset: usize, kind: Kind) -> Result<Self, Issue> {
         let mut depth = 0;
-        kind.any_part(&mut |part| {
-            depth = depth.max(part.depth + 1);
+        kind.any_child(&mut |child| {
+            depth = depth.max(child.depth + 1);
             false
         });
         if depth > DEPTH_MAX {
             return Err(Issue {
-                at,
+                offset,
                 message: format!("expression recursion limit exceeded: {DEPTH_MAX}"),
             });
         }
-        Ok(Self { at, kind, depth })
+        Ok(Self { offset, kind, depth })
     }
 
     /// Whether the expression refers to a variable, by its full name or its first part.
     pub fn uses(&self, name: &str) -> bool {
-        matches!(&self.kind, Kind::Ident(known) if known == name)
-            || self.kind.any_part(&mut |part| part.uses(name))
+        matches!(&self.kind, Kind::Ident(ident) if ident == name)
+            || self.kind.any_child(&mut |child| child.uses(name))
     }
 }
 
 impl Kind {
-    /// Whether `holds` is true for any direct subexpression.
-    pub fn any_part(&self, holds: &mut dyn FnMut(&Expr) -> bool) -> bool {
+    /// Whether `predicate` is true for any direct subexpression.
+    pub fn any_child(&self, predicate: &mut dyn FnMut(&Expr) -> bool) -> bool {
         match self {
             Self::Literal(_) | Self::Ident(_) => false,
-            Self::Select { operand, .. } => holds(operand),
-            Self::Index { operand, index, .. } => holds(operand) || holds(index),
+            Self::Select { operand, .. } => predicate(operand),
+            Self::Index { operand, index, .. } => predicate(operand) || predicate(index),
             Self::Call { target, arguments, .. } => {
-                target.iter().any(|target| holds(target)) || arguments.iter().any(holds)
+                target.iter().any(|target| predicate(target)) || arguments.iter().any(predicate)
             }
-            Self::List(items) => items.iter().any(|(item, _)| holds(item)),
-            Self::Map(entries) => entries.iter().any(|(key, value, _)| holds(key) || holds(value)),
-            Self::Object { fields, .. } => fields.iter().any(|(_, value, _)| holds(value)),
-            Self::Loop(one) => {
-                holds(&one.range) || holds(&one.body) || one.filter.iter().any(holds)
+            Self::List(items) => items.iter().any(|item| predicate(&item.value)),
+            Self::Map(entries) => {
+                entries.iter().any(|entry| predicate(&entry.key) || predicate(&entry.value))
             }
-            Self::Bind { value, body, .. } => holds(value) || holds(body),
-            Self::OptionalMap { operand, body, .. } => holds(operand) || holds(body),
+            Self::Object { fields, .. } => fields.iter().any(|field| predicate(&field.value)),
+            Self::Comprehension(comprehension) => {
+                predicate(&comprehension.range)
+                    || predicate(&comprehension.body)
+                    || comprehension.filter.iter().any(predicate)
+            }
+            Self::Bind { value, body, .. } => predicate(value) || predicate(body),
+            Self::OptionalMap { operand, body, .. } => predicate(operand) || predicate(body),
         }
     }
 }

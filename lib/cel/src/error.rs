@@ -9,7 +9,7 @@ const ISSUES_MAX: usize = 100;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issue {
     /// Byte offset in the source.
-    pub at: usize,
+    pub offset: usize,
     pub message: String,
 }
 
@@ -24,7 +24,7 @@ impl Issues {
     /// Sorts the issues by source position.
     #[must_use]
     pub fn new(source: &str, mut issues: Vec<Issue>) -> Self {
-        issues.sort_by_key(|issue| issue.at);
+        issues.sort_by_key(|issue| issue.offset);
         issues.truncate(ISSUES_MAX);
         Self { text: source.to_owned(), issues }
     }
@@ -40,7 +40,7 @@ impl fmt::Display for Issues {
                 write!(formatter, "ERROR: <input>:1:0: {}", issue.message)?;
                 continue;
             }
-            let before = self.text.get(..issue.at).unwrap_or(&self.text);
+            let before = self.text.get(..issue.offset).unwrap_or(&self.text);
             let line = before.matches('\n').count() + 1;
             let column = before.rsplit('\n').next().unwrap_or_default().chars().count();
             let text = self.text.lines().nth(line - 1).unwrap_or_default();
@@ -76,4 +76,31 @@ impl EvalError {
     pub fn no_such_overload() -> Self {
         Self::new("no such overload")
     }
+}
+
+/// An invalid regular expression, with the message of Go's `regexp`.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum RegexpError {
+    #[error("error parsing regexp: {reason}: `{fragment}`")]
+    Syntax { reason: &'static str, fragment: String },
+    #[error("error parsing regexp: expression too large")]
+    TooLarge,
+    /// The `regex` crate rejected the translated pattern.
+    #[error("error parsing regexp: {0}")]
+    Engine(regex::Error),
+}
+
+impl RegexpError {
+    pub(crate) fn syntax(reason: &'static str, fragment: &str) -> Self {
+        Self::Syntax { reason, fragment: fragment.to_owned() }
+    }
+}
+
+/// An invalid constant in an expression that passed the type check.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum InstantiationError {
+    #[error(transparent)]
+    Conversion(EvalError),
+    #[error(transparent)]
+    Pattern(RegexpError),
 }

@@ -9,25 +9,25 @@ mod expansion;
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
-    ast::{Expr, Kind, Loop},
-    check::{Zeros, address},
+    ast::{Comprehension, Expr, Kind, ListElement, MapEntry, ObjectField},
+    check::{SumZeros, address},
     error::EvalError,
     functions, names, operators,
     parser::qualified_name,
-    patterns::Patterns,
+    patterns::PatternCache,
     program::Variables,
     signatures, types,
     value::{Key, Value},
 };
 use accumulator::Accumulator;
-use expansion::bounded;
+use expansion::charge_size;
 
 type Result = std::result::Result<Value, EvalError>;
 
 /// A runtime cost budget, shared by one or more evaluations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
-    left: u64,
+    remaining: u64,
     spent: u64,
 }
 
@@ -39,7 +39,7 @@ impl Budget {
 
     #[must_use]
     pub fn new(units: u64) -> Self {
-        Self { left: units, spent: 0 }
+        Self { remaining: units, spent: 0 }
     }
 
     #[must_use]
@@ -49,19 +49,19 @@ impl Budget {
 
     #[must_use]
     pub fn is_exhausted(&self) -> bool {
-        self.left == 0
+        self.remaining == 0
     }
 
     /// Charges `units` to the budget.
     pub fn spend(&mut self, units: u64) -> std::result::Result<(), EvalError> {
         self.spent = self.spent.saturating_add(units);
-        match self.left.checked_sub(units) {
-            Some(left) => {
-                self.left = left;
+        match self.remaining.checked_sub(units) {
+            Some(remaining) => {
+                self.remaining = remaining;
                 Ok(())
             }
             None => {
-                self.left = 0;
+                self.remaining = 0;
                 Err(EvalError::CostExceeded)
             }
         }
@@ -70,19 +70,19 @@ impl Budget {
 
 pub fn evaluate(
     expression: &Expr,
-    zeros: &Zeros,
+    zeros: &SumZeros,
     variables: &dyn Variables,
     budget: &mut Budget,
 ) -> Result {
-    Evaluation { variables, zeros, scope: Vec::new(), patterns: Patterns::default(), budget }
-        .value(expression)
+    Evaluation { variables, zeros, scope: Vec::new(), patterns: PatternCache::default(), budget }
+        .evaluate(expression)
 }
 
 struct Evaluation<'a> {
     variables: &'a dyn Variables,
-    zeros: &'a Zeros,
+    zeros: &'a SumZeros,
     scope: Vec<(String, Value)>,
-    patterns: Patterns,
+    patterns: PatternCache,
     budget: &'a mut Budget,
 }
 
@@ -106,7 +106,7 @@ fn is_fatal(error: &EvalError) -> bool {
 
 impl Evaluation<'_> {
     fn variable(&self, name: &str) -> Option<Result> {
-        if let Some((_, value)) = self.scope.iter().rev().find(|(known, _)| known == name) {
+        if let Some((_, value)) = self.scope.iter().rev().find(|(candidate, _)| candidate == name) {
             return Some(Ok(value.clone()));
         }
         let type_ = || types::is_name(name).then(|| Ok(Value::Type(Arc::from(name))));
@@ -115,10 +115,10 @@ impl Evaluation<'_> {
 
     /// Recurses up to 250 levels deep. Each kind of expression has its own function, to keep this
     /// stack frame small.
-    fn value(&mut self, expression: &Expr) -> Result {
+    fn evaluate(&mut self, expression: &Expr) -> Result {
         match &expression.kind {
             Kind::Literal(value) => Ok(value.clone()),
-            Kind::Ident(name) => self.named(name),
+            Kind::Ident(name) => self.identifier(name),
             Kind::Select { operand, field, test, optional } => {
                 self.select(expression, operand, field, *test, *optional)
             }
@@ -132,7 +132,7 @@ impl Evaluation<'_> {
             Kind::List(items) => self.list(items),
             Kind::Map(entries) => self.map(entries),
             Kind::Object { fields, .. } => self.object(fields),
-            Kind::Loop(one) => self.loop_(one),
+            Kind::Comprehension(comprehension) => self.comprehension(comprehension),
             Kind::Bind { name, value, body } => self.bind(name, value, body),
             Kind::OptionalMap { operand, name, body, flat } => {
                 self.optional_map(operand, name, body, *flat)
@@ -140,25 +140,25 @@ impl Evaluation<'_> {
         }
     }
 
-    fn named(&mut self, name: &str) -> Result {
+    fn identifier(&mut self, name: &str) -> Result {
         self.budget.spend(1)?;
         self.variable(name)
             .unwrap_or_else(|| Err(EvalError::new(format!("no such attribute(s): {name}"))))
     }
 
-    fn list(&mut self, items: &[(Expr, bool)]) -> Result {
+    fn list(&mut self, items: &[ListElement]) -> Result {
         let mut values = Vec::with_capacity(items.len());
-        for (item, optional) in items {
+        for ListElement { value: item, optional } in items {
             values.extend(self.element(item, *optional)?);
         }
         self.budget.spend(10)?;
-        bounded(Value::list(values), self.budget)
+        charge_size(Value::list(values), self.budget)
     }
 
-    fn map(&mut self, entries: &[(Expr, Expr, bool)]) -> Result {
+    fn map(&mut self, entries: &[MapEntry]) -> Result {
         let mut values = BTreeMap::new();
-        for (key, value, optional) in entries {
-            let key = self.value(key)?;
+        for MapEntry { key, value, optional } in entries {
+            let key = self.evaluate(key)?;
             let key = key.as_key().ok_or_else(|| EvalError::new("unsupported key type"))?;
             // For a duplicate key, the last entry wins.
             match self.element(value, *optional)? {
@@ -167,40 +167,40 @@ impl Evaluation<'_> {
             };
         }
         self.budget.spend(30)?;
-        bounded(Value::map(values), self.budget)
+        charge_size(Value::map(values), self.budget)
     }
 
-    fn object(&mut self, fields: &[(String, Expr, bool)]) -> Result {
+    fn object(&mut self, fields: &[ObjectField]) -> Result {
         let mut values = BTreeMap::new();
-        for (name, value, optional) in fields {
+        for ObjectField { name, value, optional } in fields {
             if let Some(value) = self.element(value, *optional)? {
                 values.insert(Key::text(&names::unescape(name)), value);
             }
         }
         self.budget.spend(40)?;
-        bounded(Value::map(values), self.budget)
+        charge_size(Value::map(values), self.budget)
     }
 
     fn bind(&mut self, name: &String, value: &Expr, body: &Expr) -> Result {
-        let value = self.value(value)?;
+        let value = self.evaluate(value)?;
         self.scoped(&[(name, value)], body)
     }
 
     fn optional_map(&mut self, operand: &Expr, name: &String, body: &Expr, flat: bool) -> Result {
-        match self.value(operand)? {
+        match self.evaluate(operand)? {
             Value::Optional(None) => Ok(Value::Optional(None)),
             Value::Optional(Some(value)) => {
-                let made = self.scoped(&[(name, *value)], body)?;
-                bounded(if flat { made } else { Value::some(made) }, self.budget)
+                let mapped = self.scoped(&[(name, *value)], body)?;
+                charge_size(if flat { mapped } else { Value::some(mapped) }, self.budget)
             }
             _ => Err(EvalError::no_such_overload()),
         }
     }
 
-    fn values(&mut self, expressions: &[Expr]) -> std::result::Result<Vec<Value>, EvalError> {
+    fn evaluate_all(&mut self, expressions: &[Expr]) -> std::result::Result<Vec<Value>, EvalError> {
         let mut values = Vec::with_capacity(expressions.len());
         for expression in expressions {
-            values.push(self.value(expression)?);
+            values.push(self.evaluate(expression)?);
         }
         Ok(values)
     }
@@ -212,7 +212,7 @@ impl Evaluation<'_> {
         expression: &Expr,
         optional: bool,
     ) -> std::result::Result<Option<Value>, EvalError> {
-        let value = self.value(expression)?;
+        let value = self.evaluate(expression)?;
         match (optional, value) {
             (false, value) => Ok(Some(value)),
             (true, Value::Optional(value)) => Ok(value.map(|value| *value)),
@@ -223,7 +223,7 @@ impl Evaluation<'_> {
     fn scoped(&mut self, variables: &[(&String, Value)], body: &Expr) -> Result {
         let length = self.scope.len();
         self.scope.extend(variables.iter().map(|(name, value)| ((*name).clone(), value.clone())));
-        let value = self.value(body);
+        let value = self.evaluate(body);
         self.scope.truncate(length);
         value
     }
@@ -240,20 +240,20 @@ impl Evaluation<'_> {
             return value;
         }
         self.budget.spend(1)?;
-        let (operand, optional) = match self.value(operand)? {
+        let (operand, optional) = match self.evaluate(operand)? {
             Value::Optional(None) if !test => return Ok(Value::Optional(None)),
             Value::Optional(None) => return Ok(Value::Bool(false)),
             Value::Optional(Some(value)) => (*value, true),
             value => (value, optional),
         };
-        let hosted;
+        let host_entry;
         let found = match &operand {
             Value::Map(entries) => entries
                 .get(&Key::text(field))
                 .or_else(|| entries.get(&Key::text(&names::unescape(field)))),
             Value::Host(host) => {
-                hosted = host.entry(&Key::text(field));
-                hosted.as_ref()
+                host_entry = host.entry(&Key::text(field));
+                host_entry.as_ref()
             }
             Value::List(_) => {
                 return Err(EvalError::new("unsupported index type 'string' in list"));
@@ -271,8 +271,8 @@ impl Evaluation<'_> {
 
     fn index(&mut self, operand: &Expr, index: &Expr, optional: bool) -> Result {
         self.budget.spend(1)?;
-        let operand = self.value(operand)?;
-        let index = self.value(index)?;
+        let operand = self.evaluate(operand)?;
+        let index = self.evaluate(index)?;
         let (operand, optional) = match operand {
             Value::Optional(None) => return Ok(Value::Optional(None)),
             Value::Optional(Some(value)) => (*value, true),
@@ -280,9 +280,14 @@ impl Evaluation<'_> {
         };
         let found = match &operand {
             Value::List(items) => {
-                let Some(Key::Int(at)) = index.as_key() else { return Err(invalid_index(&index)) };
-                let found = usize::try_from(at).ok().and_then(|at| items.get(at)).cloned();
-                found.ok_or_else(|| EvalError::new(format!("index out of bounds: {at}")))
+                let Some(Key::Int(position)) = index.as_key() else {
+                    return Err(invalid_index(&index));
+                };
+                let found = usize::try_from(position)
+                    .ok()
+                    .and_then(|position| items.get(position))
+                    .cloned();
+                found.ok_or_else(|| EvalError::new(format!("index out of bounds: {position}")))
             }
             Value::Map(entries) => {
                 let found = index.as_key().and_then(|key| entries.get(&key)).cloned();
@@ -298,17 +303,19 @@ impl Evaluation<'_> {
 
     fn call(&mut self, expression: &Expr, function: &str, arguments: &[Expr]) -> Result {
         match (function, arguments) {
-            ("_&&_", [left, right]) => return self.logic(left, right, false),
-            ("_||_", [left, right]) => return self.logic(left, right, true),
-            ("_?_:_", [condition, yes, no]) => return self.choose(condition, yes, no),
+            ("_&&_", [left, right]) => return self.logical_operator(left, right, false),
+            ("_||_", [left, right]) => return self.logical_operator(left, right, true),
+            ("_?_:_", [condition, if_true, if_false]) => {
+                return self.conditional(condition, if_true, if_false);
+            }
             _ => {}
         }
-        let values = self.values(arguments)?;
+        let values = self.evaluate_all(arguments)?;
         match values.as_slice() {
             [left, right] if function.starts_with(['_', '@']) => {
-                self.operate(function, left, right)
+                self.binary_operator(function, left, right)
             }
-            values => self.function(expression, function, None, values),
+            values => self.call_function(expression, function, None, values),
         }
     }
 
@@ -323,23 +330,23 @@ impl Evaluation<'_> {
         if let Some(name) = qualified_name(target).map(|prefix| format!("{prefix}.{function}"))
             && signatures::is_global(&name)
         {
-            let values = self.values(arguments)?;
-            return self.function(expression, &name, None, &values);
+            let values = self.evaluate_all(arguments)?;
+            return self.call_function(expression, &name, None, &values);
         }
-        let target = self.value(target)?;
+        let target = self.evaluate(target)?;
         if let (Value::Optional(inner), "or" | "orValue", [other]) = (&target, function, arguments)
         {
             return match inner {
                 Some(value) if function == "orValue" => Ok(value.as_ref().clone()),
                 Some(_) => Ok(target),
-                None => self.value(other),
+                None => self.evaluate(other),
             };
         }
-        let values = self.values(arguments)?;
-        self.function(expression, function, Some(&target), &values)
+        let values = self.evaluate_all(arguments)?;
+        self.call_function(expression, function, Some(&target), &values)
     }
 
-    fn function(
+    fn call_function(
         &mut self,
         expression: &Expr,
         function: &str,
@@ -355,15 +362,15 @@ impl Evaluation<'_> {
         Ok(zero.cloned().unwrap_or(value))
     }
 
-    fn choose(&mut self, condition: &Expr, yes: &Expr, no: &Expr) -> Result {
-        match self.value(condition)? {
-            Value::Bool(true) => self.value(yes),
-            Value::Bool(false) => self.value(no),
+    fn conditional(&mut self, condition: &Expr, if_true: &Expr, if_false: &Expr) -> Result {
+        match self.evaluate(condition)? {
+            Value::Bool(true) => self.evaluate(if_true),
+            Value::Bool(false) => self.evaluate(if_false),
             _ => Err(EvalError::no_such_overload()),
         }
     }
 
-    fn operate(&mut self, operator: &str, left: &Value, right: &Value) -> Result {
+    fn binary_operator(&mut self, operator: &str, left: &Value, right: &Value) -> Result {
         self.budget.spend(1 + (left.size().min(right.size())) / 10)?;
         let order = || operators::compare(left, right).ok_or_else(EvalError::no_such_overload);
         match operator {
@@ -375,7 +382,7 @@ impl Evaluation<'_> {
             "_>=_" => Ok(Value::Bool(order()?.is_ge())),
             "_+_" => {
                 self.budget.spend((left.size() + right.size()) / 10)?;
-                bounded(operators::add(left, right)?, self.budget)
+                charge_size(operators::add(left, right)?, self.budget)
             }
             "_-_" => operators::subtract(left, right),
             "_*_" => operators::multiply(left, right),
@@ -395,30 +402,35 @@ impl Evaluation<'_> {
 
     /// Evaluates `&&` or `||`. An operand that determines the result suppresses an error in the
     /// other.
-    fn logic(&mut self, left: &Expr, right: &Expr, decisive: bool) -> Result {
+    fn logical_operator(&mut self, left: &Expr, right: &Expr, short_circuit: bool) -> Result {
         self.budget.spend(1)?;
-        let first = self.value(left);
+        let first = self.evaluate(left);
         match first {
-            Ok(Value::Bool(value)) if value == decisive => return Ok(Value::Bool(decisive)),
+            Ok(Value::Bool(value)) if value == short_circuit => {
+                return Ok(Value::Bool(short_circuit));
+            }
             Err(error) if is_fatal(&error) => return Err(error),
             _ => {}
         }
-        let second = self.value(right);
+        let second = self.evaluate(right);
         match (first, second) {
-            (_, Ok(Value::Bool(value))) if value == decisive => Ok(Value::Bool(decisive)),
+            (_, Ok(Value::Bool(value))) if value == short_circuit => Ok(Value::Bool(short_circuit)),
             (_, Err(error)) if is_fatal(&error) => Err(error),
-            (Ok(Value::Bool(_)), Ok(Value::Bool(_))) => Ok(Value::Bool(!decisive)),
+            (Ok(Value::Bool(_)), Ok(Value::Bool(_))) => Ok(Value::Bool(!short_circuit)),
             (Err(error), _) | (_, Err(error)) => Err(error),
             _ => Err(EvalError::no_such_overload()),
         }
     }
 
-    fn loop_(&mut self, one: &Loop) -> Result {
-        let range = self.value(&one.range)?;
+    fn comprehension(&mut self, comprehension: &Comprehension) -> Result {
+        let range = self.evaluate(&comprehension.range)?;
         // Iterate lazily, because cost is charged per item and the loop may exit at the first one.
         let items: Box<dyn Iterator<Item = (Value, Value)>> = match &range {
             Value::List(items) => Box::new(
-                items.iter().enumerate().map(|(at, item)| (Value::Int(at as i64), item.clone())),
+                items
+                    .iter()
+                    .enumerate()
+                    .map(|(position, item)| (Value::Int(position as i64), item.clone())),
             ),
             Value::Map(entries) => {
                 Box::new(entries.iter().map(|(key, value)| (key.to_value(), value.clone())))
@@ -426,29 +438,29 @@ impl Evaluation<'_> {
             _ => return Err(EvalError::no_such_overload()),
         };
         let is_map = matches!(range, Value::Map(_));
-        let mut accumulator = Accumulator::new(one.kind);
+        let mut accumulator = Accumulator::new(comprehension.kind);
         for (key, item) in items {
             self.budget.spend(2)?;
-            let single = if is_map { key.clone() } else { item.clone() };
-            let variables = match &one.second {
-                Some(second) => vec![(&one.first, key.clone()), (second, item)],
-                None => vec![(&one.first, single.clone())],
+            let element = if is_map { key.clone() } else { item.clone() };
+            let variables = match &comprehension.second {
+                Some(second) => vec![(&comprehension.first, key.clone()), (second, item)],
+                None => vec![(&comprehension.first, element.clone())],
             };
-            if let Some(filter) = &one.filter {
+            if let Some(filter) = &comprehension.filter {
                 match self.scoped(&variables, filter)? {
                     Value::Bool(true) => {}
                     Value::Bool(false) => continue,
                     _ => return Err(EvalError::no_such_overload()),
                 }
             }
-            let body = self.scoped(&variables, &one.body);
+            let body = self.scoped(&variables, &comprehension.body);
             if body.as_ref().is_err_and(is_fatal) {
                 return body;
             }
-            if accumulator.add(key, single, body)? {
+            if accumulator.add(key, element, body)? {
                 break;
             }
         }
-        bounded(accumulator.finish()?, self.budget)
+        charge_size(accumulator.finish()?, self.budget)
     }
 }

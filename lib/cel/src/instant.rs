@@ -14,7 +14,7 @@ use jiff::{
 
 const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 /// The earliest timestamp that an expression can compute.
-const FIRST: Instant = Instant(datetime(1, 1, 1, 0, 0, 0, 0));
+const MIN: Instant = Instant(datetime(1, 1, 1, 0, 0, 0, 0));
 
 /// A timestamp, stored as a civil date and time in UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,6 +32,7 @@ impl Instant {
     }
 
     #[must_use]
+    #[deprecated(note = "at=>from_utc")]
     pub fn at(utc: DateTime) -> Self {
         Self(utc)
     }
@@ -43,7 +44,7 @@ impl Instant {
             .checked_add(SignedDuration::from_secs(second))
             .ok()
             .map(Self)
-            .filter(|time| *time >= FIRST)
+            .filter(|time| *time >= MIN)
     }
 
     /// Returns Unix seconds, rounded down.
@@ -72,18 +73,21 @@ impl Instant {
 
     /// Adds a duration. Returns `None` if the result is out of range.
     #[must_use]
+    #[deprecated(note = "plus=>checked_add")]
     pub fn plus(self, duration: SignedDuration) -> Option<Self> {
-        self.0.checked_add(duration).ok().map(Self).filter(|time| *time >= FIRST)
+        self.0.checked_add(duration).ok().map(Self).filter(|time| *time >= MIN)
     }
 
     /// Returns `self - other`.
     #[must_use]
+    #[deprecated(note = "since=>duration_since")]
     pub fn since(self, other: Self) -> SignedDuration {
         self.0.duration_since(other.0)
     }
 
     /// Formats as RFC 3339 with the given UTC offset.
     #[must_use]
+    #[deprecated(note = "written=>to_rfc3339")]
     pub fn written(self, offset: Offset) -> String {
         if offset == Offset::UTC {
             return self.to_string();
@@ -131,8 +135,8 @@ mod tests {
             "0001-01-01T00:00:00Z",
             "1969-12-31T23:59:59.5Z",
         ] {
-            let (moment, offset) = Instant::parse(text).unwrap();
-            assert_eq!(moment.written(offset), text);
+            let (instant, offset) = Instant::parse(text).unwrap();
+            assert_eq!(instant.written(offset), text);
         }
         assert_eq!(Instant::parse("1969-12-31T23:59:59.5Z").unwrap().0.as_second(), -1);
         assert_eq!(

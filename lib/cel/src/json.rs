@@ -46,18 +46,19 @@ pub fn from_json(json: &Json, type_: &Type, types: &dyn Types) -> Value {
         }
         (Json::Object(members), type_) => {
             // A null object field counts as absent, but a null map entry is kept.
-            let is_there = |json: &Json| !json.is_null() || !matches!(type_, Type::Object(_));
-            let entries = members.iter().filter(|(_, json)| is_there(json)).map(|(name, json)| {
-                let value = match type_ {
-                    Type::Map(_, value) => value.as_ref().clone(),
-                    Type::Object(object) => {
-                        let field = escape(name).and_then(|name| types.field(object, &name));
-                        field.unwrap_or(Type::Dyn)
-                    }
-                    _ => Type::Dyn,
-                };
-                (Key::String(Arc::from(name.as_str())), from_json(json, &value, types))
-            });
+            let is_present = |json: &Json| !json.is_null() || !matches!(type_, Type::Object(_));
+            let entries =
+                members.iter().filter(|(_, json)| is_present(json)).map(|(name, json)| {
+                    let value = match type_ {
+                        Type::Map(_, value) => value.as_ref().clone(),
+                        Type::Object(object) => {
+                            let field = escape(name).and_then(|name| types.field(object, &name));
+                            field.unwrap_or(Type::Dyn)
+                        }
+                        _ => Type::Dyn,
+                    };
+                    (Key::String(Arc::from(name.as_str())), from_json(json, &value, types))
+                });
             Value::map(entries.collect::<BTreeMap<_, _>>())
         }
     }

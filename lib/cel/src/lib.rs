@@ -31,7 +31,7 @@ mod parser;
 mod patterns;
 mod program;
 mod quantity;
-mod regular_expression;
+mod regexp;
 mod semver;
 mod signatures;
 mod types;
@@ -40,7 +40,7 @@ mod value;
 
 pub use cost::{Extent, Sizes};
 
-pub use error::{EvalError, Issue, Issues};
+pub use error::{EvalError, InstantiationError, Issue, Issues, RegexpError};
 pub use eval::Budget;
 pub use functions::time::parse_duration_in_words;
 pub use instant::Instant;
@@ -48,7 +48,7 @@ pub use json::{from_json, to_json};
 pub use list::{List, ListType};
 pub use names::{escape, is_identifier, unescape};
 pub use program::{Environment, Program, Variables};
-pub use regular_expression::{Expression, compile_expression};
+pub use regexp::{Expression, compile_expression};
 pub use semver::is_version;
 pub use types::{NoTypes, Type, TypeTable, Types};
 pub use value::{Host, Key, Value};

@@ -58,25 +58,25 @@ impl List {
         if is_same || self.type_ == ListType::Atomic {
             return is_same;
         }
-        let places = self.places();
-        other
-            .iter()
-            .all(|item| places.get(&self.identity(item)).is_some_and(|at| equal(&self[*at], item)))
+        let indexes = self.indexes_by_identity();
+        other.iter().all(|item| {
+            indexes.get(&self.identity(item)).is_some_and(|index| equal(&self[*index], item))
+        })
     }
 
     /// Concatenates two lists. Set and map lists are merged: an item in both keeps its position in
     /// `self` and takes its value from `other`.
-    pub(crate) fn plus(&self, other: &Self) -> Self {
+    pub(crate) fn concat(&self, other: &Self) -> Self {
         let mut items = self.items.clone();
         if self.type_ == ListType::Atomic {
             items.extend(other.iter().cloned());
         } else {
-            let mut places = self.places();
+            let mut indexes = self.indexes_by_identity();
             for item in other.iter() {
-                match places.entry(self.identity(item)) {
-                    Entry::Occupied(place) => items[*place.get()] = item.clone(),
-                    Entry::Vacant(place) => {
-                        place.insert(items.len());
+                match indexes.entry(self.identity(item)) {
+                    Entry::Occupied(entry) => items[*entry.get()] = item.clone(),
+                    Entry::Vacant(entry) => {
+                        entry.insert(items.len());
                         items.push(item.clone());
                     }
                 }
@@ -85,19 +85,19 @@ impl List {
         Self::new(items, self.type_.clone())
     }
 
-    fn places(&self) -> HashMap<String, usize> {
-        self.iter().enumerate().map(|(at, item)| (self.identity(item), at)).collect()
+    fn indexes_by_identity(&self) -> HashMap<String, usize> {
+        self.iter().enumerate().map(|(index, item)| (self.identity(item), index)).collect()
     }
 
     /// Returns the key that identifies an item in a set or map list.
     fn identity(&self, item: &Value) -> String {
-        let whole = |item: &Value| to_json(item).unwrap_or_default();
+        let as_json = |item: &Value| to_json(item).unwrap_or_default();
         let identity = match (&self.type_, item) {
             (ListType::Map(keys), Value::Map(fields)) => keys
                 .iter()
-                .map(|key| fields.get(&Key::text(key)).map(whole).unwrap_or_default())
+                .map(|key| fields.get(&Key::text(key)).map(as_json).unwrap_or_default())
                 .collect::<Json>(),
-            _ => whole(item),
+            _ => as_json(item),
         };
         identity.to_string()
     }

@@ -1,82 +1,102 @@
 //! Macros: `has`, comprehensions, `cel.bind` and `optMap`.
 
 use crate::{
-    ast::{Expr, Kind, Loop, LoopKind},
+    ast::{Comprehension, ComprehensionKind, Expr, Kind},
     error::Issue,
     parser::qualified_name,
 };
 
 /// Builds a call node, or expands the call if it matches a macro.
 pub fn call(
-    at: usize,
+    offset: usize,
     target: Option<Expr>,
     function: String,
     arguments: Vec<Expr>,
 ) -> Result<Expr, Issue> {
     let Some(target) = target else {
         if function == "has" && arguments.len() == 1 {
-            return has(at, arguments);
+            return has(offset, arguments);
         }
-        return Expr::new(at, Kind::Call { target: None, function, arguments });
+        return Expr::new(offset, Kind::Call { target: None, function, arguments });
     };
     if matches!(function.as_str(), "optMap" | "optFlatMap") && arguments.len() == 2 {
         let flat = function == "optFlatMap";
-        let [variable, body] = take(arguments, at)?;
+        let [variable, body] = into_array(arguments, offset)?;
         let name = identifier(&variable)?;
         return Expr::new(
-            at,
+            offset,
             Kind::OptionalMap { operand: Box::new(target), name, body: Box::new(body), flat },
         );
     }
-    let shape = (function.as_str(), arguments.len());
+    let argument_count = arguments.len();
+    let shape = (function.as_str(), argument_count);
     let kind = match shape {
-        ("all", 2 | 3) => LoopKind::All,
-        ("exists", 2 | 3) => LoopKind::Exists,
-        ("exists_one", 2 | 3) | ("existsOne", 3) => LoopKind::ExistsOne,
-        ("filter", 2) => LoopKind::Filter,
-        ("map", 2 | 3) | ("transformList", 3 | 4) => LoopKind::Map,
-        ("transformMap", 3 | 4) => LoopKind::TransformMap,
-        ("transformMapEntry", 3 | 4) => LoopKind::TransformMapEntry,
-        ("sortBy", 2) => LoopKind::SortBy,
+        ("all", 2 | 3) => ComprehensionKind::All,
+        ("exists", 2 | 3) => ComprehensionKind::Exists,
+        ("exists_one", 2 | 3) | ("existsOne", 3) => ComprehensionKind::ExistsOne,
+        ("filter", 2) => ComprehensionKind::Filter,
+        ("map", 2 | 3) | ("transformList", 3 | 4) => ComprehensionKind::Map,
+        ("transformMap", 3 | 4) => ComprehensionKind::TransformMap,
+        ("transformMapEntry", 3 | 4) => ComprehensionKind::TransformMapEntry,
+        ("sortBy", 2) => ComprehensionKind::SortBy,
         _ => {
             return Expr::new(
-                at,
+                offset,
                 Kind::Call { target: Some(Box::new(target)), function, arguments },
             );
         }
     };
     // The arguments are one or two loop variables, an optional filter, and the body.
-    let two = matches!(shape, ("all" | "exists" | "exists_one" | "existsOne", 3))
+    let has_two_variables = matches!(shape, ("all" | "exists" | "exists_one" | "existsOne", 3))
         || function.starts_with("transform");
-    let variables = if two { 2 } else { 1 };
+    let variables = if has_two_variables { 2 } else { 1 };
     let mut arguments = arguments.into_iter();
-    let mut next =
-        || arguments.next().ok_or_else(|| Issue { at, message: "argument is missing".to_owned() });
+    let mut next = || {
+        arguments.next().ok_or_else(|| Issue { offset, message: "argument is missing".to_owned() })
+    };
     let first = identifier(&next()?)?;
-    let second = if two { Some(identifier(&next()?)?) } else { None };
-    let filter = if shape.1 == variables + 2 { Some(next()?) } else { None };
+    let second = if has_two_variables { Some(identifier(&next()?)?) } else { None };
+    let filter = if argument_count == variables + 2 { Some(next()?) } else { None };
     let body = next()?;
-    Expr::new(at, Kind::Loop(Box::new(Loop { kind, range: target, first, second, filter, body })))
+    Expr::new(
+        offset,
+        Kind::Comprehension(Box::new(Comprehension {
+            kind,
+            range: target,
+            first,
+            second,
+            filter,
+            body,
+        })),
+    )
 }
 
-fn take<const N: usize>(arguments: Vec<Expr>, at: usize) -> Result<[Expr; N], Issue> {
-    arguments.try_into().map_err(|_| Issue { at, message: "wrong number of arguments".to_owned() })
+fn into_array<const N: usize>(arguments: Vec<Expr>, offset: usize) -> Result<[Expr; N], Issue> {
+    arguments
+        .try_into()
+        .map_err(|_| Issue { offset, message: "wrong number of arguments".to_owned() })
 }
 
 fn identifier(expression: &Expr) -> Result<String, Issue> {
     match &expression.kind {
         Kind::Ident(name) => Ok(name.clone()),
-        _ => Err(Issue { at: expression.at, message: "argument must be a simple name".to_owned() }),
+        _ => Err(Issue {
+            offset: expression.offset,
+            message: "argument must be a simple name".to_owned(),
+        }),
     }
 }
 
-fn has(at: usize, arguments: Vec<Expr>) -> Result<Expr, Issue> {
-    let [argument] = take(arguments, at)?;
+fn has(offset: usize, arguments: Vec<Expr>) -> Result<Expr, Issue> {
+    let [argument] = into_array(arguments, offset)?;
     match argument.kind {
         Kind::Select { operand, field, test: false, optional: false } => {
-            Expr::new(at, Kind::Select { operand, field, test: true, optional: false })
+            Expr::new(offset, Kind::Select { operand, field, test: true, optional: false })
         }
-        _ => Err(Issue { at: argument.at, message: "invalid argument to has() macro".to_owned() }),
+        _ => Err(Issue {
+            offset: argument.offset,
+            message: "invalid argument to has() macro".to_owned(),
+        }),
     }
 }
 
@@ -88,12 +108,12 @@ pub fn is_bind(target: &Expr, function: &str, arguments: &[Expr]) -> bool {
 }
 
 /// Expands `cel.bind`.
-pub fn bind(at: usize, arguments: Vec<Expr>) -> Result<Expr, Issue> {
-    let [variable, value, body] = take(arguments, at)?;
+pub fn bind(offset: usize, arguments: Vec<Expr>) -> Result<Expr, Issue> {
+    let [variable, value, body] = into_array(arguments, offset)?;
     let name = qualified_name(&variable).filter(|name| !name.contains('.'));
     let name = name.ok_or_else(|| Issue {
-        at: variable.at,
+        offset: variable.offset,
         message: "cel.bind() variable names must be simple identifiers".to_owned(),
     })?;
-    Expr::new(at, Kind::Bind { name, value: Box::new(value), body: Box::new(body) })
+    Expr::new(offset, Kind::Bind { name, value: Box::new(value), body: Box::new(body) })
 }

@@ -36,18 +36,18 @@ fn is_keyword(name: &str) -> bool {
     KEYWORDS.contains(&name) || is_reserved(name)
 }
 
-fn begins(name: &str) -> bool {
-    name.starts_with(|letter: char| letter.is_ascii_alphabetic() || letter == '_')
+fn has_identifier_start(name: &str) -> bool {
+    name.starts_with(|character: char| character.is_ascii_alphabetic() || character == '_')
 }
 
-fn is_plain(letter: char) -> bool {
-    letter.is_ascii_alphanumeric() || letter == '_'
+fn is_identifier_char(character: char) -> bool {
+    character.is_ascii_alphanumeric() || character == '_'
 }
 
 /// Whether a name can be used in an expression without escaping.
 #[must_use]
 pub fn is_identifier(name: &str) -> bool {
-    begins(name) && name.chars().all(is_plain) && !is_keyword(name)
+    has_identifier_start(name) && name.chars().all(is_identifier_char) && !is_keyword(name)
 }
 
 /// Escapes a property name for use in expressions. Returns `None` if it cannot be escaped.
@@ -56,13 +56,17 @@ pub fn escape(name: &str) -> Option<String> {
     if is_keyword(name) {
         return Some(format!("__{name}__"));
     }
-    if !begins(name)
-        || !name.chars().all(|letter| is_plain(letter) || matches!(letter, '.' | '-' | '/'))
+    if !has_identifier_start(name)
+        || !name
+            .chars()
+            .all(|character| is_identifier_char(character) || matches!(character, '.' | '-' | '/'))
     {
         return None;
     }
     Some(
-        ESCAPES.iter().fold(name.to_owned(), |name, (plain, escaped)| name.replace(plain, escaped)),
+        ESCAPES
+            .iter()
+            .fold(name.to_owned(), |name, (unescaped, escaped)| name.replace(unescaped, escaped)),
     )
 }
 
@@ -82,21 +86,21 @@ pub fn unescape(name: &str) -> String {
     {
         return inner.to_owned();
     }
-    let mut plain = String::new();
+    let mut unescaped = String::new();
     let mut rest = name;
     'letters: while !rest.is_empty() {
-        for (letter, escaped) in ESCAPES {
+        for (character, escaped) in ESCAPES {
             if let Some(after) = rest.strip_prefix(escaped) {
-                plain.push_str(letter);
+                unescaped.push_str(character);
                 rest = after;
                 continue 'letters;
             }
         }
         let length = rest.chars().next().map_or(1, char::len_utf8);
-        plain.push_str(&rest[..length]);
+        unescaped.push_str(&rest[..length]);
         rest = &rest[length..];
     }
-    plain
+    unescaped
 }
 
 #[cfg(test)]
@@ -105,7 +109,7 @@ mod tests {
 
     #[test]
     fn keywords_and_malformed_names_are_not_identifiers() {
-        for (name, is) in [
+        for (name, expected) in [
             ("a", true),
             ("_b2", true),
             ("2", false),
@@ -114,7 +118,7 @@ mod tests {
             ("in", false),
             ("loop", false),
         ] {
-            assert_eq!(is_identifier(name), is, "{name}");
+            assert_eq!(is_identifier(name), expected, "{name}");
         }
     }
 

@@ -87,7 +87,7 @@ pub fn add(left: &Value, right: &Value) -> Result {
         (Value::Bytes(left), Value::Bytes(right)) => {
             Ok(Value::Bytes([&left[..], &right[..]].concat().into()))
         }
-        (Value::List(left), Value::List(right)) => Ok(Value::List(Arc::new(left.plus(right)))),
+        (Value::List(left), Value::List(right)) => Ok(Value::List(Arc::new(left.concat(right)))),
         (Value::Timestamp(time, offset), Value::Duration(duration))
         | (Value::Duration(duration), Value::Timestamp(time, offset)) => time
             .plus(*duration)

@@ -3,7 +3,7 @@
 //! <https://github.com/google/cel-spec/blob/master/doc/langdef.md#syntax>
 
 use crate::{
-    ast::{Expr, Kind},
+    ast::{Expr, Kind, ListElement, MapEntry, ObjectField},
     error::Issue,
     lexer::{self, Spanned, Token},
     macros, names,
@@ -27,9 +27,9 @@ const OPERATORS: [&[(&str, &str)]; 3] = [
     &[("*", "_*_"), ("/", "_/_"), ("%", "_%_")],
 ];
 
-/// Parses an expression. `binds` enables the `cel.bind` macro.
-pub fn parse(source: &str, binds: bool) -> Result<Expr, Issue> {
-    let mut parser = Parser { tokens: lexer::tokens(source)?, next: 0, depth: 0, binds };
+/// Parses an expression. `allows_bind` enables the `cel.bind` macro.
+pub fn parse(source: &str, allows_bind: bool) -> Result<Expr, Issue> {
+    let mut parser = Parser { tokens: lexer::tokens(source)?, next: 0, depth: 0, allows_bind };
     let expression = parser.expression()?;
     match parser.peek() {
         Token::End => Ok(expression),
@@ -41,7 +41,7 @@ struct Parser {
     tokens: Vec<Spanned>,
     next: usize,
     depth: usize,
-    binds: bool,
+    allows_bind: bool,
 }
 
 impl Parser {
@@ -49,11 +49,11 @@ impl Parser {
         &self.tokens[self.next].token
     }
 
-    fn at(&self) -> usize {
-        self.tokens[self.next].at
+    fn offset(&self) -> usize {
+        self.tokens[self.next].offset
     }
 
-    fn take(&mut self) -> Token {
+    fn advance(&mut self) -> Token {
         let token = self.tokens[self.next].token.clone();
         if self.next + 1 < self.tokens.len() {
             self.next += 1;
@@ -61,19 +61,19 @@ impl Parser {
         token
     }
 
-    fn accept(&mut self, sign: &'static str) -> bool {
-        let found = matches!(self.peek(), Token::Sign(found) if *found == sign);
+    fn accept(&mut self, symbol: &'static str) -> bool {
+        let found = matches!(self.peek(), Token::Symbol(found) if *found == symbol);
         if found {
-            self.take();
+            self.advance();
         }
         found
     }
 
-    fn expect(&mut self, sign: &'static str) -> Result<(), Issue> {
-        if self.accept(sign) {
+    fn expect(&mut self, symbol: &'static str) -> Result<(), Issue> {
+        if self.accept(symbol) {
             Ok(())
         } else {
-            Err(self.unexpected(&self.peek().clone(), &format!("'{sign}'")))
+            Err(self.unexpected(&self.peek().clone(), &format!("'{symbol}'")))
         }
     }
 
@@ -83,96 +83,96 @@ impl Parser {
         let is_last = self.next + 2 == self.tokens.len();
         let kind = if expected == "<EOF>" && is_last { "extraneous" } else { "mismatched" };
         let message = format!("Syntax error: {kind} input '{}' expecting {expected}", token.text());
-        Issue { at: self.at(), message }
+        Issue { offset: self.offset(), message }
     }
 
     /// Enters a bracket or unary operator. Each level uses stack space, so the functions on the
     /// recursive path are kept small.
-    fn nest(&mut self) -> Result<(), Issue> {
+    fn enter_nesting(&mut self) -> Result<(), Issue> {
         self.depth += 1;
         if self.depth <= DEPTH_MAX {
             return Ok(());
         }
         Err(Issue {
-            at: self.at(),
+            offset: self.offset(),
             message: format!("expression recursion limit exceeded: {DEPTH_MAX}"),
         })
     }
 
     fn expression(&mut self) -> Result<Expr, Issue> {
-        self.nest()?;
-        let mut expression = self.either()?;
-        if matches!(self.peek(), Token::Sign("?")) {
-            expression = self.choice(expression)?;
+        self.enter_nesting()?;
+        let mut expression = self.logical_or()?;
+        if matches!(self.peek(), Token::Symbol("?")) {
+            expression = self.conditional(expression)?;
         }
         self.depth -= 1;
         Ok(expression)
     }
 
-    fn choice(&mut self, condition: Expr) -> Result<Expr, Issue> {
-        let at = self.at();
-        self.take();
-        let yes = self.either()?;
+    fn conditional(&mut self, condition: Expr) -> Result<Expr, Issue> {
+        let offset = self.offset();
+        self.advance();
+        let if_true = self.logical_or()?;
         self.expect(":")?;
-        let no = self.expression()?;
-        call(at, "_?_:_", vec![condition, yes, no])
+        let if_false = self.expression()?;
+        call(offset, "_?_:_", vec![condition, if_true, if_false])
     }
 
     /// Terms joined by `||`.
-    fn either(&mut self) -> Result<Expr, Issue> {
-        let first = self.both()?;
-        if matches!(self.peek(), Token::Sign("||")) {
-            self.joined(first, "||", Self::both)
+    fn logical_or(&mut self) -> Result<Expr, Issue> {
+        let first = self.logical_and()?;
+        if matches!(self.peek(), Token::Symbol("||")) {
+            self.logical_chain(first, "||", Self::logical_and)
         } else {
             Ok(first)
         }
     }
 
     /// Terms joined by `&&`.
-    fn both(&mut self) -> Result<Expr, Issue> {
+    fn logical_and(&mut self) -> Result<Expr, Issue> {
         let first = self.binary(0)?;
-        if matches!(self.peek(), Token::Sign("&&")) {
-            self.joined(first, "&&", |parser| parser.binary(0))
+        if matches!(self.peek(), Token::Symbol("&&")) {
+            self.logical_chain(first, "&&", |parser| parser.binary(0))
         } else {
             Ok(first)
         }
     }
 
-    fn joined(
+    fn logical_chain(
         &mut self,
         first: Expr,
-        sign: &'static str,
+        symbol: &'static str,
         term: fn(&mut Self) -> Result<Expr, Issue>,
     ) -> Result<Expr, Issue> {
-        let mut more = Vec::new();
+        let mut terms = Vec::new();
         loop {
-            let at = self.at();
-            if !self.accept(sign) {
-                return balanced(&format!("_{sign}_"), first, more);
+            let offset = self.offset();
+            if !self.accept(symbol) {
+                return balanced_tree(&format!("_{symbol}_"), first, terms);
             }
-            more.push((at, term(self)?));
+            terms.push((offset, term(self)?));
         }
     }
 
-    /// Parses left-associative binary operators of precedence `least` or higher.
-    fn binary(&mut self, least: usize) -> Result<Expr, Issue> {
+    /// Parses left-associative binary operators of precedence `min_precedence` or higher.
+    fn binary(&mut self, min_precedence: usize) -> Result<Expr, Issue> {
         let mut left = self.unary()?;
-        while let Some((level, function)) = self.operator(least) {
+        while let Some((level, function)) = self.operator(min_precedence) {
             left = self.operation(left, level, function)?;
         }
         Ok(left)
     }
 
-    /// Peeks at the next operator, if its precedence is `least` or higher.
-    fn operator(&self, least: usize) -> Option<(usize, &'static str)> {
-        let Token::Sign(sign) = self.peek() else { return None };
-        let of_level = |(level, operators): (usize, &&[(&str, &'static str)])| {
+    /// Peeks at the next operator, if its precedence is `min_precedence` or higher.
+    fn operator(&self, min_precedence: usize) -> Option<(usize, &'static str)> {
+        let Token::Symbol(symbol) = self.peek() else { return None };
+        let find_in_level = |(level, operators): (usize, &&[(&str, &'static str)])| {
             operators
                 .iter()
-                .find(|(known, _)| known == sign)
+                .find(|(candidate, _)| candidate == symbol)
                 .map(|(_, function)| (level, *function))
         };
-        OPERATORS.iter().enumerate().skip(least).find_map(of_level)
+        OPERATORS.iter().enumerate().skip(min_precedence).find_map(find_in_level)
     }
 
     fn operation(
@@ -181,50 +181,50 @@ impl Parser {
         level: usize,
         function: &'static str,
     ) -> Result<Expr, Issue> {
-        let at = self.at();
-        self.take();
+        let offset = self.offset();
+        self.advance();
         let right = self.binary(level + 1)?;
-        call(at, function, vec![left, right])
+        call(offset, function, vec![left, right])
     }
 
     fn unary(&mut self) -> Result<Expr, Issue> {
         let operand = match self.peek() {
-            Token::Sign("!") => return self.signed("!_"),
-            Token::Sign("-") => match self.negative() {
+            Token::Symbol("!") => return self.prefix_operation("!_"),
+            Token::Symbol("-") => match self.negative_literal() {
                 Some(number) => number?,
-                None => return self.signed("-_"),
+                None => return self.prefix_operation("-_"),
             },
-            Token::Sign("(") => self.bracketed()?,
+            Token::Symbol("(") => self.parenthesized()?,
             _ => self.primary()?,
         };
         self.member(operand)
     }
 
-    fn signed(&mut self, function: &'static str) -> Result<Expr, Issue> {
-        let at = self.at();
-        self.take();
-        self.nest()?;
+    fn prefix_operation(&mut self, function: &'static str) -> Result<Expr, Issue> {
+        let offset = self.offset();
+        self.advance();
+        self.enter_nesting()?;
         let operand = self.unary()?;
         self.depth -= 1;
-        call(at, function, vec![operand])
+        call(offset, function, vec![operand])
     }
 
     /// Parses a negative number literal, if one comes next.
-    fn negative(&mut self) -> Option<Result<Expr, Issue>> {
-        let at = self.at();
+    fn negative_literal(&mut self) -> Option<Result<Expr, Issue>> {
+        let offset = self.offset();
         let value = match &self.tokens.get(self.next + 1)?.token {
             Token::Literal(Value::Int(i64::MIN)) => Value::Int(i64::MIN),
             Token::Literal(Value::Int(number)) => Value::Int(-number),
             Token::Literal(Value::Double(number)) => Value::Double(-number),
             _ => return None,
         };
-        self.take();
-        self.take();
-        Some(Expr::new(at, Kind::Literal(value)))
+        self.advance();
+        self.advance();
+        Some(Expr::new(offset, Kind::Literal(value)))
     }
 
-    fn bracketed(&mut self) -> Result<Expr, Issue> {
-        self.take();
+    fn parenthesized(&mut self) -> Result<Expr, Issue> {
+        self.advance();
         let inner = self.expression()?;
         self.expect(")")?;
         Ok(inner)
@@ -233,10 +233,10 @@ impl Parser {
     fn member(&mut self, mut operand: Expr) -> Result<Expr, Issue> {
         loop {
             operand = match self.peek() {
-                Token::Sign(".") if self.is_called() => self.called(operand)?,
-                Token::Sign("." | ".?") => self.selection(operand)?,
-                Token::Sign("[" | "[?") => self.index(operand)?,
-                Token::Sign("{") => match qualified_name(&operand) {
+                Token::Symbol(".") if self.is_member_call() => self.member_call(operand)?,
+                Token::Symbol("." | ".?") => self.selection(operand)?,
+                Token::Symbol("[" | "[?") => self.index(operand)?,
+                Token::Symbol("{") => match qualified_name(&operand) {
                     Some(name) => self.object(name)?,
                     None => return Ok(operand),
                 },
@@ -246,48 +246,48 @@ impl Parser {
     }
 
     /// Whether the next tokens are `.name(`.
-    fn is_called(&self) -> bool {
-        self.tokens.get(self.next + 2).is_some_and(|next| matches!(next.token, Token::Sign("(")))
+    fn is_member_call(&self) -> bool {
+        self.tokens.get(self.next + 2).is_some_and(|next| matches!(next.token, Token::Symbol("(")))
     }
 
     /// `.function(arguments)`.
-    fn called(&mut self, target: Expr) -> Result<Expr, Issue> {
-        self.take();
+    fn member_call(&mut self, target: Expr) -> Result<Expr, Issue> {
+        self.advance();
         let function = self.field()?;
-        let open = self.at();
-        self.take();
+        let open_offset = self.offset();
+        self.advance();
         let arguments = self.arguments(")")?;
-        if self.binds && macros::is_bind(&target, &function, &arguments) {
-            return macros::bind(open, arguments);
+        if self.allows_bind && macros::is_bind(&target, &function, &arguments) {
+            return macros::bind(open_offset, arguments);
         }
-        macros::call(open, Some(target), function, arguments)
+        macros::call(open_offset, Some(target), function, arguments)
     }
 
     /// `.field` and `.?field`.
     fn selection(&mut self, operand: Expr) -> Result<Expr, Issue> {
-        let at = self.at();
-        let optional = matches!(self.take(), Token::Sign(".?"));
+        let offset = self.offset();
+        let optional = matches!(self.advance(), Token::Symbol(".?"));
         let field = self.field()?;
-        Expr::new(at, Kind::Select { operand: Box::new(operand), field, test: false, optional })
+        Expr::new(offset, Kind::Select { operand: Box::new(operand), field, test: false, optional })
     }
 
     fn index(&mut self, operand: Expr) -> Result<Expr, Issue> {
-        let at = self.at();
-        let optional = matches!(self.take(), Token::Sign("[?"));
+        let offset = self.offset();
+        let optional = matches!(self.advance(), Token::Symbol("[?"));
         let index = Box::new(self.expression()?);
         self.expect("]")?;
-        Expr::new(at, Kind::Index { operand: Box::new(operand), index, optional })
+        Expr::new(offset, Kind::Index { operand: Box::new(operand), index, optional })
     }
 
     fn object(&mut self, name: String) -> Result<Expr, Issue> {
-        let at = self.at();
-        self.take();
+        let offset = self.offset();
+        self.advance();
         let fields = self.fields()?;
-        Expr::new(at, Kind::Object { name, fields })
+        Expr::new(offset, Kind::Object { name, fields })
     }
 
     fn field(&mut self) -> Result<String, Issue> {
-        match self.take() {
+        match self.advance() {
             Token::Ident(name) => Ok(name),
             other => {
                 self.next -= usize::from(!matches!(other, Token::End));
@@ -308,13 +308,13 @@ impl Parser {
         Ok(arguments)
     }
 
-    fn fields(&mut self) -> Result<Vec<(String, Expr, bool)>, Issue> {
+    fn fields(&mut self) -> Result<Vec<ObjectField>, Issue> {
         let mut fields = Vec::new();
         while !self.accept("}") {
             let optional = self.accept("?");
             let name = self.field()?;
             self.expect(":")?;
-            fields.push((name, self.expression()?, optional));
+            fields.push(ObjectField { name, value: self.expression()?, optional });
             if !self.accept(",") {
                 self.expect("}")?;
                 break;
@@ -324,22 +324,22 @@ impl Parser {
     }
 
     fn primary(&mut self) -> Result<Expr, Issue> {
-        let at = self.at();
-        match self.take() {
+        let offset = self.offset();
+        match self.advance() {
             // The lexer's token for 2^63, which is valid only after a minus sign.
             Token::Literal(Value::Int(i64::MIN)) => {
-                Err(Issue { at, message: "invalid int literal".to_owned() })
+                Err(Issue { offset, message: "invalid int literal".to_owned() })
             }
-            Token::Literal(value) => Expr::new(at, Kind::Literal(value)),
-            Token::Sign(open @ ("[" | "[?")) => self.list(at, open == "[?"),
-            Token::Sign("{") => self.map(at),
+            Token::Literal(value) => Expr::new(offset, Kind::Literal(value)),
+            Token::Symbol(bracket @ ("[" | "[?")) => self.list(offset, bracket == "[?"),
+            Token::Symbol("{") => self.map(offset),
             // A leading dot selects the root scope. It has no effect, because no CEL container is
             // set.
-            Token::Sign(".") => {
+            Token::Symbol(".") => {
                 let name = self.field()?;
-                self.named(at, name)
+                self.identifier_or_call(offset, name)
             }
-            Token::Ident(name) => self.named(at, name),
+            Token::Ident(name) => self.identifier_or_call(offset, name),
             other => {
                 self.next -= usize::from(!matches!(other, Token::End));
                 let expected = "{'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', \
@@ -349,61 +349,68 @@ impl Parser {
         }
     }
 
-    fn named(&mut self, at: usize, name: String) -> Result<Expr, Issue> {
+    fn identifier_or_call(&mut self, offset: usize, name: String) -> Result<Expr, Issue> {
         if names::is_reserved(&name) {
-            return Err(Issue { at, message: format!("reserved identifier: {name}") });
+            return Err(Issue { offset, message: format!("reserved identifier: {name}") });
         }
-        let open = self.at();
+        let open_offset = self.offset();
         if self.accept("(") {
             let arguments = self.arguments(")")?;
-            return macros::call(open, None, name, arguments);
+            return macros::call(open_offset, None, name, arguments);
         }
-        Expr::new(at, Kind::Ident(name))
+        Expr::new(offset, Kind::Ident(name))
     }
 
-    fn list(&mut self, at: usize, mut optional: bool) -> Result<Expr, Issue> {
+    fn list(&mut self, offset: usize, mut optional: bool) -> Result<Expr, Issue> {
         let mut items = Vec::new();
         while !self.accept("]") {
             optional |= self.accept("?");
-            items.push((self.expression()?, optional));
+            items.push(ListElement { value: self.expression()?, optional });
             optional = false;
             if !self.accept(",") {
                 self.expect("]")?;
                 break;
             }
         }
-        Expr::new(at, Kind::List(items))
+        Expr::new(offset, Kind::List(items))
     }
 
-    fn map(&mut self, at: usize) -> Result<Expr, Issue> {
+    fn map(&mut self, offset: usize) -> Result<Expr, Issue> {
         let mut entries = Vec::new();
         while !self.accept("}") {
             let optional = self.accept("?");
             let key = self.expression()?;
             self.expect(":")?;
-            entries.push((key, self.expression()?, optional));
+            entries.push(MapEntry { key, value: self.expression()?, optional });
             if !self.accept(",") {
                 self.expect("}")?;
                 break;
             }
         }
-        Expr::new(at, Kind::Map(entries))
+        Expr::new(offset, Kind::Map(entries))
     }
 }
 
-fn call(at: usize, function: &str, arguments: Vec<Expr>) -> Result<Expr, Issue> {
-    Expr::new(at, Kind::Call { target: None, function: function.to_owned(), arguments })
+fn call(offset: usize, function: &str, arguments: Vec<Expr>) -> Result<Expr, Issue> {
+    Expr::new(offset, Kind::Call { target: None, function: function.to_owned(), arguments })
 }
 
-/// Joins terms into a balanced tree, since there may be thousands. `more` pairs each term with the
+/// Joins terms into a balanced tree, since there may be thousands. `terms` pairs each term with the
 /// position of the preceding operator.
-fn balanced(function: &str, first: Expr, mut more: Vec<(usize, Expr)>) -> Result<Expr, Issue> {
-    let mut after = more.split_off(more.len() / 2).into_iter();
-    let Some((at, middle)) = after.next() else { return Ok(first) };
+fn balanced_tree(
+    function: &str,
+    first: Expr,
+    mut terms: Vec<(usize, Expr)>,
+) -> Result<Expr, Issue> {
+    let mut after = terms.split_off(terms.len() / 2).into_iter();
+    let Some((offset, middle)) = after.next() else { return Ok(first) };
     call(
-        at,
+        offset,
         function,
-        vec![balanced(function, first, more)?, balanced(function, middle, after.collect())?],
+        vec![
+            balanced_tree(function, first, terms)?,
+            balanced_tree(function, middle, after.collect())?,
+        ],
     )
 }
 

@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
     ast::Expr,
-    check::{self, Checked, Zeros},
+    check::{self, Checked, SumZeros},
     cost::{self, Sizes},
-    error::{EvalError, Issue, Issues},
+    error::{EvalError, InstantiationError, Issue, Issues},
     eval::{self, Budget},
     parser, patterns,
     types::{Type, Types},
@@ -20,7 +20,7 @@ const SOURCE_BYTES_MAX: usize = 64 << 10;
 pub struct Environment {
     variables: Vec<(String, Type)>,
     types: Arc<dyn Types>,
-    binds: bool,
+    allows_bind: bool,
 }
 
 /// Values of variables.
@@ -39,17 +39,18 @@ impl Environment {
     /// An environment without variables.
     #[must_use]
     pub fn new(types: Arc<dyn Types>) -> Self {
-        Self { variables: Vec::new(), types, binds: false }
+        Self { variables: Vec::new(), types, allows_bind: false }
     }
 
     /// Enables the `cel.bind` macro, which Kubernetes allows only in device selectors.
     #[must_use]
     pub fn with_bindings(self) -> Self {
-        Self { binds: true, ..self }
+        Self { allows_bind: true, ..self }
     }
 
     /// Adds a variable; its name may be qualified, such as `variables.x`.
     #[must_use]
+    #[deprecated(note = "with=>with_variable")]
     pub fn with(mut self, name: &str, type_: Type) -> Self {
         self.variables.push((name.to_owned(), type_));
         self
@@ -61,14 +62,14 @@ impl Environment {
 pub struct Program {
     expression: Arc<Expr>,
     type_: Type,
-    zeros: Arc<Zeros>,
+    zeros: Arc<SumZeros>,
 }
 
 impl Program {
     /// Parses and type-checks an expression.
     pub fn compile(source: &str, environment: &Environment) -> Result<Self, Issues> {
         // Nodes are identified by address, so the tree must not move after this.
-        let expression = Arc::new(Self::read(source, environment.binds)?);
+        let expression = Arc::new(Self::parse_tree(source, environment.allows_bind)?);
         match check::check(&expression, &environment.variables, environment.types.as_ref()) {
             Ok(checked) => {
                 Ok(Self { expression, type_: checked.type_, zeros: checked.zeros.into() })
@@ -79,16 +80,16 @@ impl Program {
 
     /// Parses an expression without type checking. Type errors surface during evaluation.
     pub fn parse(source: &str) -> Result<Self, Issues> {
-        let expression = Self::read(source, false)?;
+        let expression = Self::parse_tree(source, false)?;
         Ok(Self { expression: expression.into(), type_: Type::Dyn, zeros: Arc::default() })
     }
 
-    fn read(source: &str, binds: bool) -> Result<Expr, Issues> {
+    fn parse_tree(source: &str, allows_bind: bool) -> Result<Expr, Issues> {
         if source.len() > SOURCE_BYTES_MAX {
             let message = format!("expression is longer than {SOURCE_BYTES_MAX} bytes");
-            return Err(Issues::new("", vec![Issue { at: 0, message }]));
+            return Err(Issues::new("", vec![Issue { offset: 0, message }]));
         }
-        parser::parse(source, binds).map_err(|issue| Issues::new(source, vec![issue]))
+        parser::parse(source, allows_bind).map_err(|issue| Issues::new(source, vec![issue]))
     }
 
     /// Validates constant patterns and conversions, as Kubernetes does in its final step, program
@@ -96,7 +97,7 @@ impl Program {
     ///
     /// # Errors
     /// Returns Go's message for the first invalid constant.
-    pub fn instantiate(&self) -> Result<(), String> {
+    pub fn instantiate(&self) -> Result<(), InstantiationError> {
         patterns::check(&self.expression)
     }
 
@@ -119,7 +120,7 @@ impl Program {
             check::check(&self.expression, &environment.variables, environment.types.as_ref());
         cost::estimate(
             &self.expression,
-            &checked.map(Checked::into_parts).unwrap_or_default(),
+            &checked.map(Checked::into_node_types).unwrap_or_default(),
             sizes,
         )
     }
@@ -168,11 +169,11 @@ mod tests {
         let value = from_json(&object, &Type::Dyn, &NoTypes);
         let variables = BTreeMap::from([("self".to_owned(), value)]);
         let value = program.evaluate(&variables, &mut Budget::new(100_000));
-        let shown = match value {
+        let actual = match value {
             Ok(value) => to_json(&value).unwrap(),
             Err(error) => json!({ "error": error.to_string() }),
         };
-        assert_eq!(shown, expected, "{source}");
+        assert_eq!(actual, expected, "{source}");
     }
 
     #[test]
@@ -274,7 +275,7 @@ mod tests {
         check("self.spec.tags.sort()", json!(["a", "b"]));
     }
 
-    fn refuse(source: &str, expected: &str) {
+    fn assert_rejected(source: &str, expected: &str) {
         let issues = Program::compile(source, &environment())
             .map(|program| program.type_().to_string())
             .unwrap_err();
@@ -306,22 +307,28 @@ mod tests {
             Program::compile("cel.bind(x, 2, x * x)", &Environment::new(Arc::new(NoTypes)))
                 .unwrap_err();
         assert_eq!(issues.issues[0].message, "undeclared reference to 'cel' (in container '')");
-        refuse("[1].existsOne(x, x == 1)", "undeclared reference to 'existsOne' (in container '')");
+        assert_rejected(
+            "[1].existsOne(x, x == 1)",
+            "undeclared reference to 'existsOne' (in container '')",
+        );
         check("[1].existsOne(i, x, i == 0 && x == 1)", json!(true));
     }
 
     #[test]
     fn compile_errors_match_cel_go() {
-        refuse("self.z == 100", "undefined field 'z'");
-        refuse("nothing", "undeclared reference to 'nothing' (in container '')");
-        refuse(
+        assert_rejected("self.z == 100", "undefined field 'z'");
+        assert_rejected("nothing", "undeclared reference to 'nothing' (in container '')");
+        assert_rejected(
             "self.spec.replicas > '1'",
             "found no matching overload for '_>_' applied to '(int, string)'",
         );
-        refuse("'a' + 1", "found no matching overload for '_+_' applied to '(string, int)'");
-        refuse("self = 42", "Syntax error: token recognition error at: '= '");
-        refuse("[1].all(x, x)", "expected type 'bool' but found 'int'");
-        refuse(
+        assert_rejected(
+            "'a' + 1",
+            "found no matching overload for '_+_' applied to '(string, int)'",
+        );
+        assert_rejected("self = 42", "Syntax error: token recognition error at: '= '");
+        assert_rejected("[1].all(x, x)", "expected type 'bool' but found 'int'");
+        assert_rejected(
             "1 +",
             "Syntax error: mismatched input '<EOF>' expecting {'[', '{', '(', '.', '-', '!', \
              'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}",
@@ -362,7 +369,7 @@ mod tests {
             );
         }
         for source in chains(300).iter().chain(&chains(5_000)) {
-            refuse(source, "expression recursion limit exceeded: 250");
+            assert_rejected(source, "expression recursion limit exceeded: 250");
         }
         check(&(["false"; 5_000].join(" || ") + " || true"), json!(true));
         check(&["true"; 5_000].join(" && "), json!(true));
@@ -388,9 +395,9 @@ mod tests {
         let spent = |source: &str| {
             let variables: BTreeMap<String, Value> = BTreeMap::new();
             let mut budget = Budget::new(Budget::PER_OBJECT);
-            let answer =
+            let result =
                 Program::compile(source, &environment()).unwrap().evaluate(&variables, &mut budget);
-            (budget.spent(), answer.err())
+            (budget.spent(), result.err())
         };
         for source in [
             format!("{list}.distinct().size() == 1000"),
@@ -423,13 +430,13 @@ mod tests {
         .unwrap();
         let variables =
             BTreeMap::from([("l".to_owned(), Value::list(vec![Value::Int(1); 50_000]))]);
-        let begun = std::time::Instant::now();
+        let started_at = std::time::Instant::now();
         assert!(matches!(
             program.evaluate(&variables, &mut Budget::new(Budget::PER_OBJECT)),
             Ok(Value::Bool(true))
         ));
         // Copying the list once per item would take minutes.
-        assert!(begun.elapsed().as_secs() < 30, "{:?}", begun.elapsed());
+        assert!(started_at.elapsed().as_secs() < 30, "{:?}", started_at.elapsed());
     }
 
     #[test]
@@ -451,8 +458,8 @@ mod tests {
             json!({"error": "integer overflow"}),
         );
         check("isCIDR('10.0.0.0/08') || isSemver('1.2.3-01')", json!(false));
-        refuse("1e400", "invalid double literal");
-        refuse("self.`spec`", "unsupported syntax: '`'");
+        assert_rejected("1e400", "invalid double literal");
+        assert_rejected("self.`spec`", "unsupported syntax: '`'");
     }
 
     #[test]

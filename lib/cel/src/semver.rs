@@ -13,6 +13,7 @@ pub struct Semver {
 
 /// Whether `text` is a valid semantic version according to <https://semver.org>.
 #[must_use]
+#[deprecated(note = "is_version=>is_semver")]
 pub fn is_version(text: &str) -> bool {
     Semver::parse(text, false).is_some()
 }
@@ -27,9 +28,9 @@ impl Semver {
             text.split_once('-').map_or((text, None), |(numbers, pre)| (numbers, Some(pre)));
         let mut parts: Vec<u64> = Vec::new();
         for part in numbers.split('.') {
-            let zeros = part.len() > 1 && part.starts_with('0');
+            let has_leading_zero = part.len() > 1 && part.starts_with('0');
             if part.is_empty()
-                || zeros && !lenient
+                || has_leading_zero && !lenient
                 || !part.bytes().all(|byte| byte.is_ascii_digit())
             {
                 return None;
@@ -42,7 +43,7 @@ impl Semver {
         let [major, minor, patch] = parts.try_into().ok()?;
         let pre: Vec<String> =
             pre.map(|pre| pre.split('.').map(str::to_owned).collect()).unwrap_or_default();
-        let plain = |part: &str| {
+        let is_identifier = |part: &str| {
             !part.is_empty()
                 && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
         };
@@ -51,9 +52,9 @@ impl Semver {
                 && part.starts_with('0')
                 && part.bytes().all(|byte| byte.is_ascii_digit())
         };
-        let fits = pre.iter().all(|part| plain(part) && !is_padded(part))
-            && (build.is_empty() || build.split('.').all(plain));
-        fits.then(|| Self { major, minor, patch, pre, build: build.to_owned() })
+        let is_valid = pre.iter().all(|part| is_identifier(part) && !is_padded(part))
+            && (build.is_empty() || build.split('.').all(is_identifier));
+        is_valid.then(|| Self { major, minor, patch, pre, build: build.to_owned() })
     }
 
     /// Compares by precedence, ignoring build metadata.

@@ -26,7 +26,7 @@ static TABLE: LazyLock<HashMap<&'static str, Vec<Signature>>> = LazyLock::new(||
     for line in include_str!("signatures.txt").lines() {
         let Some((call, result)) = line.rsplit_once(") ") else { continue };
         let Some((name, arguments)) = call.split_once('(') else { continue };
-        let (receiver, function) = receiver(name);
+        let (receiver, function) = split_receiver(name);
         let arguments = split(arguments).into_iter().map(parse_type).collect();
         let signature = Signature { receiver, arguments, result: parse_type(result) };
         table.entry(function).or_default().push(signature);
@@ -37,17 +37,17 @@ static TABLE: LazyLock<HashMap<&'static str, Vec<Signature>>> = LazyLock::new(||
 /// Returns all overloads of a function. Methods are keyed by simple name, global functions by
 /// qualified name.
 #[must_use]
-pub fn of(function: &str) -> &'static [Signature] {
+pub fn overloads(function: &str) -> &'static [Signature] {
     TABLE.get(function).map_or(&[], Vec::as_slice)
 }
 
 /// Whether a global function has this qualified name.
 #[must_use]
 pub fn is_global(function: &str) -> bool {
-    of(function).iter().any(|signature| signature.receiver.is_none())
+    overloads(function).iter().any(|signature| signature.receiver.is_none())
 }
 
-fn receiver(name: &'static str) -> (Option<Type>, &'static str) {
+fn split_receiver(name: &'static str) -> (Option<Type>, &'static str) {
     if name.starts_with(['_', '!', '-', '@']) {
         return (None, name);
     }
@@ -63,13 +63,13 @@ fn split(text: &str) -> Vec<&str> {
     let mut depth = 0;
     let mut start = 0;
     let mut parts = Vec::new();
-    for (at, letter) in text.char_indices() {
-        match letter {
+    for (index, character) in text.char_indices() {
+        match character {
             '<' => depth += 1,
             '>' => depth -= 1,
             ',' if depth == 0 => {
-                parts.push(&text[start..at]);
-                start = at + 1;
+                parts.push(&text[start..index]);
+                start = index + 1;
             }
             _ => {}
         }
@@ -119,6 +119,6 @@ mod tests {
         let count: usize = TABLE.values().map(Vec::len).sum();
         assert_eq!(count, include_str!("signatures.txt").lines().count());
         assert!(is_global("sets.contains") && !is_global("contains"));
-        assert_eq!(of("join")[1].arguments, [Type::String]);
+        assert_eq!(overloads("join")[1].arguments, [Type::String]);
     }
 }

@@ -123,6 +123,7 @@ impl fmt::Display for Type {
 }
 
 /// Provides the field types of objects to the type checker.
+#[deprecated(note = "Types=>TypeProvider")]
 pub trait Types: Send + Sync {
     /// Returns the type of a field by its escaped name, or `None` if the object has no such field.
     fn field(&self, object: &str, field: &str) -> Option<Type>;

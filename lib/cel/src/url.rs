@@ -19,8 +19,29 @@ pub struct Url {
     query: String,
 }
 
+/// An invalid URL, with the message of Go's `net/url`.
+#[derive(Debug, thiserror::Error)]
+pub enum UrlError {
+    #[error("empty url")]
+    Empty,
+    #[error("net/url: invalid control character in URL")]
+    ControlCharacter,
+    #[error("invalid URI for request")]
+    Relative,
+    #[error("missing protocol scheme")]
+    MissingScheme,
+    #[error("missing ']' in host")]
+    UnclosedBracket,
+    #[error("invalid port {0:?} after host")]
+    Port(String),
+    #[error("invalid character {0:?} in host name")]
+    HostCharacter(String),
+    #[error("invalid URL escape {0:?}")]
+    Escape(String),
+}
+
 /// Non-alphanumeric ASCII characters allowed in a host.
-const IN_HOST: &str = "!$&'()*+,;=:[]<>\"-_.~%";
+const HOST_SYMBOLS: &str = "!$&'()*+,;=:[]<>\"-_.~%";
 /// ASCII characters that are percent-encoded in a path. Existing escapes are preserved.
 const ESCAPED_IN_PATH: AsciiSet = CONTROLS
     .add(b' ')
@@ -41,23 +62,23 @@ impl Url {
     ///
     /// # Errors
     /// Returns Go's error message if the URL is invalid.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, UrlError> {
         if text.is_empty() {
-            return Err("empty url".into());
+            return Err(UrlError::Empty);
         }
-        if text.chars().any(|letter| letter < ' ' || letter == '\u{7f}') {
-            return Err("net/url: invalid control character in URL".into());
+        if text.chars().any(|character| character < ' ' || character == '\u{7f}') {
+            return Err(UrlError::ControlCharacter);
         }
-        let (scheme, rest) = scheme(text)?;
+        let (scheme, rest) = split_scheme(text)?;
         if scheme.is_empty() && !rest.starts_with('/') {
-            return Err("invalid URI for request".into());
+            return Err(UrlError::Relative);
         }
         let rest = rest.split_once('#').map_or(rest, |(before, _)| before);
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (host, path) = match rest.strip_prefix("//").filter(|_| !scheme.is_empty()) {
             Some(rest) => {
                 let end = rest.find('/').unwrap_or(rest.len());
-                (host(&rest[..end])?, &rest[end..])
+                (parse_host(&rest[..end])?, &rest[end..])
             }
             // An opaque URL, such as `mailto:a@b.c`, has no path.
             None if !rest.starts_with('/') => (String::new(), ""),
@@ -107,7 +128,7 @@ impl Url {
     /// Empty if the URL has no explicit port.
     #[must_use]
     pub fn port(&self) -> &str {
-        let after = self.host.rfind(']').map_or(0, |at| at + 1);
+        let after = self.host.rfind(']').map_or(0, |index| index + 1);
         self.host[after..].rsplit_once(':').map_or("", |(_, port)| port)
     }
 
@@ -120,24 +141,24 @@ impl Url {
     /// Returns the query parameters by name, skipping malformed ones.
     #[must_use]
     pub fn query(&self) -> BTreeMap<String, Vec<String>> {
-        let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        let is_sound = |part: &&str| !part.contains(';') && check_escapes(part).is_ok();
-        for part in self.query.split('&').filter(is_sound) {
+        let mut parameters: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        let is_valid = |part: &&str| !part.contains(';') && check_escapes(part).is_ok();
+        for part in self.query.split('&').filter(is_valid) {
             for (name, value) in url::form_urlencoded::parse(part.as_bytes()) {
-                found.entry(name.into_owned()).or_default().push(value.into_owned());
+                parameters.entry(name.into_owned()).or_default().push(value.into_owned());
             }
         }
-        found
+        parameters
     }
 }
 
-fn scheme(text: &str) -> Result<(String, &str), String> {
-    for (at, letter) in text.char_indices() {
-        match letter {
+fn split_scheme(text: &str) -> Result<(String, &str), UrlError> {
+    for (index, character) in text.char_indices() {
+        match character {
             'a'..='z' | 'A'..='Z' => {}
-            '0'..='9' | '+' | '-' | '.' if at > 0 => {}
-            ':' if at == 0 => return Err("missing protocol scheme".into()),
-            ':' => return Ok((text[..at].to_ascii_lowercase(), &text[at + 1..])),
+            '0'..='9' | '+' | '-' | '.' if index > 0 => {}
+            ':' if index == 0 => return Err(UrlError::MissingScheme),
+            ':' => return Ok((text[..index].to_ascii_lowercase(), &text[index + 1..])),
             _ => break,
         }
     }
@@ -145,33 +166,37 @@ fn scheme(text: &str) -> Result<(String, &str), String> {
 }
 
 /// Extracts and validates the host and port of a URL authority, dropping the userinfo.
-fn host(authority: &str) -> Result<String, String> {
+fn parse_host(authority: &str) -> Result<String, UrlError> {
     let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
     let port = match host.strip_prefix('[') {
-        Some(rest) => rest.rsplit_once(']').map(|(_, port)| port).ok_or("missing ']' in host")?,
-        None => host.rfind(':').map_or("", |at| &host[at..]),
+        Some(rest) => {
+            rest.rsplit_once(']').map(|(_, port)| port).ok_or(UrlError::UnclosedBracket)?
+        }
+        None => host.rfind(':').map_or("", |index| &host[index..]),
     };
     if !port.is_empty()
         && !port
             .strip_prefix(':')
             .is_some_and(|port| port.bytes().all(|digit| digit.is_ascii_digit()))
     {
-        return Err(format!("invalid port {port:?} after host"));
+        return Err(UrlError::Port(port.to_owned()));
     }
-    let is_foreign = |letter: &char| {
-        letter.is_ascii() && !letter.is_ascii_alphanumeric() && !IN_HOST.contains(*letter)
+    let is_forbidden = |character: &char| {
+        character.is_ascii()
+            && !character.is_ascii_alphanumeric()
+            && !HOST_SYMBOLS.contains(*character)
     };
-    match host.chars().find(is_foreign) {
-        Some(letter) => Err(format!("invalid character {:?} in host name", letter.to_string())),
+    match host.chars().find(is_forbidden) {
+        Some(character) => Err(UrlError::HostCharacter(character.to_string())),
         None => Ok(host.to_owned()),
     }
 }
 
-fn check_escapes(path: &str) -> Result<(), String> {
-    for (at, _) in path.match_indices('%') {
-        let escape: String = path[at..].chars().take(3).collect();
+fn check_escapes(path: &str) -> Result<(), UrlError> {
+    for (index, _) in path.match_indices('%') {
+        let escape: String = path[index..].chars().take(3).collect();
         if escape.len() != 3 || !escape[1..].bytes().all(|digit| digit.is_ascii_hexdigit()) {
-            return Err(format!("invalid URL escape {escape:?}"));
+            return Err(UrlError::Escape(escape));
         }
     }
     Ok(())
@@ -184,13 +209,15 @@ mod tests {
     #[test]
     fn url_components_are_not_normalized() {
         let parts = |text: &str| {
-            Url::parse(text).map(|url| {
-                [url.scheme(), url.host(), url.hostname(), url.port(), url.path()]
-                    .map(str::to_owned)
-                    .join("|")
-            })
+            Url::parse(text)
+                .map(|url| {
+                    [url.scheme(), url.host(), url.hostname(), url.port(), url.path()]
+                        .map(str::to_owned)
+                        .join("|")
+                })
+                .map_err(|error| error.to_string())
         };
-        let fine = [
+        let valid = [
             (
                 "https://user@Example.com:443/a/../b c?x=1#y",
                 "https|Example.com:443|Example.com|443|/a/../b%20c",
@@ -201,10 +228,10 @@ mod tests {
             ("/a?b", "||||/a"),
             ("mailto:a@b.c", "mailto||||"),
         ];
-        for (text, wanted) in fine {
-            assert_eq!(parts(text).as_deref(), Ok(wanted), "{text}");
+        for (text, expected) in valid {
+            assert_eq!(parts(text).as_deref(), Ok(expected), "{text}");
         }
-        let broken = [
+        let invalid = [
             ("", "empty url"),
             ("a/b", "invalid URI for request"),
             ("../a", "invalid URI for request"),
@@ -215,8 +242,8 @@ mod tests {
             ("http://[::1/", "missing ']' in host"),
             ("http://a/%zz", "invalid URL escape \"%zz\""),
         ];
-        for (text, wanted) in broken {
-            assert_eq!(parts(text), Err(wanted.to_owned()), "{text}");
+        for (text, expected) in invalid {
+            assert_eq!(parts(text), Err(expected.to_owned()), "{text}");
         }
     }
 
@@ -225,13 +252,13 @@ mod tests {
         let query = Url::parse("https://a/?k=a&k=b+c&l&m=1;n=2&o=%zz")
             .map(|url| url.query())
             .unwrap_or_default();
-        let words =
-            |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+        let strings =
+            |strings: &[&str]| strings.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
         assert_eq!(
             query,
             BTreeMap::from([
-                ("k".to_owned(), words(&["a", "b c"])),
-                ("l".to_owned(), words(&[""]))
+                ("k".to_owned(), strings(&["a", "b c"])),
+                ("l".to_owned(), strings(&[""]))
             ])
         );
     }

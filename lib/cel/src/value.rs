@@ -46,6 +46,7 @@ pub enum Value {
     /// `kubernetes.Semver`.
     Semver(Arc<Semver>),
     /// A value whose methods the host application implements.
+    #[deprecated(note = "Host=>HostValue")]
     Host(Arc<dyn Host>),
 }
 
@@ -59,6 +60,7 @@ pub enum Key {
 }
 
 /// A value implemented by the host application, such as an authorizer.
+#[deprecated(note = "Host=>HostValue")]
 pub trait Host: fmt::Debug + Send + Sync {
     fn type_name(&self) -> &'static str;
 
@@ -81,6 +83,7 @@ pub trait Host: fmt::Debug + Send + Sync {
 
 impl Value {
     #[must_use]
+    #[deprecated(note = "text=>string")]
     pub fn text(text: &str) -> Self {
         Self::String(Arc::from(text))
     }
@@ -115,6 +118,7 @@ impl Value {
     }
 
     #[must_use]
+    #[deprecated(note = "as_text=>as_str")]
     pub fn as_text(&self) -> Option<&str> {
         if let Self::String(text) = self { Some(text) } else { None }
     }
@@ -184,6 +188,7 @@ impl Key {
     }
 
     #[must_use]
+    #[deprecated(note = "text=>string")]
     pub fn text(text: &str) -> Self {
         Self::String(Arc::from(text))
     }
@@ -237,16 +242,16 @@ impl fmt::Display for Value {
 /// Formats a double like Go's `%g`, with an exponent for very large and very small values.
 fn double_text(value: f64) -> String {
     let text = format!("{value:e}");
-    let Some((digits, power)) = text.split_once('e') else {
+    let Some((digits, exponent)) = text.split_once('e') else {
         return if value.is_nan() {
             "NaN".to_owned()
         } else {
             format!("{}Inf", if value < 0.0 { '-' } else { '+' })
         };
     };
-    match power.parse::<i32>() {
-        Ok(power) if !(-4..6).contains(&power) => {
-            format!("{digits}e{}{:02}", if power < 0 { '-' } else { '+' }, power.abs())
+    match exponent.parse::<i32>() {
+        Ok(exponent) if !(-4..6).contains(&exponent) => {
+            format!("{digits}e{}{:02}", if exponent < 0 { '-' } else { '+' }, exponent.abs())
         }
         _ => value.to_string(),
     }

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// An unbound type, such as the item type of an empty list. It unifies with any type.
-pub const OPEN: Type = Type::Parameter('_');
+pub const UNBOUND: Type = Type::Parameter('_');
 
 /// Types that support ordering comparisons.
 const ORDERED: [Type; 8] = [
@@ -27,8 +27,8 @@ const NUMBERS: [Type; 3] = [Type::Int, Type::Uint, Type::Double];
 const COMPARISONS: [&str; 4] = ["_<_", "_<=_", "_>_", "_>=_"];
 
 /// Whether the two types are assignable to each other.
-pub fn is_assignable(one: &Type, other: &Type) -> bool {
-    match (one, other) {
+pub fn is_assignable(left: &Type, other: &Type) -> bool {
+    match (left, other) {
         (Type::Dyn | Type::Parameter(_), _) | (_, Type::Dyn | Type::Parameter(_)) => true,
         (Type::Null, other) | (other, Type::Null) => {
             matches!(
@@ -41,77 +41,81 @@ pub fn is_assignable(one: &Type, other: &Type) -> bool {
                     | Type::Opaque(_)
             )
         }
-        (Type::List(one, _), Type::List(other, _))
-        | (Type::Optional(one), Type::Optional(other)) => is_assignable(one, other),
+        (Type::List(left, _), Type::List(other, _))
+        | (Type::Optional(left), Type::Optional(other)) => is_assignable(left, other),
         (Type::Map(key, value), Type::Map(other_key, other_value)) => {
             is_assignable(key, other_key) && is_assignable(value, other_value)
         }
-        (one, other) => one == other,
+        (left, other) => left == other,
     }
 }
 
 /// Returns the more general of two assignable types, or `other` if neither is more general.
-pub fn general(one: &Type, other: &Type) -> Type {
-    match (one, other) {
-        (Type::Parameter(_), known) | (known, Type::Parameter(_)) => known.clone(),
+pub fn most_general(left: &Type, other: &Type) -> Type {
+    match (left, other) {
+        (Type::Parameter(_), bound) | (bound, Type::Parameter(_)) => bound.clone(),
         (Type::Dyn, _) | (_, Type::Dyn) => Type::Dyn,
-        (Type::List(one, _), Type::List(other, _)) => Type::list(general(one, other)),
-        (Type::Optional(one), Type::Optional(other)) => Type::Optional(general(one, other).into()),
+        (Type::List(left, _), Type::List(other, _)) => Type::list(most_general(left, other)),
+        (Type::Optional(left), Type::Optional(other)) => {
+            Type::Optional(most_general(left, other).into())
+        }
         (Type::Map(key, value), Type::Map(other_key, other_value)) => {
-            Type::Map(general(key, other_key).into(), general(value, other_value).into())
+            Type::Map(most_general(key, other_key).into(), most_general(value, other_value).into())
         }
         (_, other) => other.clone(),
     }
 }
 
 /// Replaces the remaining unbound type parameters with `dyn`.
-pub fn closed(type_: &Type) -> Type {
+pub fn unbound_to_dyn(type_: &Type) -> Type {
     match type_ {
         Type::Parameter(_) => Type::Dyn,
-        Type::List(item, kind) => Type::List(closed(item).into(), kind.clone()),
-        Type::Optional(value) => Type::Optional(closed(value).into()),
-        Type::Map(key, value) => Type::Map(closed(key).into(), closed(value).into()),
+        Type::List(item, kind) => Type::List(unbound_to_dyn(item).into(), kind.clone()),
+        Type::Optional(value) => Type::Optional(unbound_to_dyn(value).into()),
+        Type::Map(key, value) => {
+            Type::Map(unbound_to_dyn(key).into(), unbound_to_dyn(value).into())
+        }
         other => other.clone(),
     }
 }
 
-fn is_open(type_: &Type) -> bool {
+fn has_unbound(type_: &Type) -> bool {
     match type_ {
         Type::Parameter(_) => true,
-        Type::List(item, _) | Type::Optional(item) => is_open(item),
-        Type::Map(key, value) => is_open(key) || is_open(value),
+        Type::List(item, _) | Type::Optional(item) => has_unbound(item),
+        Type::Map(key, value) => has_unbound(key) || has_unbound(value),
         _ => false,
     }
 }
 
 /// The type parameters of a signature that are bound so far.
 #[derive(Default)]
-struct Parameters(Vec<(char, Type)>);
+struct Substitution(Vec<(char, Type)>);
 
-impl Parameters {
-    fn accept(&mut self, wanted: &Type, found: &Type) -> bool {
-        match (wanted, found) {
-            (Type::Parameter(name), found) => {
-                match self.0.iter_mut().find(|(known, _)| known == name) {
-                    Some((_, known)) => {
-                        let is_it = is_assignable(found, known);
-                        if is_it {
-                            *known = general(found, known);
+impl Substitution {
+    fn unify(&mut self, expected: &Type, actual: &Type) -> bool {
+        match (expected, actual) {
+            (Type::Parameter(name), actual) => {
+                match self.0.iter_mut().find(|(bound, _)| bound == name) {
+                    Some((_, bound)) => {
+                        let is_compatible = is_assignable(actual, bound);
+                        if is_compatible {
+                            *bound = most_general(actual, bound);
                         }
-                        is_it
+                        is_compatible
                     }
                     None => {
-                        self.0.push((*name, found.clone()));
+                        self.0.push((*name, actual.clone()));
                         true
                     }
                 }
             }
-            (Type::List(wanted, _), Type::List(found, _))
-            | (Type::Optional(wanted), Type::Optional(found)) => self.accept(wanted, found),
-            (Type::Map(key, value), Type::Map(found_key, found_value)) => {
-                self.accept(key, found_key) && self.accept(value, found_value)
+            (Type::List(expected, _), Type::List(actual, _))
+            | (Type::Optional(expected), Type::Optional(actual)) => self.unify(expected, actual),
+            (Type::Map(key, value), Type::Map(actual_key, actual_value)) => {
+                self.unify(key, actual_key) && self.unify(value, actual_value)
             }
-            (wanted, found) => is_assignable(wanted, found),
+            (expected, actual) => is_assignable(expected, actual),
         }
     }
 
@@ -120,8 +124,8 @@ impl Parameters {
             Type::Parameter(name) => self
                 .0
                 .iter()
-                .find(|(known, _)| known == name)
-                .map_or(OPEN, |(_, type_)| type_.clone()),
+                .find(|(candidate, _)| candidate == name)
+                .map_or(UNBOUND, |(_, type_)| type_.clone()),
             Type::List(item, _) => Type::list(self.resolve(item)),
             Type::Optional(value) => Type::Optional(self.resolve(value).into()),
             Type::Map(key, value) => {
@@ -132,41 +136,46 @@ impl Parameters {
     }
 }
 
-fn apply(signature: &Signature, receiver: Option<&Type>, found: &[Type]) -> Option<Type> {
-    if signature.arguments.len() != found.len() {
+fn apply_signature(
+    signature: &Signature,
+    receiver: Option<&Type>,
+    actual: &[Type],
+) -> Option<Type> {
+    if signature.arguments.len() != actual.len() {
         return None;
     }
-    let mut parameters = Parameters::default();
-    let fits = match (&signature.receiver, receiver) {
+    let mut substitution = Substitution::default();
+    let matches = match (&signature.receiver, receiver) {
         (None, None) => true,
-        (Some(wanted), Some(found)) => parameters.accept(wanted, found),
+        (Some(expected), Some(actual)) => substitution.unify(expected, actual),
         _ => false,
     };
-    let fits = fits
+    let matches = matches
         && signature
             .arguments
             .iter()
-            .zip(found)
-            .all(|(wanted, found)| parameters.accept(wanted, found));
-    fits.then(|| parameters.resolve(&signature.result))
+            .zip(actual)
+            .all(|(expected, actual)| substitution.unify(expected, actual));
+    matches.then(|| substitution.resolve(&signature.result))
 }
 
 /// Whether a function with this name exists, regardless of argument types.
-pub fn is_known(function: &str) -> bool {
-    COMPARISONS.contains(&function) || !signatures::of(function).is_empty()
+pub fn is_declared(function: &str) -> bool {
+    COMPARISONS.contains(&function) || !signatures::overloads(function).is_empty()
 }
 
 /// Returns the result type of a call, or `None` if no overload matches. It is `dyn` if several
 /// overloads match and their result types differ.
-pub fn result_type(function: &str, receiver: Option<&Type>, found: &[Type]) -> Option<Type> {
-    if let ([left, right], true) = (found, COMPARISONS.contains(&function)) {
+pub fn result_type(function: &str, receiver: Option<&Type>, actual: &[Type]) -> Option<Type> {
+    if let ([left, right], true) = (actual, COMPARISONS.contains(&function)) {
         return is_ordered(left, right).then_some(Type::Bool);
     }
-    let mut values =
-        signatures::of(function).iter().filter_map(|signature| apply(signature, receiver, found));
-    let first = values.next()?;
-    let agree = values.all(|value| value == first && !is_open(&value));
-    Some(if agree { first } else { Type::Dyn })
+    let mut results = signatures::overloads(function)
+        .iter()
+        .filter_map(|signature| apply_signature(signature, receiver, actual));
+    let first = results.next()?;
+    let all_equal = results.all(|value| value == first && !has_unbound(&value));
+    Some(if all_equal { first } else { Type::Dyn })
 }
 
 /// Whether values of a type can be sorted.
@@ -175,8 +184,9 @@ pub fn is_sortable(type_: &Type) -> bool {
 }
 
 fn is_ordered(left: &Type, right: &Type) -> bool {
-    let among =
-        |types: &[Type], type_: &Type| types.iter().any(|known| is_assignable(known, type_));
+    let is_among = |types: &[Type], type_: &Type| {
+        types.iter().any(|candidate| is_assignable(candidate, type_))
+    };
     ORDERED.iter().any(|type_| is_assignable(type_, left) && is_assignable(type_, right))
-        || among(&NUMBERS, left) && among(&NUMBERS, right)
+        || is_among(&NUMBERS, left) && is_among(&NUMBERS, right)
 }

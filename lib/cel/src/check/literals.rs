@@ -1,106 +1,119 @@
 //! Checks of literals: heterogeneous lists and maps, and strings that are invalid durations,
 //! timestamps, regular expressions or format strings.
 
-use super::{Parts, address, assignability::closed};
+use super::{NodeTypes, address, assignability::unbound_to_dyn};
 use crate::{
-    ast::{Expr, Kind},
+    ast::{Expr, Kind, ListElement, MapEntry},
     error::Issue,
     functions::{convert, text_format},
-    regular_expression::compile_expression,
+    regexp::compile_expression,
     types::Type,
     value::Value,
 };
 
-/// Appends the literal errors in an expression to `issues`. `parts` holds the types of its
+/// Appends the literal errors in an expression to `issues`. `node_types` holds the types of its
 /// subexpressions.
-pub fn check(expression: &Expr, parts: &Parts, issues: &mut Vec<Issue>) {
-    Literals { parts, issues }.visit(expression, false);
+pub fn check(expression: &Expr, node_types: &NodeTypes, issues: &mut Vec<Issue>) {
+    LiteralChecker { node_types, issues }.visit(expression, false);
 }
 
-struct Literals<'a> {
-    parts: &'a Parts,
+struct LiteralChecker<'a> {
+    node_types: &'a NodeTypes,
     issues: &'a mut Vec<Issue>,
 }
 
 /// Whether values of the two types may appear in the same list or map literal. An unbound type
 /// matches any type.
-fn agree(one: &Type, other: &Type) -> bool {
-    match (one, other) {
+fn is_homogeneous(left: &Type, other: &Type) -> bool {
+    match (left, other) {
         (Type::Parameter(_), _) | (_, Type::Parameter(_)) => true,
-        (Type::List(one, _), Type::List(other, _))
-        | (Type::Optional(one), Type::Optional(other)) => agree(one, other),
+        (Type::List(left, _), Type::List(other, _))
+        | (Type::Optional(left), Type::Optional(other)) => is_homogeneous(left, other),
         (Type::Map(key, value), Type::Map(other_key, other_value)) => {
-            agree(key, other_key) && agree(value, other_value)
+            is_homogeneous(key, other_key) && is_homogeneous(value, other_value)
         }
-        (one, other) => one == other,
+        (left, other) => left == other,
     }
 }
 
-impl<'a> Literals<'a> {
+impl<'a> LiteralChecker<'a> {
     fn type_of(&self, expression: &Expr) -> &'a Type {
-        self.parts.get(&address(expression)).unwrap_or(&Type::Dyn)
+        self.node_types.get(&address(expression)).unwrap_or(&Type::Dyn)
     }
 
-    fn element(&self, expression: &Expr, optional: bool) -> &'a Type {
+    fn element_type(&self, expression: &Expr, optional: bool) -> &'a Type {
         match self.type_of(expression) {
             Type::Optional(inner) if optional => inner,
             other => other,
         }
     }
 
-    /// `is_shown` is true inside a call to `format`, which accepts heterogeneous literals.
-    fn visit(&mut self, expression: &Expr, is_shown: bool) {
+    /// `is_in_format` is true inside a call to `format`, which accepts heterogeneous literals.
+    fn visit(&mut self, expression: &Expr, is_in_format: bool) {
         match &expression.kind {
-            Kind::List(items) if !is_shown => {
-                let other = items.iter().skip(1).find_map(|(item, optional)| {
-                    let (first, is_first_optional) = items.first()?;
-                    self.other_type(
-                        item,
-                        self.element(first, *is_first_optional),
-                        self.element(item, *optional),
+            Kind::List(items) if !is_in_format => {
+                let mismatch = items.iter().skip(1).find_map(|item| {
+                    let first = items.first()?;
+                    self.type_mismatch(
+                        &item.value,
+                        self.element_type(&first.value, first.optional),
+                        self.element_type(&item.value, item.optional),
                     )
                 });
-                self.issues.extend(other);
+                self.issues.extend(mismatch);
             }
-            Kind::Map(entries) if !is_shown => {
-                for (key, value, optional) in entries.iter().skip(1) {
-                    let Some((first_key, first, is_first_optional)) = entries.first() else {
+            Kind::Map(entries) if !is_in_format => {
+                for MapEntry { key, value, optional } in entries.iter().skip(1) {
+                    let Some(first) = entries.first() else {
                         continue;
                     };
-                    let other_key =
-                        self.other_type(key, self.type_of(first_key), self.type_of(key));
-                    let other = self.other_type(
+                    let key_mismatch =
+                        self.type_mismatch(key, self.type_of(&first.key), self.type_of(key));
+                    let mismatch = self.type_mismatch(
                         value,
-                        self.element(first, *is_first_optional),
-                        self.element(value, *optional),
+                        self.element_type(&first.value, first.optional),
+                        self.element_type(value, *optional),
                     );
-                    self.issues.extend(other_key.into_iter().chain(other));
+                    self.issues.extend(key_mismatch.into_iter().chain(mismatch));
                 }
             }
             Kind::Call { target, function, arguments } => {
-                self.call(expression.at, target.as_deref(), function, arguments)
+                self.check_call(expression.offset, target.as_deref(), function, arguments)
             }
             _ => {}
         }
-        let is_shown = is_shown
+        let is_in_format = is_in_format
             || matches!(&expression.kind, Kind::Call { function, .. } if function == "format");
-        expression.kind.any_part(&mut |part| {
-            self.visit(part, is_shown);
+        expression.kind.any_child(&mut |child| {
+            self.visit(child, is_in_format);
             false
         });
     }
 
-    fn other_type(&self, expression: &Expr, first: &Type, own: &Type) -> Option<Issue> {
-        let message = || format!("expected type '{}' but found '{}'", closed(first), closed(own));
-        (!agree(first, own)).then(|| Issue { at: expression.at, message: message() })
+    fn type_mismatch(&self, expression: &Expr, first: &Type, actual: &Type) -> Option<Issue> {
+        let message = || {
+            format!(
+                "expected type '{}' but found '{}'",
+                unbound_to_dyn(first),
+                unbound_to_dyn(actual)
+            )
+        };
+        (!is_homogeneous(first, actual))
+            .then(|| Issue { offset: expression.offset, message: message() })
     }
 
-    fn call(&mut self, at: usize, target: Option<&Expr>, function: &str, arguments: &[Expr]) {
+    fn check_call(
+        &mut self,
+        offset: usize,
+        target: Option<&Expr>,
+        function: &str,
+        arguments: &[Expr],
+    ) {
         let Some(argument) = arguments.first() else { return };
-        let is_wrong = match (function, &argument.kind) {
+        let is_invalid = match (function, &argument.kind) {
             ("duration" | "timestamp", Kind::Literal(value)) => {
                 convert::call(function, None, std::slice::from_ref(value))
-                    .is_some_and(|made| made.is_err())
+                    .is_some_and(|result| result.is_err())
             }
             ("matches", Kind::Literal(Value::String(pattern))) => {
                 compile_expression(pattern).is_err()
@@ -109,53 +122,63 @@ impl<'a> Literals<'a> {
                 if let Some(Kind::Literal(Value::String(template))) =
                     target.map(|target| &target.kind)
                 {
-                    let wrong = self.template(at, template, values);
-                    self.issues.extend(wrong);
+                    let issue = self.check_format(offset, template, values);
+                    self.issues.extend(issue);
                 }
                 false
             }
             _ => false,
         };
-        if is_wrong {
-            self.issues
-                .push(Issue { at: argument.at, message: format!("invalid {function} argument") });
+        if is_invalid {
+            self.issues.push(Issue {
+                offset: argument.offset,
+                message: format!("invalid {function} argument"),
+            });
         }
     }
 
-    fn template(&self, at: usize, template: &str, values: &[(Expr, bool)]) -> Option<Issue> {
-        let mut left = values.iter();
-        for place in text_format::clauses(template) {
-            let Some((value, _)) = left.next() else {
-                return Some(Issue { at, message: format!("index {} out of range", values.len()) });
+    fn check_format(&self, offset: usize, template: &str, values: &[ListElement]) -> Option<Issue> {
+        let mut remaining = values.iter();
+        for parsed in text_format::clauses(template) {
+            let Some(ListElement { value, .. }) = remaining.next() else {
+                return Some(Issue {
+                    offset,
+                    message: format!("index {} out of range", values.len()),
+                });
             };
-            let clause = match place {
+            let clause = match parsed {
                 Ok(clause) => clause,
-                Err(message) => return Some(Issue { at, message }),
+                Err(error) => return Some(Issue { offset, message: error.to_string() }),
             };
-            if let Some(unfit) = self.unfit(clause.letter, value) {
-                let message = text_format::refusal(clause.letter, &self.type_of(unfit).name());
-                return Some(Issue { at: unfit.at, message });
+            if let Some(invalid) = self.find_unformattable(clause.verb, value) {
+                let message = text_format::unsupported_type_message(
+                    clause.verb,
+                    &self.type_of(invalid).name(),
+                );
+                return Some(Issue { offset: invalid.offset, message });
             }
         }
-        let seen = values.len() - left.len();
+        let clause_count = values.len() - remaining.len();
         let message = || {
             format!(
-                "too many arguments supplied to string.format (expected {seen}, got {})",
+                "too many arguments supplied to string.format (expected {clause_count}, got {})",
                 values.len()
             )
         };
-        (seen < values.len()).then(|| Issue { at, message: message() })
+        (clause_count < values.len()).then(|| Issue { offset, message: message() })
     }
 
     /// Returns the subexpression of `value` that the clause cannot format, if any.
-    fn unfit<'e>(&self, clause: char, value: &'e Expr) -> Option<&'e Expr> {
-        if !text_format::supports_type(clause, self.type_of(value)) {
+    fn find_unformattable<'e>(&self, verb: char, value: &'e Expr) -> Option<&'e Expr> {
+        if !text_format::supports_type(verb, self.type_of(value)) {
             return Some(value);
         }
         match &value.kind {
-            Kind::List(items) => items.iter().find_map(|(item, _)| self.unfit(clause, item)),
-            Kind::Map(entries) => entries.iter().find_map(|(key, value, _)| {
-                self.unfit(clause, key).or_else(|| self.unfit(clause, value))
+            Kind::List(items) => {
+                items.iter().find_map(|item| self.find_unformattable(verb, &item.value))
+            }
+            Kind::Map(entries) => entries.iter().find_map(|MapEntry { key, value, .. }| {
+                self.find_unformattable(verb, key).or_else(|| self.find_unformattable(verb, value))
             }),
             _ => None,
         }

@@ -12,34 +12,37 @@ use std::collections::HashMap;
 use jiff::SignedDuration;
 
 use crate::{
-    ast::{Expr, Kind, Loop, LoopKind},
+    ast::{Comprehension, ComprehensionKind, Expr, Kind, ListElement, MapEntry, ObjectField},
     error::Issue,
     parser::qualified_name,
     signatures,
     types::{self, Type, Types},
     value::Value,
 };
-use assignability::{OPEN, closed, general, is_assignable, result_type};
+use assignability::{UNBOUND, is_assignable, most_general, result_type, unbound_to_dyn};
 
 /// The typed zero that each `sum()` call returns for an empty list, by node address. An empty list
 /// has no item type at run time.
-pub type Zeros = HashMap<usize, Value>;
+pub type SumZeros = HashMap<usize, Value>;
 
 /// Types of subexpressions, by node address.
-pub type Parts = HashMap<usize, Type>;
+pub type NodeTypes = HashMap<usize, Type>;
 
 /// The result of a successful type check.
 pub struct Checked {
     /// Result type of the expression.
     pub type_: Type,
-    pub zeros: Zeros,
-    parts: Parts,
+    pub zeros: SumZeros,
+    node_types: NodeTypes,
 }
 
 impl Checked {
     /// Returns the types of all subexpressions, with unbound types replaced by `dyn`.
-    pub fn into_parts(self) -> Parts {
-        self.parts.into_iter().map(|(address, type_)| (address, closed(&type_))).collect()
+    pub fn into_node_types(self) -> NodeTypes {
+        self.node_types
+            .into_iter()
+            .map(|(address, type_)| (address, unbound_to_dyn(&type_)))
+            .collect()
     }
 }
 
@@ -50,19 +53,19 @@ pub fn check(
 ) -> Result<Checked, Vec<Issue>> {
     let mut checker = Checker {
         scope: variables.to_vec(),
-        parts: Parts::new(),
-        zeros: Zeros::new(),
+        node_types: NodeTypes::new(),
+        zeros: SumZeros::new(),
         types,
         issues: Vec::new(),
     };
-    let type_ = closed(&checker.type_of(expression));
+    let type_ = unbound_to_dyn(&checker.type_of(expression));
     let mut issues = checker.issues;
     // Literals are checked only if there are no type errors.
     if issues.is_empty() {
-        literals::check(expression, &checker.parts, &mut issues);
+        literals::check(expression, &checker.node_types, &mut issues);
     }
     if issues.is_empty() {
-        Ok(Checked { type_, zeros: checker.zeros, parts: checker.parts })
+        Ok(Checked { type_, zeros: checker.zeros, node_types: checker.node_types })
     } else {
         Err(issues)
     }
@@ -75,50 +78,57 @@ pub fn address(expression: &Expr) -> usize {
 
 struct Checker<'a> {
     scope: Vec<(String, Type)>,
-    parts: Parts,
-    zeros: Zeros,
+    node_types: NodeTypes,
+    zeros: SumZeros,
     types: &'a dyn Types,
     issues: Vec<Issue>,
 }
 
-fn join(before: Option<Type>, type_: Type) -> Type {
-    match before {
+fn join(joined: Option<Type>, type_: Type) -> Type {
+    match joined {
         None => type_,
-        Some(before) if is_assignable(&before, &type_) => general(&before, &type_),
+        Some(joined) if is_assignable(&joined, &type_) => most_general(&joined, &type_),
         Some(_) => Type::Dyn,
     }
 }
 
-fn listed(types: &[Type]) -> String {
-    types.iter().map(|type_| closed(type_).to_string()).collect::<Vec<_>>().join(", ")
+fn format_types(types: &[Type]) -> String {
+    types.iter().map(|type_| unbound_to_dyn(type_).to_string()).collect::<Vec<_>>().join(", ")
 }
 
 impl Checker<'_> {
     /// Rejects a type that is too large to traverse: each `.map(a, {a: a})` doubles its size.
-    fn bounded(&mut self, at: usize, type_: Type) -> Type {
+    fn limit_complexity(&mut self, offset: usize, type_: Type) -> Type {
         /// Allows the deepest list literal that the parser accepts.
         const NODES_MAX: usize = 300;
-        fn nodes(type_: &Type) -> usize {
+        fn count_nodes(type_: &Type) -> usize {
             match type_ {
-                Type::List(item, _) | Type::Optional(item) => 1 + nodes(item),
-                Type::Map(key, value) => 1 + nodes(key) + nodes(value),
+                Type::List(item, _) | Type::Optional(item) => 1 + count_nodes(item),
+                Type::Map(key, value) => 1 + count_nodes(key) + count_nodes(value),
                 _ => 1,
             }
         }
-        if nodes(&type_) <= NODES_MAX {
+        if count_nodes(&type_) <= NODES_MAX {
             type_
         } else {
-            self.issue(at, "the expression's type is too complex".to_owned())
+            self.report(offset, "the expression's type is too complex".to_owned())
         }
     }
 
-    fn issue(&mut self, at: usize, message: String) -> Type {
-        self.issues.push(Issue { at, message });
+    fn report(&mut self, offset: usize, message: String) -> Type {
+        self.issues.push(Issue { offset, message });
         Type::Dyn
     }
 
-    fn mismatch(&mut self, at: usize, wanted: &Type, found: &Type) -> Type {
-        self.issue(at, format!("expected type '{}' but found '{}'", closed(wanted), closed(found)))
+    fn mismatch(&mut self, offset: usize, expected: &Type, actual: &Type) -> Type {
+        self.report(
+            offset,
+            format!(
+                "expected type '{}' but found '{}'",
+                unbound_to_dyn(expected),
+                unbound_to_dyn(actual)
+            ),
+        )
     }
 
     fn variable(&self, name: &str) -> Option<Type> {
@@ -126,15 +136,15 @@ impl Checker<'_> {
             .scope
             .iter()
             .rev()
-            .find(|(known, _)| known == name)
+            .find(|(candidate, _)| candidate == name)
             .map(|(_, type_)| type_.clone());
         declared.or_else(|| types::is_name(name).then_some(Type::Type))
     }
 
     fn type_of(&mut self, expression: &Expr) -> Type {
         let type_ = self.infer(expression);
-        let type_ = self.bounded(expression.at, type_);
-        self.parts.insert(address(expression), type_.clone());
+        let type_ = self.limit_complexity(expression.offset, type_);
+        self.node_types.insert(address(expression), type_.clone());
         if matches!(&expression.kind, Kind::Call { function, .. } if function == "sum") {
             let zero = match type_ {
                 Type::Uint => Some(Value::Uint(0)),
@@ -149,11 +159,11 @@ impl Checker<'_> {
 
     fn infer(&mut self, expression: &Expr) -> Type {
         match &expression.kind {
-            Kind::Literal(value) => literal(value),
+            Kind::Literal(value) => literal_type(value),
             Kind::Ident(name) => match self.variable(name) {
                 Some(type_) => type_,
-                None => self.issue(
-                    expression.at,
+                None => self.report(
+                    expression.offset,
                     format!("undeclared reference to '{name}' (in container '')"),
                 ),
             },
@@ -161,44 +171,51 @@ impl Checker<'_> {
                 self.select(expression, operand, field, *test, *optional)
             }
             Kind::Index { operand, index, optional } => {
-                let found = [self.type_of(operand), self.type_of(index)];
-                self.value_of(expression.at, if *optional { "_[?_]" } else { "_[_]" }, None, &found)
+                let actual = [self.type_of(operand), self.type_of(index)];
+                self.call_result_type(
+                    expression.offset,
+                    if *optional { "_[?_]" } else { "_[_]" },
+                    None,
+                    &actual,
+                )
             }
             Kind::Call { target, function, arguments } => {
-                self.call(expression.at, target.as_deref(), function, arguments)
+                self.call(expression.offset, target.as_deref(), function, arguments)
             }
             Kind::List(items) => {
-                let mut all = None;
-                for (item, optional) in items {
-                    all = Some(join(all, self.element(item, *optional)));
+                let mut item_type = None;
+                for ListElement { value: item, optional } in items {
+                    item_type = Some(join(item_type, self.element(item, *optional)));
                 }
-                Type::list(all.unwrap_or(OPEN))
+                Type::list(item_type.unwrap_or(UNBOUND))
             }
             Kind::Map(entries) => {
                 let mut keys = None;
                 let mut values = None;
-                for (key, value, optional) in entries {
+                for MapEntry { key, value, optional } in entries {
                     keys = Some(join(keys, self.type_of(key)));
                     values = Some(join(values, self.element(value, *optional)));
                 }
-                Type::Map(keys.unwrap_or(OPEN).into(), values.unwrap_or(OPEN).into())
+                Type::Map(keys.unwrap_or(UNBOUND).into(), values.unwrap_or(UNBOUND).into())
             }
-            Kind::Object { name, fields } => self.object(expression.at, name, fields),
-            Kind::Loop(one) => self.loop_(expression.at, one),
+            Kind::Object { name, fields } => self.object(expression.offset, name, fields),
+            Kind::Comprehension(comprehension) => {
+                self.comprehension(expression.offset, comprehension)
+            }
             Kind::Bind { name, value, body } => {
                 let type_ = self.type_of(value);
                 self.scoped(vec![(name.clone(), type_)], body)
             }
             Kind::OptionalMap { operand, name, body, flat } => {
                 let operand = self.type_of(operand);
-                let inner = self.value_of(expression.at, "value", Some(&operand), &[]);
+                let inner = self.call_result_type(expression.offset, "value", Some(&operand), &[]);
                 let body = self.scoped(vec![(name.clone(), inner)], body);
-                let made = if *flat { body } else { Type::Optional(body.into()) };
-                self.value_of(
-                    expression.at,
+                let result = if *flat { body } else { Type::Optional(body.into()) };
+                self.call_result_type(
+                    expression.offset,
                     "_?_:_",
                     None,
-                    &[Type::Bool, made, Type::Optional(OPEN.into())],
+                    &[Type::Bool, result, Type::Optional(UNBOUND.into())],
                 )
             }
         }
@@ -218,11 +235,11 @@ impl Checker<'_> {
         match (self.type_of(expression), optional) {
             (Type::Optional(inner), true) => inner.as_ref().clone(),
             (Type::Dyn, true) => Type::Dyn,
-            (found, true) => {
-                self.mismatch(expression.at, &Type::Optional(found.clone().into()), &found);
-                found
+            (actual, true) => {
+                self.mismatch(expression.offset, &Type::Optional(actual.clone().into()), &actual);
+                actual
             }
-            (found, false) => found,
+            (actual, false) => actual,
         }
     }
 
@@ -242,43 +259,43 @@ impl Checker<'_> {
             Type::Optional(inner) => (inner.as_ref().clone(), true),
             other => (other, optional),
         };
-        let found = match &operand {
+        let actual = match &operand {
             Type::Dyn | Type::Parameter(_) => Type::Dyn,
             Type::Map(_, value) => value.as_ref().clone(),
             Type::Object(name) => match self.types.field(name, field) {
                 Some(type_) => type_,
-                None => self.issue(expression.at, format!("undefined field '{field}'")),
+                None => self.report(expression.offset, format!("undefined field '{field}'")),
             },
-            other => self.issue(
-                expression.at,
-                format!("type '{}' does not support field selection", closed(other)),
+            other => self.report(
+                expression.offset,
+                format!("type '{}' does not support field selection", unbound_to_dyn(other)),
             ),
         };
         match (test, optional) {
             (true, _) => Type::Bool,
-            (false, true) => Type::Optional(found.into()),
-            (false, false) => found,
+            (false, true) => Type::Optional(actual.into()),
+            (false, false) => actual,
         }
     }
 
-    fn object(&mut self, at: usize, name: &str, fields: &[(String, Expr, bool)]) -> Type {
-        let is_known = self.types.contains(name);
-        if !is_known {
-            self.issue(at, format!("undeclared reference to '{name}' (in container '')"));
+    fn object(&mut self, offset: usize, name: &str, fields: &[ObjectField]) -> Type {
+        let is_declared = self.types.contains(name);
+        if !is_declared {
+            self.report(offset, format!("undeclared reference to '{name}' (in container '')"));
         }
-        for (field, value, optional) in fields {
-            let found = self.element(value, *optional);
+        for ObjectField { name: field, value, optional } in fields {
+            let actual = self.element(value, *optional);
             match self.types.field(name, field) {
-                None if is_known => {
-                    self.issue(value.at, format!("undefined field '{field}'"));
+                None if is_declared => {
+                    self.report(value.offset, format!("undefined field '{field}'"));
                 }
-                Some(wanted) if !is_assignable(&wanted, &found) => {
-                    let found = closed(&found);
-                    self.issue(
-                        value.at,
+                Some(expected) if !is_assignable(&expected, &actual) => {
+                    let actual = unbound_to_dyn(&actual);
+                    self.report(
+                        value.offset,
                         format!(
-                            "expected type of field '{field}' is '{wanted}' but provided type is \
-                             '{found}'"
+                            "expected type of field '{field}' is '{expected}' but provided type is \
+                             '{actual}'"
                         ),
                     );
                 }
@@ -288,8 +305,8 @@ impl Checker<'_> {
         Type::object(name)
     }
 
-    fn loop_(&mut self, at: usize, one: &Loop) -> Type {
-        let range = self.type_of(&one.range);
+    fn comprehension(&mut self, offset: usize, comprehension: &Comprehension) -> Type {
+        let range = self.type_of(&comprehension.range);
         let (key, item) = match &range {
             Type::Dyn | Type::Parameter(_) => (Type::Dyn, Type::Dyn),
             Type::List(item, _) => (Type::Int, item.as_ref().clone()),
@@ -298,70 +315,80 @@ impl Checker<'_> {
                 let message = format!(
                     "expression of type '{}' cannot be range of a comprehension (must be list, \
                      map, or dynamic)",
-                    closed(other)
+                    unbound_to_dyn(other)
                 );
-                return self.issue(one.range.at, message);
+                return self.report(comprehension.range.offset, message);
             }
         };
-        let variables = match &one.second {
-            Some(second) => vec![(one.first.clone(), key.clone()), (second.clone(), item)],
+        let variables = match &comprehension.second {
+            Some(second) => {
+                vec![(comprehension.first.clone(), key.clone()), (second.clone(), item)]
+            }
             None => vec![(
-                one.first.clone(),
+                comprehension.first.clone(),
                 if matches!(range, Type::Map(..)) { key.clone() } else { item },
             )],
         };
-        let single = variables[0].1.clone();
-        let filter = one.filter.as_ref().map(|filter| self.scoped(variables.clone(), filter));
-        let body = self.scoped(variables, &one.body);
-        let made = match one.kind {
-            LoopKind::All | LoopKind::Exists => {
+        let element_type = variables[0].1.clone();
+        let filter =
+            comprehension.filter.as_ref().map(|filter| self.scoped(variables.clone(), filter));
+        let body = self.scoped(variables, &comprehension.body);
+        let result = match comprehension.kind {
+            ComprehensionKind::All | ComprehensionKind::Exists => {
                 if !is_assignable(&Type::Bool, &body) {
-                    self.mismatch(one.body.at, &Type::Bool, &body);
+                    self.mismatch(comprehension.body.offset, &Type::Bool, &body);
                 }
                 return Type::Bool;
             }
-            LoopKind::ExistsOne => {
-                self.value_of(at, "_?_:_", None, &[body, Type::Int, Type::Int]);
+            ComprehensionKind::ExistsOne => {
+                self.call_result_type(offset, "_?_:_", None, &[body, Type::Int, Type::Int]);
                 return Type::Bool;
             }
-            LoopKind::Filter => {
-                let found = Type::list(single);
-                return self.value_of(at, "_?_:_", None, &[body, found.clone(), found]);
+            ComprehensionKind::Filter => {
+                let actual = Type::list(element_type);
+                return self.call_result_type(
+                    offset,
+                    "_?_:_",
+                    None,
+                    &[body, actual.clone(), actual],
+                );
             }
-            LoopKind::SortBy if assignability::is_sortable(&body) => return range,
-            LoopKind::SortBy => {
+            ComprehensionKind::SortBy if assignability::is_sortable(&body) => return range,
+            ComprehensionKind::SortBy => {
                 return self.no_overload(
-                    at,
+                    offset,
                     "@sortByAssociatedKeys",
                     Some(&range),
                     &[Type::list(body)],
                 );
             }
-            LoopKind::Map => Type::list(body),
-            LoopKind::TransformMap => Type::Map(key.into(), body.into()),
-            LoopKind::TransformMapEntry
-                if is_assignable(&Type::Map(OPEN.into(), OPEN.into()), &body) =>
+            ComprehensionKind::Map => Type::list(body),
+            ComprehensionKind::TransformMap => Type::Map(key.into(), body.into()),
+            ComprehensionKind::TransformMapEntry
+                if is_assignable(&Type::Map(UNBOUND.into(), UNBOUND.into()), &body) =>
             {
                 body
             }
-            LoopKind::TransformMapEntry => {
+            ComprehensionKind::TransformMapEntry => {
                 return self.no_overload(
-                    at,
+                    offset,
                     "cel.@mapInsert",
                     None,
-                    &[Type::Map(OPEN.into(), OPEN.into()), body],
+                    &[Type::Map(UNBOUND.into(), UNBOUND.into()), body],
                 );
             }
         };
         match filter {
-            Some(filter) => self.value_of(at, "_?_:_", None, &[filter, made.clone(), made]),
-            None => made,
+            Some(filter) => {
+                self.call_result_type(offset, "_?_:_", None, &[filter, result.clone(), result])
+            }
+            None => result,
         }
     }
 
     fn call(
         &mut self,
-        at: usize,
+        offset: usize,
         target: Option<&Expr>,
         function: &str,
         arguments: &[Expr],
@@ -371,59 +398,60 @@ impl Checker<'_> {
                 qualified_name(target).map(|prefix| format!("{prefix}.{function}"))
             && signatures::is_global(&qualified)
         {
-            return self.call(at, None, &qualified, arguments);
+            return self.call(offset, None, &qualified, arguments);
         }
-        let found: Vec<Type> = arguments.iter().map(|argument| self.type_of(argument)).collect();
+        let actual: Vec<Type> = arguments.iter().map(|argument| self.type_of(argument)).collect();
         let receiver = target.map(|target| self.type_of(target));
         if matches!(function, "_&&_" | "_||_") {
-            for (argument, found) in
-                arguments.iter().zip(&found).filter(|(_, found)| !is_assignable(&Type::Bool, found))
+            for (argument, actual) in arguments
+                .iter()
+                .zip(&actual)
+                .filter(|(_, actual)| !is_assignable(&Type::Bool, actual))
             {
-                self.mismatch(argument.at, &Type::Bool, found);
+                self.mismatch(argument.offset, &Type::Bool, actual);
             }
             return Type::Bool;
         }
-        self.value_of(at, function, receiver.as_ref(), &found)
+        self.call_result_type(offset, function, receiver.as_ref(), &actual)
     }
 
     /// Returns the result type of a call. Records an issue if no function or overload matches.
-    fn value_of(
+    fn call_result_type(
         &mut self,
-        at: usize,
+        offset: usize,
         function: &str,
         receiver: Option<&Type>,
-        found: &[Type],
+        actual: &[Type],
     ) -> Type {
-        match result_type(function, receiver, found) {
+        match result_type(function, receiver, actual) {
             Some(type_) => type_,
-            None if assignability::is_known(function) => {
-                self.no_overload(at, function, receiver, found)
+            None if assignability::is_declared(function) => {
+                self.no_overload(offset, function, receiver, actual)
             }
-            None => {
-                self.issue(at, format!("undeclared reference to '{function}' (in container '')"))
-            }
+            None => self
+                .report(offset, format!("undeclared reference to '{function}' (in container '')")),
         }
     }
 
     fn no_overload(
         &mut self,
-        at: usize,
+        offset: usize,
         function: &str,
         receiver: Option<&Type>,
-        found: &[Type],
+        actual: &[Type],
     ) -> Type {
         let arguments = match receiver {
-            Some(receiver) => format!("{}.({})", closed(receiver), listed(found)),
-            None => format!("({})", listed(found)),
+            Some(receiver) => format!("{}.({})", unbound_to_dyn(receiver), format_types(actual)),
+            None => format!("({})", format_types(actual)),
         };
-        self.issue(
-            at,
+        self.report(
+            offset,
             format!("found no matching overload for '{function}' applied to '{arguments}'"),
         )
     }
 }
 
-fn literal(value: &Value) -> Type {
+fn literal_type(value: &Value) -> Type {
     match value {
         Value::Null => Type::Null,
         Value::Bool(_) => Type::Bool,
@@ -455,7 +483,7 @@ mod tests {
 
     #[test]
     fn error_positions_and_messages_match_cel_go() {
-        for (source, at, message) in [
+        for (source, column, message) in [
             (
                 "'a'.startsWith(1)",
                 15,
@@ -509,7 +537,7 @@ mod tests {
         ] {
             let error_text = compile(source).unwrap_err();
             assert!(
-                error_text.starts_with(&format!("ERROR: <input>:1:{at}: {message}\n")),
+                error_text.starts_with(&format!("ERROR: <input>:1:{column}: {message}\n")),
                 "{source}: {error_text}"
             );
         }

@@ -12,20 +12,23 @@ mod calls;
 use std::collections::{BTreeMap, HashMap};
 
 use crate::{
-    ast::{Expr, Kind, Loop, LoopKind},
+    ast::{Comprehension, ComprehensionKind, Expr, Kind},
     parser::qualified_name,
     signatures,
     types::{Type, is_name},
     value::Value,
 };
-use calls::{bare, lists, member, sorting};
-pub use calls::{pattern, read};
+use calls::{global_call, list_extension_call, member_call, sort_estimate};
+pub use calls::{pattern_cost, traversal_cost};
 
 /// Base cost of constructing a list, a map and an object.
-const CONSTRUCTION_COSTS: [u64; 3] = [10, 30, 40];
+const LIST_CREATE_COST: u64 = 10;
+const MAP_CREATE_COST: u64 = 30;
+const OBJECT_CREATE_COST: u64 = 40;
 
 /// Size bounds of a value and its children.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[deprecated(note = "Extent=>DeclaredSize")]
 pub struct Extent {
     /// Maximum number of characters, list items or map entries; 0 for types without a size.
     pub size: u64,
@@ -39,84 +42,81 @@ pub struct Extent {
 
 /// Size bounds of an expression's variables.
 #[derive(Clone, Copy, Debug)]
+#[deprecated(note = "Sizes=>VariableSizes")]
 pub enum Sizes<'a> {
     /// One bound for all variables. It also applies to children of computed values, which
     /// reproduces a Kubernetes quirk.
+    #[deprecated(note = "Same=>Uniform")]
     Same(&'a Extent),
     /// Each variable is bounded by the field of the same name.
+    #[deprecated(note = "Named=>PerVariable")]
     Named(&'a Extent),
 }
 
 /// Map keys have an estimated size of zero.
-static KEY: Extent =
+static KEY_BOUNDS: Extent =
     Extent { size: 0, fields: BTreeMap::new(), items: None, has_named_items: false };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Size {
-    least: u64,
-    most: u64,
+    min: u64,
+    max: u64,
 }
 
-const UNKNOWN: Size = Size { least: 0, most: u64::MAX };
-const ONE: Size = Size { least: 1, most: 1 };
+const UNKNOWN: Size = Size { min: 0, max: u64::MAX };
+const ONE: Size = Size { min: 1, max: 1 };
 
 impl Size {
-    fn exactly(size: usize) -> Self {
+    fn from_len(size: usize) -> Self {
         let size = u64::try_from(size).unwrap_or(u64::MAX);
-        Self { least: size, most: size }
+        Self { min: size, max: size }
     }
 
-    fn count(size: u64) -> Self {
-        Self { least: size, most: size }
+    fn fixed(size: u64) -> Self {
+        Self { min: size, max: size }
     }
 
-    fn or(self, other: Self) -> Self {
-        Self { least: self.least.min(other.least), most: self.most.max(other.most) }
+    fn union(self, other: Self) -> Self {
+        Self { min: self.min.min(other.min), max: self.max.max(other.max) }
     }
 
     fn squared(self) -> Self {
-        Self {
-            least: self.least.saturating_mul(self.least),
-            most: self.most.saturating_mul(self.most),
-        }
+        Self { min: self.min.saturating_mul(self.min), max: self.max.saturating_mul(self.max) }
     }
 
-    fn and(self, other: Self) -> Self {
-        Self {
-            least: self.least.saturating_add(other.least),
-            most: self.most.saturating_add(other.most),
-        }
+    fn saturating_add(self, other: Self) -> Self {
+        Self { min: self.min.saturating_add(other.min), max: self.max.saturating_add(other.max) }
     }
 }
 
 /// Key and value sizes of a list or map that the expression constructs.
 #[derive(Clone, Copy, Debug)]
-struct Entries {
+struct EntrySizes {
     is_list: bool,
     key: Size,
     value: Size,
 }
 
-impl Entries {
-    fn or(one: Option<Self>, other: Option<Self>) -> Option<Self> {
-        let one = one?;
+impl EntrySizes {
+    fn union(left: Option<Self>, other: Option<Self>) -> Option<Self> {
+        let left = left?;
         let other = other?;
         Some(Self {
-            is_list: one.is_list,
-            key: one.key.or(other.key),
-            value: one.value.or(other.value),
+            is_list: left.is_list,
+            key: left.key.union(other.key),
+            value: left.value.union(other.value),
         })
     }
 }
 
 /// The position that the estimator assigns to a value in the tree of declared sizes.
 #[derive(Clone, Copy, Debug)]
-enum Place<'a> {
+enum SizePath<'a> {
     /// The value is computed.
-    Nowhere,
+    Computed,
     /// The path has no declared size.
     Undeclared,
-    At(&'a Extent),
+    Declared(&'a Extent),
 }
 
 /// The estimate for a subexpression.
@@ -124,13 +124,13 @@ enum Place<'a> {
 struct NodeEstimate<'a> {
     cost: u64,
     size: Option<Size>,
-    entries: Option<Entries>,
-    place: Place<'a>,
+    entries: Option<EntrySizes>,
+    path: SizePath<'a>,
 }
 
 impl NodeEstimate<'_> {
     fn computed(cost: u64, size: Option<Size>) -> Self {
-        Self { cost, size, entries: None, place: Place::Nowhere }
+        Self { cost, size, entries: None, path: SizePath::Computed }
     }
 
     fn size(&self) -> Size {
@@ -141,146 +141,161 @@ impl NodeEstimate<'_> {
 /// Estimates the worst-case cost of an expression. `types` holds the types of its subexpressions,
 /// by node address.
 pub fn estimate(expression: &Expr, types: &HashMap<usize, Type>, sizes: Sizes<'_>) -> u64 {
-    Estimate { types, sizes, scope: Vec::new() }.of(expression).cost
+    Estimator { types, sizes, scope: Vec::new() }.estimate(expression).cost
 }
 
-struct Estimate<'a> {
+struct Estimator<'a> {
     types: &'a HashMap<usize, Type>,
     sizes: Sizes<'a>,
     scope: Vec<(String, NodeEstimate<'a>)>,
 }
 
-impl<'a> Estimate<'a> {
+impl<'a> Estimator<'a> {
     fn type_of(&self, expression: &Expr) -> &'a Type {
         self.types.get(&std::ptr::from_ref(expression).addr()).unwrap_or(&Type::Dyn)
     }
 
     /// Descends to a child of a value. For a computed value, the lookup restarts at the variables.
-    fn step(&self, place: Place<'a>, part: impl Fn(&'a Extent) -> Option<&'a Extent>) -> Place<'a> {
-        let extent = match (place, self.sizes) {
-            (Place::Undeclared, _) => return Place::Undeclared,
-            (Place::Nowhere, Sizes::Same(extent)) => return Place::At(extent),
-            (Place::Nowhere, Sizes::Named(variables)) => variables,
-            (Place::At(extent), _) => extent,
+    fn descend(
+        &self,
+        path: SizePath<'a>,
+        child: impl Fn(&'a Extent) -> Option<&'a Extent>,
+    ) -> SizePath<'a> {
+        let bounds = match (path, self.sizes) {
+            (SizePath::Undeclared, _) => return SizePath::Undeclared,
+            (SizePath::Computed, Sizes::Same(bounds)) => return SizePath::Declared(bounds),
+            (SizePath::Computed, Sizes::Named(variables)) => variables,
+            (SizePath::Declared(bounds), _) => bounds,
         };
-        part(extent).map_or(Place::Undeclared, Place::At)
+        child(bounds).map_or(SizePath::Undeclared, SizePath::Declared)
     }
 
     /// Estimates a free variable.
     fn variable(&self, expression: &Expr, name: &str) -> NodeEstimate<'a> {
-        self.at(expression, 1, self.step(Place::Nowhere, |variables| variables.fields.get(name)))
+        self.declared(
+            expression,
+            1,
+            self.descend(SizePath::Computed, |variables| variables.fields.get(name)),
+        )
     }
 
-    /// Estimates the value at `place`, using its declared size or else the fixed size of its type.
-    fn at(&self, expression: &Expr, cost: u64, place: Place<'a>) -> NodeEstimate<'a> {
-        let found = NodeEstimate { cost, size: None, entries: None, place };
-        NodeEstimate { size: size_of(self.type_of(expression), &found), ..found }
+    /// Estimates the value at `path`, using its declared size or else the fixed size of its type.
+    fn declared(&self, expression: &Expr, cost: u64, path: SizePath<'a>) -> NodeEstimate<'a> {
+        let estimated = NodeEstimate { cost, size: None, entries: None, path };
+        NodeEstimate { size: size_of(self.type_of(expression), &estimated), ..estimated }
     }
 
     /// Estimates a computed value of which only the type is known.
-    fn made(&self, expression: &Expr, cost: u64) -> NodeEstimate<'a> {
-        NodeEstimate::computed(cost, scalar(self.type_of(expression)))
+    fn computed(&self, expression: &Expr, cost: u64) -> NodeEstimate<'a> {
+        NodeEstimate::computed(cost, scalar_size(self.type_of(expression)))
     }
 
-    fn of(&mut self, expression: &Expr) -> NodeEstimate<'a> {
+    fn estimate(&mut self, expression: &Expr) -> NodeEstimate<'a> {
         match &expression.kind {
-            Kind::Literal(value) => NodeEstimate::computed(0, literal(value)),
-            Kind::Ident(name) => match self.scope.iter().rev().find(|(known, _)| known == name) {
-                Some((_, found)) => NodeEstimate {
-                    cost: 1,
-                    size: size_of(self.type_of(expression), found),
-                    ..*found
-                },
-                None => self.variable(expression, name),
-            },
+            Kind::Literal(value) => NodeEstimate::computed(0, literal_size(value)),
+            Kind::Ident(name) => {
+                match self.scope.iter().rev().find(|(candidate, _)| candidate == name) {
+                    Some((_, estimated)) => NodeEstimate {
+                        cost: 1,
+                        size: size_of(self.type_of(expression), estimated),
+                        ..*estimated
+                    },
+                    None => self.variable(expression, name),
+                }
+            }
             Kind::Select { .. }
                 if qualified_name(expression).is_some_and(|name| is_name(&name)) =>
             {
                 self.variable(expression, "")
             }
             Kind::Select { operand, field, test, optional } => {
-                let whole = self.of(operand);
+                let parent = self.estimate(operand);
                 if *test {
-                    return self.made(expression, whole.cost);
+                    return self.computed(expression, parent.cost);
                 }
                 let has_fields =
                     *optional || matches!(self.type_of(operand), Type::Map(..) | Type::Object(_));
-                let cost = whole.cost.saturating_add(has_fields.into());
+                let cost = parent.cost.saturating_add(has_fields.into());
                 if *optional {
-                    return self.made(expression, cost);
+                    return self.computed(expression, cost);
                 }
-                let named = |extent: &'a Extent| {
-                    let item = extent.items.as_deref().filter(|_| extent.has_named_items);
-                    extent.fields.get(field).or(item)
+                let named = |bounds: &'a Extent| {
+                    let item = bounds.items.as_deref().filter(|_| bounds.has_named_items);
+                    bounds.fields.get(field).or(item)
                 };
-                self.at(expression, cost, self.step(whole.place, named))
+                self.declared(expression, cost, self.descend(parent.path, named))
             }
             Kind::Index { operand, index, optional } => {
-                let whole = self.of(operand);
-                let index = self.of(index);
-                let cost = whole.cost.saturating_add(index.cost).saturating_add(1);
+                let parent = self.estimate(operand);
+                let index = self.estimate(index);
+                let cost = parent.cost.saturating_add(index.cost).saturating_add(1);
                 if *optional || matches!(self.type_of(operand), Type::Optional(_)) {
-                    return self.made(expression, cost);
+                    return self.computed(expression, cost);
                 }
-                let found = self.at(
+                let estimated = self.declared(
                     expression,
                     cost,
-                    self.step(whole.place, |extent| extent.items.as_deref()),
+                    self.descend(parent.path, |bounds| bounds.items.as_deref()),
                 );
                 NodeEstimate {
-                    size: whole.entries.map(|entries| entries.value).or(found.size),
-                    ..found
+                    size: parent.entries.map(|entries| entries.value).or(estimated.size),
+                    ..estimated
                 }
             }
             Kind::Call { target, function, arguments } => {
                 self.call(expression, target.as_deref(), function, arguments)
             }
             Kind::List(items) => {
-                let found: Vec<NodeEstimate<'a>> =
-                    items.iter().map(|(item, _)| self.of(item)).collect();
-                let entries = Entries { is_list: true, key: ONE, value: all(&found) };
-                let cost = sum(CONSTRUCTION_COSTS[0], &found);
+                let estimated: Vec<NodeEstimate<'a>> =
+                    items.iter().map(|item| self.estimate(&item.value)).collect();
+                let entries =
+                    EntrySizes { is_list: true, key: ONE, value: union_of_sizes(&estimated) };
+                let cost = total_cost(LIST_CREATE_COST, &estimated);
                 NodeEstimate {
                     entries: Some(entries),
-                    ..NodeEstimate::computed(cost, Some(Size::exactly(items.len())))
+                    ..NodeEstimate::computed(cost, Some(Size::from_len(items.len())))
                 }
             }
             Kind::Map(entries) => {
                 let keys: Vec<NodeEstimate<'a>> =
-                    entries.iter().map(|(key, ..)| self.of(key)).collect();
+                    entries.iter().map(|entry| self.estimate(&entry.key)).collect();
                 let values: Vec<NodeEstimate<'a>> =
-                    entries.iter().map(|(_, value, _)| self.of(value)).collect();
-                let cost = sum(sum(CONSTRUCTION_COSTS[1], &keys), &values);
-                let made = Entries { is_list: false, key: all(&keys), value: all(&values) };
+                    entries.iter().map(|entry| self.estimate(&entry.value)).collect();
+                let cost = total_cost(total_cost(MAP_CREATE_COST, &keys), &values);
+                let entry_sizes = EntrySizes {
+                    is_list: false,
+                    key: union_of_sizes(&keys),
+                    value: union_of_sizes(&values),
+                };
                 NodeEstimate {
-                    entries: Some(made),
-                    ..NodeEstimate::computed(cost, Some(Size::exactly(entries.len())))
+                    entries: Some(entry_sizes),
+                    ..NodeEstimate::computed(cost, Some(Size::from_len(entries.len())))
                 }
             }
             Kind::Object { fields, .. } => {
-                let found: Vec<NodeEstimate<'a>> =
-                    fields.iter().map(|(_, value, _)| self.of(value)).collect();
-                NodeEstimate::computed(sum(CONSTRUCTION_COSTS[2], &found), None)
+                let estimated: Vec<NodeEstimate<'a>> =
+                    fields.iter().map(|field| self.estimate(&field.value)).collect();
+                NodeEstimate::computed(total_cost(OBJECT_CREATE_COST, &estimated), None)
             }
-            Kind::Loop(one) => self.loop_(one),
+            Kind::Comprehension(comprehension) => self.comprehension(comprehension),
             Kind::Bind { name, value, body } => {
-                let value = self.of(value);
+                let value = self.estimate(value);
                 let body = self.scoped(vec![(name.clone(), value)], body);
                 NodeEstimate {
-                    cost: sum(CONSTRUCTION_COSTS[0], &[value, body]),
-                    place: Place::Nowhere,
+                    cost: total_cost(LIST_CREATE_COST, &[value, body]),
+                    path: SizePath::Computed,
                     ..body
                 }
             }
             Kind::OptionalMap { operand, name, body, flat } => {
                 // The macro expands to `hasValue()`, `value()` and, unless flat, `optional.of()`.
-                let operand = self.of(operand);
+                let operand = self.estimate(operand);
                 let body = self.scoped(vec![(name.clone(), NodeEstimate::computed(1, None))], body);
-                let cost = sum(
-                    CONSTRUCTION_COSTS[0] + if *flat { 2 } else { 3 },
+                let cost = total_cost(
+                    LIST_CREATE_COST + if *flat { 2 } else { 3 },
                     &[operand, operand, body],
                 );
-                self.made(expression, cost)
+                self.computed(expression, cost)
             }
         }
     }
@@ -292,76 +307,89 @@ impl<'a> Estimate<'a> {
     ) -> NodeEstimate<'a> {
         let length = self.scope.len();
         self.scope.extend(variables);
-        let found = self.of(body);
+        let estimated = self.estimate(body);
         self.scope.truncate(length);
-        found
+        estimated
     }
 
-    fn loop_(&mut self, one: &Loop) -> NodeEstimate<'a> {
-        let range = self.of(&one.range);
+    fn comprehension(&mut self, comprehension: &Comprehension) -> NodeEstimate<'a> {
+        let range = self.estimate(&comprehension.range);
         let is_list = range.entries.map_or_else(
-            || matches!(self.type_of(&one.range), Type::List(..)),
+            || matches!(self.type_of(&comprehension.range), Type::List(..)),
             |entries| entries.is_list,
         );
-        let variable = |of_key: bool| {
-            let part = |extent: &'a Extent| match (&extent.items, of_key) {
+        let variable = |is_key: bool| {
+            let child = |bounds: &'a Extent| match (&bounds.items, is_key) {
                 (Some(items), false) => Some(items.as_ref()),
                 // A list index has no declared size.
-                (Some(_), true) if !is_list => Some(&KEY),
+                (Some(_), true) if !is_list => Some(&KEY_BOUNDS),
                 _ => None,
             };
             let size =
-                range.entries.map(|entries| if of_key { entries.key } else { entries.value });
-            NodeEstimate { cost: 1, size, entries: None, place: self.step(range.place, part) }
+                range.entries.map(|entries| if is_key { entries.key } else { entries.value });
+            NodeEstimate { cost: 1, size, entries: None, path: self.descend(range.path, child) }
         };
-        let variables = match &one.second {
+        let variables = match &comprehension.second {
             Some(second) => {
-                vec![(one.first.clone(), variable(true)), (second.clone(), variable(false))]
+                vec![
+                    (comprehension.first.clone(), variable(true)),
+                    (second.clone(), variable(false)),
+                ]
             }
-            None => vec![(one.first.clone(), variable(!is_list))],
+            None => vec![(comprehension.first.clone(), variable(!is_list))],
         };
-        let filter =
-            one.filter.as_ref().map_or(0, |filter| self.scoped(variables.clone(), filter).cost);
+        let filter = comprehension
+            .filter
+            .as_ref()
+            .map_or(0, |filter| self.scoped(variables.clone(), filter).cost);
         let item = variables[0].1;
-        let body = self.scoped(variables, &one.body);
+        let body = self.scoped(variables, &comprehension.body);
         // Fixed cost and per-iteration overhead, taken from cel-go's macro expansions.
-        let (around, step) = match one.kind {
-            LoopKind::All => (1, 3),
-            LoopKind::Exists => (1, 4),
-            LoopKind::ExistsOne => (2, 2),
-            LoopKind::Filter => (CONSTRUCTION_COSTS[0] + 1, CONSTRUCTION_COSTS[0] + 3),
-            LoopKind::Map | LoopKind::SortBy => {
-                (CONSTRUCTION_COSTS[0] + 1, CONSTRUCTION_COSTS[0] + 2)
+        let (fixed_cost, iteration_cost) = match comprehension.kind {
+            ComprehensionKind::All => (1, 3),
+            ComprehensionKind::Exists => (1, 4),
+            ComprehensionKind::ExistsOne => (2, 2),
+            ComprehensionKind::Filter => (LIST_CREATE_COST + 1, LIST_CREATE_COST + 3),
+            ComprehensionKind::Map | ComprehensionKind::SortBy => {
+                (LIST_CREATE_COST + 1, LIST_CREATE_COST + 2)
             }
-            LoopKind::TransformMap => (CONSTRUCTION_COSTS[1] + 1, 3),
-            LoopKind::TransformMapEntry => (CONSTRUCTION_COSTS[1] + 1, 2),
+            ComprehensionKind::TransformMap => (MAP_CREATE_COST + 1, 3),
+            ComprehensionKind::TransformMapEntry => (MAP_CREATE_COST + 1, 2),
         };
-        let steps =
-            range.size().most.saturating_mul(body.cost.saturating_add(filter).saturating_add(step));
-        let cost = range.cost.saturating_add(around).saturating_add(steps);
-        let made = |value: Size| {
-            Some(Entries { is_list: true, key: ONE, value: Size { least: 0, ..value } })
+        let iterations_cost = range
+            .size()
+            .max
+            .saturating_mul(body.cost.saturating_add(filter).saturating_add(iteration_cost));
+        let cost = range.cost.saturating_add(fixed_cost).saturating_add(iterations_cost);
+        let list_entries = |value: Size| {
+            Some(EntrySizes { is_list: true, key: ONE, value: Size { min: 0, ..value } })
         };
-        let all = NodeEstimate::computed(cost, Some(range.size()));
-        match one.kind {
-            LoopKind::All | LoopKind::Exists | LoopKind::ExistsOne => {
+        let same_size = NodeEstimate::computed(cost, Some(range.size()));
+        match comprehension.kind {
+            ComprehensionKind::All | ComprehensionKind::Exists | ComprehensionKind::ExistsOne => {
                 NodeEstimate::computed(cost, Some(ONE))
             }
-            LoopKind::Filter => {
-                let type_ = match self.type_of(&one.range) {
+            ComprehensionKind::Filter => {
+                let type_ = match self.type_of(&comprehension.range) {
                     Type::List(item, _) => item,
                     Type::Map(key, _) => key,
                     other => other,
                 };
-                NodeEstimate { entries: made(size_of(type_, &item).unwrap_or(UNKNOWN)), ..all }
+                NodeEstimate {
+                    entries: list_entries(size_of(type_, &item).unwrap_or(UNKNOWN)),
+                    ..same_size
+                }
             }
-            LoopKind::Map => NodeEstimate { entries: made(body.size()), ..all },
-            LoopKind::TransformMap | LoopKind::TransformMapEntry => all,
+            ComprehensionKind::Map => {
+                NodeEstimate { entries: list_entries(body.size()), ..same_size }
+            }
+            ComprehensionKind::TransformMap | ComprehensionKind::TransformMapEntry => same_size,
             // The macro binds the list to a variable and sorts it by the computed keys.
-            LoopKind::SortBy => {
-                let (sorting, size) = sorting(range.size(), self.type_of(&one.body));
+            ComprehensionKind::SortBy => {
+                let (sort_cost, size) =
+                    sort_estimate(range.size(), self.type_of(&comprehension.body));
                 NodeEstimate::computed(
-                    cost.saturating_add(sorting).saturating_add(CONSTRUCTION_COSTS[0] + 2),
+                    cost.saturating_add(sort_cost).saturating_add(LIST_CREATE_COST + 2),
                     Some(size),
                 )
             }
@@ -383,80 +411,86 @@ impl<'a> Estimate<'a> {
             return self.call(expression, None, &qualified, arguments);
         }
         // The receiver counts as the first argument.
-        let parts: Vec<&Expr> = target.into_iter().chain(arguments).collect();
-        let found: Vec<NodeEstimate<'a>> = parts.iter().map(|part| self.of(part)).collect();
-        let types: Vec<&Type> = parts.iter().map(|part| self.type_of(part)).collect();
-        match (function, found.as_slice()) {
-            ("_?_:_", [condition, yes, no]) => {
-                let cost = condition.cost.saturating_add(yes.cost.max(no.cost));
-                let size = yes.size().or(no.size());
+        let children: Vec<&Expr> = target.into_iter().chain(arguments).collect();
+        let estimated: Vec<NodeEstimate<'a>> =
+            children.iter().map(|child| self.estimate(child)).collect();
+        let types: Vec<&Type> = children.iter().map(|child| self.type_of(child)).collect();
+        match (function, estimated.as_slice()) {
+            ("_?_:_", [condition, if_true, if_false]) => {
+                let cost = condition.cost.saturating_add(if_true.cost.max(if_false.cost));
+                let size = if_true.size().union(if_false.size());
                 return NodeEstimate {
-                    entries: Entries::or(yes.entries, no.entries),
+                    entries: EntrySizes::union(if_true.entries, if_false.entries),
                     ..NodeEstimate::computed(cost, Some(size))
                 };
             }
             ("_+_", [left, right]) if matches!(types[0], Type::List(..)) => {
-                let cost = sum(1, &found);
-                let size = left.size().and(right.size());
+                let cost = total_cost(1, &estimated);
+                let size = left.size().saturating_add(right.size());
                 return NodeEstimate {
-                    entries: Entries::or(left.entries, right.entries),
+                    entries: EntrySizes::union(left.entries, right.entries),
                     ..NodeEstimate::computed(cost, Some(size))
                 };
             }
             ("dyn", [value]) => {
-                return NodeEstimate { cost: sum(1, &found), place: Place::Nowhere, ..*value };
+                return NodeEstimate {
+                    cost: total_cost(1, &estimated),
+                    path: SizePath::Computed,
+                    ..*value
+                };
             }
             _ => {}
         }
-        let numbers: Vec<Option<i64>> = arguments.iter().map(number).collect();
-        let listed = lists(function, types.first().copied(), &found, &numbers);
-        let (own, size) = match (listed, target) {
-            (Some(listed), _) => listed,
-            (None, Some(_)) => member(function, &types, &found, &numbers),
-            (None, None) => bare(function, &types, &found),
+        let int_arguments: Vec<Option<i64>> = arguments.iter().map(int_literal).collect();
+        let list_estimate =
+            list_extension_call(function, types.first().copied(), &estimated, &int_arguments);
+        let (base_cost, size) = match (list_estimate, target) {
+            (Some(list_estimate), _) => list_estimate,
+            (None, Some(_)) => member_call(function, &types, &estimated, &int_arguments),
+            (None, None) => global_call(function, &types, &estimated),
         };
-        let size = size.or_else(|| scalar(self.type_of(expression)));
-        NodeEstimate::computed(sum(own, &found), size)
+        let size = size.or_else(|| scalar_size(self.type_of(expression)));
+        NodeEstimate::computed(total_cost(base_cost, &estimated), size)
     }
 }
 
-fn sum(own: u64, parts: &[NodeEstimate<'_>]) -> u64 {
-    parts.iter().fold(own, |sum, part| sum.saturating_add(part.cost))
+fn total_cost(base_cost: u64, children: &[NodeEstimate<'_>]) -> u64 {
+    children.iter().fold(base_cost, |sum, child| sum.saturating_add(child.cost))
 }
 
 /// Returns the value of an integer literal.
-fn number(argument: &Expr) -> Option<i64> {
+fn int_literal(argument: &Expr) -> Option<i64> {
     if let Kind::Literal(Value::Int(number)) = argument.kind { Some(number) } else { None }
 }
 
 /// Returns the declared size, or else the fixed size of the type, or else the computed size.
-fn size_of(type_: &Type, found: &NodeEstimate<'_>) -> Option<Size> {
-    match found.place {
-        Place::At(extent) => Some(Size { least: 0, most: extent.size }),
-        _ => scalar(type_).or(found.size),
+fn size_of(type_: &Type, estimated: &NodeEstimate<'_>) -> Option<Size> {
+    match estimated.path {
+        SizePath::Declared(bounds) => Some(Size { min: 0, max: bounds.size }),
+        _ => scalar_size(type_).or(estimated.size),
     }
 }
 
 /// Returns the union of the size ranges.
-fn all(parts: &[NodeEstimate<'_>]) -> Size {
-    parts.iter().map(NodeEstimate::size).reduce(Size::or).unwrap_or(Size { least: 0, most: 0 })
+fn union_of_sizes(children: &[NodeEstimate<'_>]) -> Size {
+    children.iter().map(NodeEstimate::size).reduce(Size::union).unwrap_or(Size { min: 0, max: 0 })
 }
 
-fn literal(value: &Value) -> Option<Size> {
+fn literal_size(value: &Value) -> Option<Size> {
     match value {
-        Value::String(text) => Some(Size::exactly(text.chars().count())),
-        Value::Bytes(bytes) => Some(Size::exactly(bytes.len())),
+        Value::String(text) => Some(Size::from_len(text.chars().count())),
+        Value::Bytes(bytes) => Some(Size::from_len(bytes.len())),
         _ => Some(ONE),
     }
 }
 
 /// Returns the size of a fixed-size type.
-fn scalar(type_: &Type) -> Option<Size> {
+fn scalar_size(type_: &Type) -> Option<Size> {
     match type_ {
         Type::Bool | Type::Double | Type::Duration | Type::Int | Type::Timestamp | Type::Uint => {
             Some(ONE)
         }
-        Type::Optional(inner) => scalar(inner),
+        Type::Optional(inner) => scalar_size(inner),
         _ => None,
     }
 }
@@ -484,7 +518,7 @@ mod tests {
             fields.iter().map(|(name, _, type_)| ((*name).to_owned(), type_.clone())).collect(),
         );
         let root = Extent {
-            fields: fields.map(|(name, extent, _)| (name.to_owned(), extent)).into(),
+            fields: fields.map(|(name, bounds, _)| (name.to_owned(), bounds)).into(),
             ..Extent::default()
         };
         let environment = Environment::new(Arc::new(types)).with("self", Type::object("self"));

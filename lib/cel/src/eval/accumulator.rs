@@ -4,29 +4,29 @@ use std::collections::BTreeMap;
 
 use super::Result;
 use crate::{
-    ast::LoopKind,
+    ast::ComprehensionKind,
     error::EvalError,
     operators,
     value::{Key, Value},
 };
 
 pub(super) struct Accumulator {
-    kind: LoopKind,
+    kind: ComprehensionKind,
     error: Option<EvalError>,
-    found: usize,
+    matches: usize,
     list: Vec<Value>,
-    sorted: Vec<(Value, Value)>,
+    keyed_items: Vec<(Value, Value)>,
     map: BTreeMap<Key, Value>,
 }
 
 impl Accumulator {
-    pub(super) fn new(kind: LoopKind) -> Self {
+    pub(super) fn new(kind: ComprehensionKind) -> Self {
         Self {
             kind,
             error: None,
-            found: 0,
+            matches: 0,
             list: Vec::new(),
-            sorted: Vec::new(),
+            keyed_items: Vec::new(),
             map: BTreeMap::new(),
         }
     }
@@ -39,10 +39,10 @@ impl Accumulator {
         body: Result,
     ) -> std::result::Result<bool, EvalError> {
         match self.kind {
-            LoopKind::All | LoopKind::Exists => {
+            ComprehensionKind::All | ComprehensionKind::Exists => {
                 match body {
-                    Ok(Value::Bool(value)) if value == (self.kind == LoopKind::Exists) => {
-                        self.found += 1;
+                    Ok(Value::Bool(value)) if value == (self.kind == ComprehensionKind::Exists) => {
+                        self.matches += 1;
                         return Ok(true);
                     }
                     Ok(Value::Bool(_)) => {}
@@ -51,19 +51,19 @@ impl Accumulator {
                 }
                 return Ok(false);
             }
-            LoopKind::ExistsOne => self.found += usize::from(is_true(&body?)?),
-            LoopKind::Filter => {
+            ComprehensionKind::ExistsOne => self.matches += usize::from(is_true(&body?)?),
+            ComprehensionKind::Filter => {
                 if is_true(&body?)? {
                     self.list.push(item);
                 }
             }
-            LoopKind::Map => self.list.push(body?),
-            LoopKind::SortBy => self.sorted.push((body?, item)),
-            LoopKind::TransformMap => {
+            ComprehensionKind::Map => self.list.push(body?),
+            ComprehensionKind::SortBy => self.keyed_items.push((body?, item)),
+            ComprehensionKind::TransformMap => {
                 let key = key.as_key().ok_or_else(EvalError::no_such_overload)?;
                 self.map.insert(key, body?);
             }
-            LoopKind::TransformMapEntry => {
+            ComprehensionKind::TransformMapEntry => {
                 let Value::Map(entries) = body? else { return Err(EvalError::no_such_overload()) };
                 for (key, value) in entries.iter() {
                     if self.map.insert(key.clone(), value.clone()).is_some() {
@@ -80,24 +80,26 @@ impl Accumulator {
 
     pub(super) fn finish(mut self) -> Result {
         match self.kind {
-            LoopKind::All | LoopKind::Exists => match self.error {
-                _ if self.found > 0 => Ok(Value::Bool(self.kind == LoopKind::Exists)),
+            ComprehensionKind::All | ComprehensionKind::Exists => match self.error {
+                _ if self.matches > 0 => Ok(Value::Bool(self.kind == ComprehensionKind::Exists)),
                 Some(error) => Err(error),
-                None => Ok(Value::Bool(self.kind == LoopKind::All)),
+                None => Ok(Value::Bool(self.kind == ComprehensionKind::All)),
             },
-            LoopKind::ExistsOne => Ok(Value::Bool(self.found == 1)),
-            LoopKind::Filter | LoopKind::Map => Ok(Value::list(self.list)),
-            LoopKind::TransformMap | LoopKind::TransformMapEntry => Ok(Value::map(self.map)),
-            LoopKind::SortBy => {
+            ComprehensionKind::ExistsOne => Ok(Value::Bool(self.matches == 1)),
+            ComprehensionKind::Filter | ComprehensionKind::Map => Ok(Value::list(self.list)),
+            ComprehensionKind::TransformMap | ComprehensionKind::TransformMapEntry => {
+                Ok(Value::map(self.map))
+            }
+            ComprehensionKind::SortBy => {
                 if self
-                    .sorted
+                    .keyed_items
                     .windows(2)
                     .any(|pair| operators::compare(&pair[0].0, &pair[1].0).is_none())
                 {
                     return Err(EvalError::no_such_overload());
                 }
-                self.sorted.sort_by(|left, right| operators::sort_order(&left.0, &right.0));
-                Ok(Value::list(self.sorted.into_iter().map(|(_, item)| item).collect()))
+                self.keyed_items.sort_by(|left, right| operators::sort_order(&left.0, &right.0));
+                Ok(Value::list(self.keyed_items.into_iter().map(|(_, item)| item).collect()))
             }
         }
     }

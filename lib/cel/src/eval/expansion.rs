@@ -14,22 +14,22 @@ const BYTES_PER_NODE: u64 = 64;
 const NODES_PER_UNIT: u64 = 1000;
 
 /// Charges for measuring `value` and returns it. A value beyond the limits exhausts the budget.
-pub(super) fn bounded(value: Value, budget: &mut Budget) -> Result {
+pub(super) fn charge_size(value: Value, budget: &mut Budget) -> Result {
     let mut nodes = 0;
-    let units = if fits(&value, 0, &mut nodes) {
+    let units = if is_within_limits(&value, 0, &mut nodes) {
         nodes / NODES_PER_UNIT
     } else {
-        budget.left.saturating_add(1)
+        budget.remaining.saturating_add(1)
     };
     budget.spend(units).map(|()| value)
 }
 
-fn fits(value: &Value, depth: usize, nodes: &mut u64) -> bool {
+fn is_within_limits(value: &Value, depth: usize, nodes: &mut u64) -> bool {
     *nodes += 1 + value.size() / BYTES_PER_NODE;
     if *nodes > NODES_MAX || depth > DEPTH_MAX {
         return false;
     }
-    let mut child = |child: &Value| fits(child, depth + 1, nodes);
+    let mut child = |child: &Value| is_within_limits(child, depth + 1, nodes);
     match value {
         Value::List(items) => items.iter().all(child),
         Value::Map(entries) => {

@@ -13,7 +13,10 @@ use crate::{
 
 /// Calls a function of this library. Returns `None` if it does not handle the call.
 pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Option<Result> {
-    let ([value], None) = (arguments, target) else { return None };
+    let [value] = arguments else { return None };
+    if target.is_some() {
+        return None;
+    }
     Some(match function {
         "dyn" => Ok(value.clone()),
         "type" => Ok(Value::Type(Arc::from(value.type_name()))),
@@ -33,7 +36,7 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
             Value::Int(nanos) => Ok(Value::Duration(SignedDuration::from_nanos(*nanos))),
             Value::String(text) => time::parse_duration(text)
                 .map(Value::Duration)
-                .ok_or_else(|| unreadable("google.protobuf.Duration")),
+                .ok_or_else(|| conversion_error("google.protobuf.Duration")),
             _ => Err(EvalError::no_such_overload()),
         },
         _ => return None,
@@ -46,18 +49,18 @@ fn to_bool(value: &Value) -> Result {
         Value::String(text) => match text.as_ref() {
             "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(Value::Bool(true)),
             "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(Value::Bool(false)),
-            _ => Err(unreadable("bool")),
+            _ => Err(conversion_error("bool")),
         },
         _ => Err(EvalError::no_such_overload()),
     }
 }
 
 /// The error for a string that cannot be converted to `type_`.
-fn unreadable(type_: &str) -> EvalError {
+fn conversion_error(type_: &str) -> EvalError {
     EvalError::new(format!("type conversion error from 'string' to '{type_}'"))
 }
 
-fn range(kind: &str) -> EvalError {
+fn overflow(kind: &str) -> EvalError {
     EvalError::new(format!("{kind} overflow"))
 }
 
@@ -67,14 +70,16 @@ const TWO_TO_63: f64 = 9_223_372_036_854_775_808.0;
 fn to_int(value: &Value) -> Result {
     match value {
         Value::Int(_) => Ok(value.clone()),
-        Value::Uint(number) => i64::try_from(*number).map(Value::Int).map_err(|_| range("integer")),
+        Value::Uint(number) => {
+            i64::try_from(*number).map(Value::Int).map_err(|_| overflow("integer"))
+        }
         Value::Double(number) if number.abs() < TWO_TO_63 => Ok(Value::Int(*number as i64)),
-        Value::Double(_) => Err(range("integer")),
+        Value::Double(_) => Err(overflow("integer")),
         Value::Timestamp(time, _) => Ok(Value::Int(time.as_second())),
         Value::Duration(duration) => {
-            i64::try_from(duration.as_nanos()).map(Value::Int).map_err(|_| range("integer"))
+            i64::try_from(duration.as_nanos()).map(Value::Int).map_err(|_| overflow("integer"))
         }
-        Value::String(text) => text.parse().map(Value::Int).map_err(|_| unreadable("int")),
+        Value::String(text) => text.parse().map(Value::Int).map_err(|_| conversion_error("int")),
         _ => Err(EvalError::no_such_overload()),
     }
 }
@@ -83,13 +88,13 @@ fn to_uint(value: &Value) -> Result {
     match value {
         Value::Uint(_) => Ok(value.clone()),
         Value::Int(number) => {
-            u64::try_from(*number).map(Value::Uint).map_err(|_| range("unsigned integer"))
+            u64::try_from(*number).map(Value::Uint).map_err(|_| overflow("unsigned integer"))
         }
         Value::Double(number) if (0.0..2.0 * TWO_TO_63).contains(number) => {
             Ok(Value::Uint(*number as u64))
         }
-        Value::Double(_) => Err(range("unsigned integer")),
-        Value::String(text) => text.parse().map(Value::Uint).map_err(|_| unreadable("uint")),
+        Value::Double(_) => Err(overflow("unsigned integer")),
+        Value::String(text) => text.parse().map(Value::Uint).map_err(|_| conversion_error("uint")),
         _ => Err(EvalError::no_such_overload()),
     }
 }
@@ -99,7 +104,9 @@ fn to_double(value: &Value) -> Result {
         Value::Double(_) => Ok(value.clone()),
         Value::Int(number) => Ok(Value::Double(*number as f64)),
         Value::Uint(number) => Ok(Value::Double(*number as f64)),
-        Value::String(text) => text.parse().map(Value::Double).map_err(|_| unreadable("double")),
+        Value::String(text) => {
+            text.parse().map(Value::Double).map_err(|_| conversion_error("double"))
+        }
         _ => Err(EvalError::no_such_overload()),
     }
 }
@@ -129,9 +136,9 @@ fn to_timestamp(value: &Value) -> Result {
         Value::Timestamp(..) => Ok(value.clone()),
         Value::Int(seconds) => Instant::from_second(*seconds)
             .map(|time| Value::Timestamp(time, Offset::UTC))
-            .ok_or_else(|| range("timestamp")),
+            .ok_or_else(|| overflow("timestamp")),
         Value::String(text) => {
-            time::parse_with_zone(text).ok_or_else(|| unreadable("google.protobuf.Timestamp"))
+            time::parse_with_zone(text).ok_or_else(|| conversion_error("google.protobuf.Timestamp"))
         }
         _ => Err(EvalError::no_such_overload()),
     }

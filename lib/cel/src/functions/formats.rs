@@ -40,21 +40,22 @@ const NAMES: [&str; 13] = [
 
 /// Calls a function of this library. Returns `None` if it does not handle the call.
 pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Option<Result> {
-    let known =
-        |name: &str| NAMES.iter().find(|known| **known == name).map(|name| Value::Format(name));
+    let named_format = |name: &str| {
+        NAMES.iter().find(|named_format| **named_format == name).map(|name| Value::Format(name))
+    };
     match (function, target, arguments) {
         ("format.named", None, [Value::String(name)]) => {
-            Some(Ok(Value::Optional(known(name).map(Box::new))))
+            Some(Ok(Value::Optional(named_format(name).map(Box::new))))
         }
         ("validate", Some(Value::Format(name)), [Value::String(text)]) => {
-            let problems = problems(name, text);
+            let problems = validate(name, text);
             let problems: Vec<Value> =
                 problems.iter().map(|problem| Value::text(problem)).collect();
             Some(Ok(Value::Optional(
                 (!problems.is_empty()).then(|| Box::new(Value::list(problems))),
             )))
         }
-        (function, None, []) => function.strip_prefix("format.").and_then(known).map(Ok),
+        (function, None, []) => function.strip_prefix("format.").and_then(named_format).map(Ok),
         _ => None,
     }
 }
@@ -77,29 +78,35 @@ static UUID: LazyLock<Option<Regex>> = LazyLock::new(|| {
     )
 });
 
-fn fits(regex: &LazyLock<Option<Regex>>, text: &str) -> bool {
+fn is_match(regex: &LazyLock<Option<Regex>>, text: &str) -> bool {
     regex.as_ref().is_some_and(|regex| regex.is_match(text))
 }
 
 /// Validates a string against a format and returns Kubernetes' error messages.
-fn problems(format: &str, text: &str) -> Vec<String> {
+fn validate(format: &str, text: &str) -> Vec<String> {
     let masked = text.strip_suffix('-').map_or_else(|| text.to_owned(), |text| format!("{text}a"));
-    let limit =
+    let max_length =
         |max: usize| (text.len() > max).then(|| format!("must be no more than {max} bytes"));
-    let shape = |fits: bool, what: &str| (!fits).then(|| what.to_owned());
-    let found = match format {
-        "dns1123Label" => [limit(63), shape(fits(&DNS_LABEL, text), LABEL_RULE)],
-        "dns1123Subdomain" => [limit(253), shape(fits(&DNS_SUBDOMAIN, text), SUBDOMAIN_RULE)],
-        "dns1035Label" => [limit(63), shape(fits(&DNS_1035, text), LABEL_1035_RULE)],
-        "dns1123LabelPrefix" => [limit(63), shape(fits(&DNS_LABEL, &masked), LABEL_RULE)],
-        "dns1123SubdomainPrefix" => {
-            [limit(253), shape(fits(&DNS_SUBDOMAIN, &masked), SUBDOMAIN_RULE)]
+    let require = |is_valid: bool, message: &str| (!is_valid).then(|| message.to_owned());
+    let errors = match format {
+        "dns1123Label" => [max_length(63), require(is_match(&DNS_LABEL, text), LABEL_RULE)],
+        "dns1123Subdomain" => {
+            [max_length(253), require(is_match(&DNS_SUBDOMAIN, text), SUBDOMAIN_RULE)]
         }
-        "dns1035LabelPrefix" => [limit(63), shape(fits(&DNS_1035, &masked), LABEL_1035_RULE)],
+        "dns1035Label" => [max_length(63), require(is_match(&DNS_1035, text), LABEL_1035_RULE)],
+        "dns1123LabelPrefix" => {
+            [max_length(63), require(is_match(&DNS_LABEL, &masked), LABEL_RULE)]
+        }
+        "dns1123SubdomainPrefix" => {
+            [max_length(253), require(is_match(&DNS_SUBDOMAIN, &masked), SUBDOMAIN_RULE)]
+        }
+        "dns1035LabelPrefix" => {
+            [max_length(63), require(is_match(&DNS_1035, &masked), LABEL_1035_RULE)]
+        }
         "labelValue" => [
-            limit(63),
-            shape(
-                text.is_empty() || fits(&QUALIFIED, text),
+            max_length(63),
+            require(
+                text.is_empty() || is_match(&QUALIFIED, text),
                 "a valid label must be an empty string or consist of alphanumeric characters, \
                  '-', '_' or '.', and must start and end with an alphanumeric character (e.g. \
                  'MyValue',  or 'my_value',  or '12345', regex used for validation is \
@@ -108,7 +115,7 @@ fn problems(format: &str, text: &str) -> Vec<String> {
         ],
         "qualifiedName" => [
             None,
-            shape(
+            require(
                 is_qualified(text),
                 "name part must consist of alphanumeric characters, '-', '_' or '.', and must \
                  start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or \
@@ -117,24 +124,24 @@ fn problems(format: &str, text: &str) -> Vec<String> {
             ),
         ],
         "uri" => {
-            [None, shape(url::Url::parse(text).is_ok() || text.starts_with('/'), "invalid URI")]
+            [None, require(url::Url::parse(text).is_ok() || text.starts_with('/'), "invalid URI")]
         }
-        "uuid" => [None, shape(fits(&UUID, text), "does not match the UUID format")],
-        "byte" => [None, shape(BASE64_STANDARD.decode(text).is_ok(), "invalid base64")],
+        "uuid" => [None, require(is_match(&UUID, text), "does not match the UUID format")],
+        "byte" => [None, require(BASE64_STANDARD.decode(text).is_ok(), "invalid base64")],
         "date" => [
             None,
-            shape(text.len() == 10 && text.parse::<jiff::civil::Date>().is_ok(), "invalid date"),
+            require(text.len() == 10 && text.parse::<jiff::civil::Date>().is_ok(), "invalid date"),
         ],
-        "datetime" => [None, shape(Instant::parse(text).is_some(), "invalid datetime")],
+        "datetime" => [None, require(Instant::parse(text).is_some(), "invalid datetime")],
         _ => [None, None],
     };
-    found.into_iter().flatten().collect()
+    errors.into_iter().flatten().collect()
 }
 
 fn is_qualified(text: &str) -> bool {
     let (prefix, name) =
         text.rsplit_once('/').map_or((None, text), |(prefix, name)| (Some(prefix), name));
-    prefix.is_none_or(|prefix| prefix.len() <= 253 && fits(&DNS_SUBDOMAIN, prefix))
+    prefix.is_none_or(|prefix| prefix.len() <= 253 && is_match(&DNS_SUBDOMAIN, prefix))
         && name.len() <= 63
-        && fits(&QUALIFIED, name)
+        && is_match(&QUALIFIED, name)
 }

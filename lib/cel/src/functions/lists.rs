@@ -19,15 +19,15 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
             }
             return Some(Ok(Value::list((0..*count).map(Value::Int).collect())));
         }
-        ("sets.contains", None, [Value::List(set), Value::List(part)]) => {
-            return Some(Ok(Value::Bool(includes(set, part))));
+        ("sets.contains", None, [Value::List(set), Value::List(subset)]) => {
+            return Some(Ok(Value::Bool(contains_all(set, subset))));
         }
         ("sets.equivalent", None, [Value::List(left), Value::List(right)]) => {
-            return Some(Ok(Value::Bool(includes(left, right) && includes(right, left))));
+            return Some(Ok(Value::Bool(contains_all(left, right) && contains_all(right, left))));
         }
         ("sets.intersects", None, [Value::List(left), Value::List(right)]) => {
             return Some(Ok(Value::Bool(
-                left.iter().any(|item| includes(right, std::slice::from_ref(item))),
+                left.iter().any(|item| contains_all(right, std::slice::from_ref(item))),
             )));
         }
         _ => {}
@@ -42,7 +42,7 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
                 .map(|pair| compare(&pair[0], &pair[1]).map(std::cmp::Ordering::is_le));
             ordered
                 .collect::<Option<Vec<_>>>()
-                .map(|all| Value::Bool(all.into_iter().all(|is| is)))
+                .map(|all| Value::Bool(all.into_iter().all(|is_ordered| is_ordered)))
                 .ok_or_else(EvalError::no_such_overload)
         }
         ("sum", []) => {
@@ -50,10 +50,12 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
             let first = rest.next().cloned().unwrap_or(Value::Int(0));
             rest.try_fold(first, |sum, item| add(&sum, item))
         }
-        ("min", []) => extreme(items, std::cmp::Ordering::Less, "min"),
-        ("max", []) => extreme(items, std::cmp::Ordering::Greater, "max"),
-        ("indexOf", [item]) => Ok(place(items.iter().position(|other| equal(item, other)))),
-        ("lastIndexOf", [item]) => Ok(place(items.iter().rposition(|other| equal(item, other)))),
+        ("min", []) => extremum(items, std::cmp::Ordering::Less, "min"),
+        ("max", []) => extremum(items, std::cmp::Ordering::Greater, "max"),
+        ("indexOf", [item]) => Ok(index_value(items.iter().position(|other| equal(item, other)))),
+        ("lastIndexOf", [item]) => {
+            Ok(index_value(items.iter().rposition(|other| equal(item, other))))
+        }
         ("slice", [Value::Int(from), Value::Int(to)]) => slice(items, *from, *to),
         ("flatten", []) => Ok(Value::list(flatten(items, 1))),
         ("flatten", [Value::Int(depth)]) => match u32::try_from(*depth) {
@@ -84,8 +86,8 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
     })
 }
 
-fn includes(set: &[Value], part: &[Value]) -> bool {
-    part.iter().all(|item| set.iter().any(|other| equal(item, other)))
+fn contains_all(set: &[Value], subset: &[Value]) -> bool {
+    subset.iter().all(|item| set.iter().any(|other| equal(item, other)))
 }
 
 fn join(items: &[Value], separator: &str) -> Result {
@@ -93,26 +95,26 @@ fn join(items: &[Value], separator: &str) -> Result {
     texts.map(|texts| Value::text(&texts.join(separator))).ok_or_else(EvalError::no_such_overload)
 }
 
-fn extreme(items: &[Value], wanted: std::cmp::Ordering, name: &str) -> Result {
+fn extremum(items: &[Value], expected: std::cmp::Ordering, name: &str) -> Result {
     let mut items = items.iter();
     let mut best =
         items.next().ok_or_else(|| EvalError::new(format!("{name} called on empty list")))?;
     for item in items {
-        if compare(item, best).ok_or_else(EvalError::no_such_overload)? == wanted {
+        if compare(item, best).ok_or_else(EvalError::no_such_overload)? == expected {
             best = item;
         }
     }
     Ok(best.clone())
 }
 
-fn place(found: Option<usize>) -> Value {
-    Value::Int(found.map_or(-1, |at| at as i64))
+fn index_value(found: Option<usize>) -> Value {
+    Value::Int(found.map_or(-1, |index| index as i64))
 }
 
 fn slice(items: &[Value], from: i64, to: i64) -> Result {
     let bounds = usize::try_from(from).ok().zip(usize::try_from(to).ok());
-    let part = bounds.and_then(|(from, to)| items.get(from..to));
-    part.map(|part| Value::list(part.to_vec())).ok_or_else(|| {
+    let range = bounds.and_then(|(from, to)| items.get(from..to));
+    range.map(|range| Value::list(range.to_vec())).ok_or_else(|| {
         EvalError::new(format!("cannot slice({from}, {to}), list is length {}", items.len()))
     })
 }

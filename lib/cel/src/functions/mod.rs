@@ -13,17 +13,17 @@ pub mod time;
 mod versions;
 
 use crate::{
-    cost::{pattern, read},
+    cost::{pattern_cost, traversal_cost},
     error::EvalError,
     eval::Budget,
     operators,
-    patterns::Patterns,
+    patterns::PatternCache,
     value::Value,
 };
 
 /// Cost of an authorization check. The per-expression cost limit allows two checks, as in
 /// Kubernetes.
-const AUTHORIZATION: u64 = 350_000;
+const AUTHORIZATION_COST: u64 = 350_000;
 
 type Result = std::result::Result<Value, EvalError>;
 
@@ -32,7 +32,7 @@ pub fn call(
     function: &str,
     target: Option<&Value>,
     arguments: &[Value],
-    patterns: &mut Patterns,
+    patterns: &mut PatternCache,
     budget: &mut Budget,
 ) -> Result {
     budget.spend(cost(function, &target.into_iter().chain(arguments).collect::<Vec<_>>()))?;
@@ -70,16 +70,16 @@ pub fn call(
 /// cel-go and the Kubernetes libraries, and also charges for output strings that can be far longer
 /// than the input. Lists and maps are charged only if the function traverses them.
 fn cost(function: &str, values: &[&Value]) -> u64 {
-    let size = |at: usize| values.get(at).map_or(0, |value| value.size());
-    let pairs =
+    let size = |index: usize| values.get(index).map_or(0, |value| value.size());
+    let pairwise_cost =
         |times: u64| size(0).saturating_mul(size(1)).saturating_mul(times).saturating_add(1);
     match (function, values) {
-        ("check", [Value::Host(_), ..]) => AUTHORIZATION,
+        ("check", [Value::Host(_), ..]) => AUTHORIZATION_COST,
         ("matches" | "find" | "findAll", [_, _, ..]) => {
-            read(size(0) + 1).saturating_mul(pattern(size(1)))
+            traversal_cost(size(0) + 1).saturating_mul(pattern_cost(size(1)))
         }
-        ("sets.contains" | "sets.intersects", _) => pairs(1),
-        ("sets.equivalent", _) => pairs(2),
+        ("sets.contains" | "sets.intersects", _) => pairwise_cost(1),
+        ("sets.equivalent", _) => pairwise_cost(2),
         (
             "isSorted" | "sum" | "min" | "max" | "indexOf" | "lastIndexOf",
             [Value::List(items), ..],
@@ -92,17 +92,19 @@ fn cost(function: &str, values: &[&Value]) -> u64 {
             u64::try_from(*count).unwrap_or(0).saturating_add(11)
         }
         ("join", [Value::List(items), ..]) => {
-            1 + read(total_size(items).saturating_add(size(0).saturating_mul(size(1))))
+            1 + traversal_cost(total_size(items).saturating_add(size(0).saturating_mul(size(1))))
         }
-        ("format", [_, Value::List(items)]) => 1 + read(size(0).saturating_add(total_size(items))),
+        ("format", [_, Value::List(items)]) => {
+            1 + traversal_cost(size(0).saturating_add(total_size(items)))
+        }
         ("replace", [Value::String(text), Value::String(old), ..]) => {
             let times = text.matches(old.as_ref()).count() as u64;
-            1 + read(size(0).saturating_add(size(2).saturating_mul(times)))
+            1 + traversal_cost(size(0).saturating_add(size(2).saturating_mul(times)))
         }
         _ => {
             let texts =
                 values.iter().filter(|value| matches!(value, Value::String(_) | Value::Bytes(_)));
-            1 + read(texts.map(|value| value.size()).sum())
+            1 + traversal_cost(texts.map(|value| value.size()).sum())
         }
     }
 }

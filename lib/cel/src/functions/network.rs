@@ -16,17 +16,17 @@ use crate::{
 pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Option<Result> {
     match (target, arguments) {
         (None, [Value::String(text)]) => Some(match function {
-            "ip" => parse_ip(text).map(Value::Ip).ok_or_else(|| invalid("IP address", text)),
+            "ip" => parse_ip(text).map(Value::Ip).ok_or_else(|| parse_error("IP address", text)),
             "isIP" => Ok(Value::Bool(parse_ip(text).is_some())),
             "ip.isCanonical" => parse_ip(text)
                 .map(|address| Value::Bool(address.to_string() == text.as_ref()))
-                .ok_or_else(|| invalid("IP address", text)),
-            "cidr" => parse_cidr(text).ok_or_else(|| invalid("CIDR address", text)),
+                .ok_or_else(|| parse_error("IP address", text)),
+            "cidr" => parse_cidr(text).ok_or_else(|| parse_error("CIDR address", text)),
             "isCIDR" => Ok(Value::Bool(parse_cidr(text).is_some())),
-            "url" => Url::parse(text).map(|url| Value::Url(Arc::new(url))).map_err(|why| {
-                let shown = serde_json::Value::from(text.as_ref());
+            "url" => Url::parse(text).map(|url| Value::Url(Arc::new(url))).map_err(|error| {
+                let quoted = serde_json::Value::from(text.as_ref());
                 EvalError::new(format!(
-                    "URL parse error during conversion from string: parse {shown}: {why}"
+                    "URL parse error during conversion from string: parse {quoted}: {error}"
                 ))
             }),
             "isURL" => Ok(Value::Bool(Url::parse(text).is_ok())),
@@ -36,12 +36,12 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
         (Some(Value::Cidr(address, length)), arguments) => {
             cidr(function, *address, *length, arguments)
         }
-        (Some(Value::Url(url)), []) => url_part(function, url).map(Ok),
+        (Some(Value::Url(url)), []) => url_method(function, url).map(Ok),
         _ => None,
     }
 }
 
-fn invalid(kind: &str, text: &str) -> EvalError {
+fn parse_error(kind: &str, text: &str) -> EvalError {
     EvalError::new(format!(
         "{kind} {text:?} parse error during conversion from string: ParseAddr({text:?}): unable \
          to parse"
@@ -61,10 +61,10 @@ fn parse_cidr(text: &str) -> Option<Value> {
     let (address, length) = text.split_once('/')?;
     let address = parse_ip(address)?;
     let bits = length.parse::<u8>().ok().filter(|bits| bits.to_string() == length)?;
-    (bits <= width(address)).then_some(Value::Cidr(address, bits))
+    (bits <= address_bits(address)).then_some(Value::Cidr(address, bits))
 }
 
-fn width(address: IpAddr) -> u8 {
+fn address_bits(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
 
@@ -120,7 +120,7 @@ fn cidr(function: &str, address: IpAddr, length: u8, arguments: &[Value]) -> Opt
         ("containsIP", [Value::Ip(other)]) => Ok(Value::Bool(contains(*other))),
         ("containsIP", [Value::String(text)]) => parse_ip(text)
             .map(|other| Value::Bool(contains(other)))
-            .ok_or_else(|| invalid("IP address", text)),
+            .ok_or_else(|| parse_error("IP address", text)),
         ("containsCIDR", [Value::Cidr(other, other_length)]) => {
             Ok(Value::Bool(*other_length >= length && contains(*other)))
         }
@@ -128,13 +128,13 @@ fn cidr(function: &str, address: IpAddr, length: u8, arguments: &[Value]) -> Opt
             Some(Value::Cidr(other, other_length)) => {
                 Ok(Value::Bool(other_length >= length && contains(other)))
             }
-            _ => Err(invalid("CIDR address", text)),
+            _ => Err(parse_error("CIDR address", text)),
         },
         _ => return None,
     })
 }
 
-fn url_part(function: &str, url: &Url) -> Option<Value> {
+fn url_method(function: &str, url: &Url) -> Option<Value> {
     Some(match function {
         "getScheme" => Value::text(url.scheme()),
         "getHost" => Value::text(url.host()),

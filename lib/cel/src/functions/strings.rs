@@ -1,14 +1,14 @@
 //! String and regular expression functions.
 
 use super::{Result, text_format};
-use crate::{error::EvalError, patterns::Patterns, value::Value};
+use crate::{error::EvalError, patterns::PatternCache, value::Value};
 
 /// Calls a regular expression function. Returns `None` for any other call.
 pub fn search(
     function: &str,
     target: Option<&Value>,
     arguments: &[Value],
-    patterns: &mut Patterns,
+    patterns: &mut PatternCache,
 ) -> Option<Result> {
     let (text, pattern, limit) = match (target, arguments) {
         (Some(Value::String(text)), [Value::String(pattern)]) => (text, pattern, -1),
@@ -27,7 +27,7 @@ pub fn search(
     }
     let regex = match patterns.get(pattern) {
         Ok(regex) => regex,
-        Err(error) if function == "matches" => return Some(Err(EvalError::new(error))),
+        Err(error) if function == "matches" => return Some(Err(EvalError::new(error.to_string()))),
         Err(error) => return Some(Err(EvalError::new(format!("Illegal regex: {error}")))),
     };
     Some(Ok(match function {
@@ -50,20 +50,22 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
     }
     let Some(Value::String(text)) = target else { return None };
     Some(match (function, arguments) {
-        ("contains", [Value::String(part)]) => Ok(Value::Bool(text.contains(part.as_ref()))),
-        ("startsWith", [Value::String(part)]) => Ok(Value::Bool(text.starts_with(part.as_ref()))),
-        ("endsWith", [Value::String(part)]) => Ok(Value::Bool(text.ends_with(part.as_ref()))),
+        ("contains", [Value::String(needle)]) => Ok(Value::Bool(text.contains(needle.as_ref()))),
+        ("startsWith", [Value::String(needle)]) => {
+            Ok(Value::Bool(text.starts_with(needle.as_ref())))
+        }
+        ("endsWith", [Value::String(needle)]) => Ok(Value::Bool(text.ends_with(needle.as_ref()))),
         ("lowerAscii", []) => Ok(Value::text(&text.to_ascii_lowercase())),
         ("upperAscii", []) => Ok(Value::text(&text.to_ascii_uppercase())),
         ("trim", []) => Ok(Value::text(text.trim())),
-        ("charAt", [Value::Int(at)]) => char_at(text, *at),
-        ("indexOf", [Value::String(part)]) => Ok(index_of(text, part, 0)),
-        ("indexOf", [Value::String(part), Value::Int(from)]) => {
-            search_from(text, part, *from, index_of)
+        ("charAt", [Value::Int(index)]) => char_at(text, *index),
+        ("indexOf", [Value::String(needle)]) => Ok(index_of(text, needle, 0)),
+        ("indexOf", [Value::String(needle), Value::Int(from)]) => {
+            search_from(text, needle, *from, index_of)
         }
-        ("lastIndexOf", [Value::String(part)]) => Ok(last_index_of(text, part, usize::MAX)),
-        ("lastIndexOf", [Value::String(part), Value::Int(to)]) => {
-            search_from(text, part, *to, last_index_of)
+        ("lastIndexOf", [Value::String(needle)]) => Ok(last_index_of(text, needle, usize::MAX)),
+        ("lastIndexOf", [Value::String(needle), Value::Int(to)]) => {
+            search_from(text, needle, *to, last_index_of)
         }
         ("substring", [Value::Int(from)]) => substring(text, *from, text.chars().count() as i64),
         ("substring", [Value::Int(from), Value::Int(to)]) => substring(text, *from, *to),
@@ -85,55 +87,60 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
     })
 }
 
-fn out_of_range(at: i64) -> EvalError {
-    EvalError::new(format!("index out of range: {at}"))
+fn out_of_range(index: i64) -> EvalError {
+    EvalError::new(format!("index out of range: {index}"))
 }
 
-/// Checks that `at` is a character index or the end of the string.
-fn within(text: &str, at: i64) -> std::result::Result<usize, EvalError> {
-    usize::try_from(at)
+/// Checks that `index` is a character index or the end of the string.
+fn checked_index(text: &str, index: i64) -> std::result::Result<usize, EvalError> {
+    usize::try_from(index)
         .ok()
-        .filter(|at| *at <= text.chars().count())
-        .ok_or_else(|| out_of_range(at))
+        .filter(|index| *index <= text.chars().count())
+        .ok_or_else(|| out_of_range(index))
 }
 
-fn char_at(text: &str, at: i64) -> Result {
-    let at = within(text, at)?;
-    Ok(Value::text(&text.chars().nth(at).map(String::from).unwrap_or_default()))
+fn char_at(text: &str, index: i64) -> Result {
+    let index = checked_index(text, index)?;
+    Ok(Value::text(&text.chars().nth(index).map(String::from).unwrap_or_default()))
 }
 
 /// Converts a character index to a byte offset, clamped to the end of the string.
-fn byte_of(text: &str, letter: usize) -> usize {
-    text.char_indices().nth(letter).map_or(text.len(), |(at, _)| at)
+fn byte_offset(text: &str, char_index: usize) -> usize {
+    text.char_indices().nth(char_index).map_or(text.len(), |(offset, _)| offset)
 }
 
-fn letter_at(text: &str, byte: Option<usize>) -> Value {
+fn char_index(text: &str, byte: Option<usize>) -> Value {
     Value::Int(byte.map_or(-1, |byte| text[..byte].chars().count() as i64))
 }
 
-fn index_of(text: &str, part: &str, from: usize) -> Value {
-    let from = byte_of(text, from);
-    letter_at(text, text[from..].find(part).map(|at| from + at))
+fn index_of(text: &str, needle: &str, from: usize) -> Value {
+    let from = byte_offset(text, from);
+    char_index(text, text[from..].find(needle).map(|index| from + index))
 }
 
-/// Searches for `part` from character index `at`. An index past the end yields -1, unless `part` is
-/// empty.
-fn search_from(text: &str, part: &str, at: i64, look: fn(&str, &str, usize) -> Value) -> Result {
-    if part.is_empty() {
-        return Ok(Value::Int(at));
+/// Searches for `needle` from character index `index`. An index past the end yields -1, unless
+/// `needle` is empty.
+fn search_from(
+    text: &str,
+    needle: &str,
+    index: i64,
+    search_fn: fn(&str, &str, usize) -> Value,
+) -> Result {
+    if needle.is_empty() {
+        return Ok(Value::Int(index));
     }
-    let place = usize::try_from(at).map_err(|_| out_of_range(at))?;
-    Ok(if place < text.chars().count() { look(text, part, place) } else { Value::Int(-1) })
+    let start = usize::try_from(index).map_err(|_| out_of_range(index))?;
+    Ok(if start < text.chars().count() { search_fn(text, needle, start) } else { Value::Int(-1) })
 }
 
-fn last_index_of(text: &str, part: &str, to: usize) -> Value {
-    let end = byte_of(text, to.saturating_add(part.chars().count()));
-    letter_at(text, text[..end].rfind(part))
+fn last_index_of(text: &str, needle: &str, to: usize) -> Value {
+    let end = byte_offset(text, to.saturating_add(needle.chars().count()));
+    char_index(text, text[..end].rfind(needle))
 }
 
 fn substring(text: &str, from: i64, to: i64) -> Result {
-    let start = within(text, from)?;
-    let end = within(text, to)?;
+    let start = checked_index(text, from)?;
+    let end = checked_index(text, to)?;
     if start > end {
         return Err(EvalError::new(format!("invalid substring range. start: {from}, end: {to}")));
     }
@@ -157,7 +164,8 @@ fn split(text: &str, separator: &str, limit: i64) -> Value {
 
 /// Splits a string into characters, in at most `limit` parts. The last part holds the remainder.
 fn split_chars(text: &str, limit: usize) -> Vec<Value> {
-    let end = byte_of(text, limit.saturating_sub(1));
-    let each = text[..end].chars().map(|letter| Value::text(letter.encode_utf8(&mut [0; 4])));
-    each.chain((end < text.len()).then(|| Value::text(&text[end..]))).collect()
+    let end = byte_offset(text, limit.saturating_sub(1));
+    let characters =
+        text[..end].chars().map(|character| Value::text(character.encode_utf8(&mut [0; 4])));
+    characters.chain((end < text.len()).then(|| Value::text(&text[end..]))).collect()
 }

@@ -25,16 +25,16 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
                 _ => return None,
             })))
         }
-        (Value::Timestamp(time, _), []) => part(function, time.utc()).map(Ok),
+        (Value::Timestamp(time, _), []) => date_field(function, time.utc()).map(Ok),
         (Value::Timestamp(time, _), [Value::String(zone)]) => match parse_zone(zone) {
-            Some(zone) => part(function, time.in_zone(&zone)).map(Ok),
+            Some(zone) => date_field(function, time.in_zone(&zone)).map(Ok),
             None => Some(Err(EvalError::new(format!("unknown time zone {zone}")))),
         },
         _ => None,
     }
 }
 
-fn part(function: &str, time: DateTime) -> Option<Value> {
+fn date_field(function: &str, time: DateTime) -> Option<Value> {
     Some(Value::Int(i64::from(match function {
         "getFullYear" => i32::from(time.year()),
         "getMonth" => i32::from(time.month()) - 1,
@@ -69,22 +69,22 @@ fn parse_zone(text: &str) -> Option<TimeZone> {
 #[must_use]
 pub fn parse(text: &str) -> Option<Value> {
     let midnight = || Some(Instant::at(text.parse::<Date>().ok()?.at(0, 0, 0, 0)));
-    written(text).or_else(|| midnight().map(|time| Value::Timestamp(time, Offset::UTC)))
+    parse_rfc3339(text).or_else(|| midnight().map(|time| Value::Timestamp(time, Offset::UTC)))
 }
 
 /// Parses an RFC 3339 timestamp, rejecting other ISO 8601 forms.
 #[must_use]
 pub fn parse_with_zone(text: &str) -> Option<Value> {
-    static SHAPE: LazyLock<Option<Regex>> = LazyLock::new(|| {
+    static RFC_3339: LazyLock<Option<Regex>> = LazyLock::new(|| {
         Regex::new(
             r"^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-5][0-9]([.,][0-9]+)?(Z|[+-][0-9]{2}:[0-9]{2})$",
         )
         .ok()
     });
-    SHAPE.as_ref().filter(|shape| shape.is_match(text)).and_then(|_| written(text))
+    RFC_3339.as_ref().filter(|regex| regex.is_match(text)).and_then(|_| parse_rfc3339(text))
 }
 
-fn written(text: &str) -> Option<Value> {
+fn parse_rfc3339(text: &str) -> Option<Value> {
     Instant::parse(text).map(|(time, offset)| Value::Timestamp(time, offset))
 }
 
@@ -109,25 +109,28 @@ const UNITS: [(&[&str], &str, i64); 8] = [
 /// Parses a field with `format: duration`: a Go duration, or numbers with spelled-out units, such
 /// as `3 days`.
 #[must_use]
+#[deprecated(note = "parse_duration_in_words=>parse_duration_with_unit_names")]
 pub fn parse_duration_in_words(text: &str) -> Option<SignedDuration> {
     if let Some(duration) = parse_duration(text) {
         return Some(duration);
     }
     let mut rest = text;
     let mut sum = None;
-    while let Some(start) = rest.find(|letter: char| letter.is_ascii_digit()) {
+    while let Some(start) = rest.find(|character: char| character.is_ascii_digit()) {
         let digits = &rest[start..];
-        let (number, after) = digits
-            .split_at(digits.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(digits.len()));
+        let (number, after) = digits.split_at(
+            digits.find(|character: char| !character.is_ascii_digit()).unwrap_or(digits.len()),
+        );
         let after = after.trim_start();
-        let is_letter = |letter: char| letter.is_ascii_alphabetic() || matches!(letter, 'µ' | 'μ');
-        let (unit, after) =
-            after.split_at(after.find(|letter: char| !is_letter(letter)).unwrap_or(after.len()));
+        let is_letter =
+            |character: char| character.is_ascii_alphabetic() || matches!(character, 'µ' | 'μ');
+        let (unit, after) = after
+            .split_at(after.find(|character: char| !is_letter(character)).unwrap_or(after.len()));
         let unit = unit.to_lowercase();
-        let is_it = |(short, long, _): &&(&[&str], &str, i64)| {
+        let matches_unit = |(short, long, _): &&(&[&str], &str, i64)| {
             short.contains(&unit.as_str()) || unit.starts_with(long)
         };
-        if let Some((_, _, nanos)) = UNITS.iter().find(is_it) {
+        if let Some((_, _, nanos)) = UNITS.iter().find(matches_unit) {
             sum = Some(
                 number.parse::<i64>().ok()?.checked_mul(*nanos)?.checked_add(sum.unwrap_or(0))?,
             );

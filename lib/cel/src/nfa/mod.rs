@@ -15,26 +15,28 @@ use regex::Regex;
 
 use parse::Node;
 
+use crate::error::RegexpError;
+
 /// Maximum number of NFA instructions per expression.
-const STEPS_MAX: usize = 1 << 20;
+const INSTRUCTIONS_MAX: usize = 1 << 20;
 
 /// A character class.
 #[derive(Clone, Debug)]
 enum Class {
-    One(char),
+    Literal(char),
     Any,
-    AnyInLine,
+    AnyExceptNewline,
     /// The characters that a single-character regular expression matches.
     Set(Regex),
 }
 
 impl Class {
-    fn has(&self, letter: char) -> bool {
+    fn contains(&self, character: char) -> bool {
         match self {
-            Self::One(one) => *one == letter,
+            Self::Literal(literal) => *literal == character,
             Self::Any => true,
-            Self::AnyInLine => letter != '\n',
-            Self::Set(set) => set.is_match(letter.encode_utf8(&mut [0; 4])),
+            Self::AnyExceptNewline => character != '\n',
+            Self::Set(set) => set.is_match(character.encode_utf8(&mut [0; 4])),
         }
     }
 }
@@ -51,9 +53,9 @@ enum Assertion {
 }
 
 impl Assertion {
-    fn is_here(self, before: Option<char>, after: Option<char>) -> bool {
-        let is_word = |letter: Option<char>| {
-            letter.is_some_and(|letter| letter.is_ascii_alphanumeric() || letter == '_')
+    fn holds(self, before: Option<char>, after: Option<char>) -> bool {
+        let is_word = |character: Option<char>| {
+            character.is_some_and(|character| character.is_ascii_alphanumeric() || character == '_')
         };
         match self {
             Self::Start => before.is_none(),
@@ -67,21 +69,21 @@ impl Assertion {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Step {
+enum Instruction {
     /// Consumes one character of the class with this index.
     Char(usize),
     /// Continues at both targets, preferring the first.
-    Fork(usize, usize),
+    Split(usize, usize),
     Jump(usize),
-    Look(Assertion),
-    Done,
+    Assert(Assertion),
+    Match,
 }
 
 /// A compiled regular expression.
 #[derive(Clone, Debug)]
 pub struct Nfa {
     classes: Vec<Class>,
-    steps: Vec<Step>,
+    instructions: Vec<Instruction>,
 }
 
 impl Nfa {
@@ -89,82 +91,83 @@ impl Nfa {
     ///
     /// # Errors
     /// Returns Go's error message if the expression exceeds RE2's repetition limit or is too large.
-    pub fn compile(expression: &str) -> Result<Self, String> {
+    pub fn compile(expression: &str) -> Result<Self, RegexpError> {
         let (node, classes) = parse::parse(expression)?;
-        let mut nfa = Self { classes, steps: Vec::new() };
+        let mut nfa = Self { classes, instructions: Vec::new() };
         nfa.add(&node)?;
-        nfa.steps.push(Step::Done);
+        nfa.instructions.push(Instruction::Match);
         Ok(nfa)
     }
 
     /// Returns the number of instructions.
     #[must_use]
-    pub fn steps(&self) -> usize {
-        self.steps.len()
+    pub fn instructions(&self) -> usize {
+        self.instructions.len()
     }
 
-    fn push(&mut self, step: Step) -> Result<usize, String> {
-        if self.steps.len() >= STEPS_MAX {
-            return Err("expression too large".to_owned());
+    fn push(&mut self, instruction: Instruction) -> Result<usize, RegexpError> {
+        if self.instructions.len() >= INSTRUCTIONS_MAX {
+            return Err(RegexpError::TooLarge);
         }
-        self.steps.push(step);
-        Ok(self.steps.len() - 1)
+        self.instructions.push(instruction);
+        Ok(self.instructions.len() - 1)
     }
 
-    fn add(&mut self, node: &Node) -> Result<(), String> {
+    fn add(&mut self, node: &Node) -> Result<(), RegexpError> {
         match node {
-            Node::Letter(class) => self.push(Step::Char(*class)).map(drop),
-            Node::Place(place) => self.push(Step::Look(*place)).map(drop),
-            Node::Sequence(nodes) => nodes.iter().try_for_each(|node| self.add(node)),
-            Node::Choice(nodes) => self.add_choice(nodes),
-            Node::Repeat { node, least, most, is_lazy } => {
-                self.add_repetition(node, *least, *most, *is_lazy)
+            Node::Char(class) => self.push(Instruction::Char(*class)).map(drop),
+            Node::Assert(assertion) => self.push(Instruction::Assert(*assertion)).map(drop),
+            Node::Concat(nodes) => nodes.iter().try_for_each(|node| self.add(node)),
+            Node::Alternation(nodes) => self.add_alternation(nodes),
+            Node::Repeat { node, min, max, is_lazy } => {
+                self.add_repetition(node, *min, *max, *is_lazy)
             }
         }
     }
 
-    fn add_choice(&mut self, nodes: &[Node]) -> Result<(), String> {
+    fn add_alternation(&mut self, nodes: &[Node]) -> Result<(), RegexpError> {
         let Some((last, others)) = nodes.split_last() else { return Ok(()) };
         let mut ends = Vec::with_capacity(others.len());
         for node in others {
-            let fork = self.push(Step::Jump(0))?;
+            let split = self.push(Instruction::Jump(0))?;
             self.add(node)?;
-            ends.push(self.push(Step::Jump(0))?);
-            self.steps[fork] = Step::Fork(fork + 1, self.steps.len());
+            ends.push(self.push(Instruction::Jump(0))?);
+            self.instructions[split] = Instruction::Split(split + 1, self.instructions.len());
         }
         self.add(last)?;
-        let end = self.steps.len();
-        ends.into_iter().for_each(|place| self.steps[place] = Step::Jump(end));
+        let end = self.instructions.len();
+        ends.into_iter().for_each(|pc| self.instructions[pc] = Instruction::Jump(end));
         Ok(())
     }
 
     fn add_repetition(
         &mut self,
         node: &Node,
-        least: u32,
-        most: Option<u32>,
+        min: u32,
+        max: Option<u32>,
         is_lazy: bool,
-    ) -> Result<(), String> {
-        let optional = most.map_or(u32::from(least == 0), |most| most.saturating_sub(least));
-        let needed = if most.is_none() { least.saturating_sub(1) } else { least };
-        (0..needed).try_for_each(|_| self.add(node))?;
+    ) -> Result<(), RegexpError> {
+        let optional = max.map_or(u32::from(min == 0), |max| max.saturating_sub(min));
+        let required = if max.is_none() { min.saturating_sub(1) } else { min };
+        (0..required).try_for_each(|_| self.add(node))?;
         // Each fork either enters its optional copy or skips all remaining copies.
-        let mut forks = Vec::new();
+        let mut splits = Vec::new();
         for _ in 0..optional {
-            let fork = self.push(Step::Jump(0))?;
-            forks.push((fork, fork + 1));
+            let split = self.push(Instruction::Jump(0))?;
+            splits.push((split, split + 1));
             self.add(node)?;
         }
-        if most.is_none() {
-            let again = forks.first().map_or(self.steps.len(), |(_, first)| *first);
-            if least > 0 {
+        if max.is_none() {
+            let loop_start = splits.first().map_or(self.instructions.len(), |(_, first)| *first);
+            if min > 0 {
                 self.add(node)?;
             }
-            forks.push((self.push(Step::Jump(0))?, again));
+            splits.push((self.push(Instruction::Jump(0))?, loop_start));
         }
-        let end = self.steps.len();
-        for (fork, on) in forks {
-            self.steps[fork] = if is_lazy { Step::Fork(end, on) } else { Step::Fork(on, end) };
+        let end = self.instructions.len();
+        for (split, body) in splits {
+            self.instructions[split] =
+                if is_lazy { Instruction::Split(end, body) } else { Instruction::Split(body, end) };
         }
         Ok(())
     }
@@ -182,73 +185,85 @@ impl Nfa {
     }
 
     /// Iterates over non-overlapping matches, skipping an empty match directly after another match.
-    pub fn find_each<'t>(&self, text: &'t str) -> impl Iterator<Item = &'t str> {
+    pub fn find_iter<'t>(&self, text: &'t str) -> impl Iterator<Item = &'t str> {
         let mut from = 0;
-        let mut ended = None;
+        let mut previous_end = None;
         std::iter::from_fn(move || {
             loop {
                 let (start, end) = (from <= text.len()).then(|| self.find(text, from))??;
                 from = end;
                 if start == end {
                     from += text[end..].chars().next().map_or(1, char::len_utf8);
-                    if ended == Some(end) {
+                    if previous_end == Some(end) {
                         continue;
                     }
                 }
-                ended = Some(end);
+                previous_end = Some(end);
                 return text.get(start..end);
             }
         })
     }
 
-    fn search(&self, text: &str, from: usize, any: bool) -> Option<(usize, usize)> {
-        let mut now = Threads::new(self.steps.len());
-        let mut next = Threads::new(self.steps.len());
+    fn search(&self, text: &str, from: usize, stop_at_first: bool) -> Option<(usize, usize)> {
+        let mut current = Threads::new(self.instructions.len());
+        let mut next = Threads::new(self.instructions.len());
         let mut found = None;
-        let mut at = from;
+        let mut offset = from;
         // Caches each class's result for the current position, since most instructions of a
         // repetition test the same class.
-        let mut known = vec![(usize::MAX, false); self.classes.len()];
+        let mut cache =
+            vec![CachedMatch { offset: usize::MAX, is_match: false }; self.classes.len()];
         let mut before = text[..from].chars().next_back();
         loop {
-            let letter = text[at..].chars().next();
+            let character = text[offset..].chars().next();
             if found.is_none() {
-                now.follow(&self.steps, 0, at, (before, letter));
+                current.add_closure(&self.instructions, 0, offset, (before, character));
             }
-            let after = at + letter.map_or(0, char::len_utf8);
-            let around = (letter, text[after..].chars().next());
-            for &(place, begin) in &now.waiting {
-                match (self.steps[place], letter) {
-                    (Step::Char(class), Some(letter)) => {
-                        if known[class].0 != at {
-                            known[class] = (at, self.classes[class].has(letter));
+            let after = offset + character.map_or(0, char::len_utf8);
+            let context = (character, text[after..].chars().next());
+            for &(pc, match_start) in &current.active {
+                match (self.instructions[pc], character) {
+                    (Instruction::Char(class), Some(character)) => {
+                        if cache[class].offset != offset {
+                            cache[class] = CachedMatch {
+                                offset: offset,
+                                is_match: self.classes[class].contains(character),
+                            };
                         }
-                        if known[class].1 {
-                            next.follow(&self.steps, place + 1, begin, around);
+                        if cache[class].is_match {
+                            next.add_closure(&self.instructions, pc + 1, match_start, context);
                         }
                     }
-                    (Step::Done, _) => {
-                        found = Some((begin, at));
+                    (Instruction::Match, _) => {
+                        found = Some((match_start, offset));
                         // Drop the remaining threads, which have lower priority than this match.
                         break;
                     }
                     _ => {}
                 }
             }
-            if letter.is_none() || found.is_some() && (any || next.waiting.is_empty()) {
+            if character.is_none() || found.is_some() && (stop_at_first || next.active.is_empty()) {
                 return found;
             }
-            std::mem::swap(&mut now, &mut next);
+            std::mem::swap(&mut current, &mut next);
             next.clear();
-            (before, at) = (letter, after);
+            before = character;
+            offset = after;
         }
     }
 }
 
+/// Whether a class contains the character at `offset`.
+#[derive(Clone, Copy)]
+struct CachedMatch {
+    offset: usize,
+    is_match: bool,
+}
+
 /// The active NFA threads, in priority order.
 struct Threads {
-    /// Indexes of `Letter` and `Done` instructions, each with the start offset of its match.
-    waiting: Vec<(usize, usize)>,
+    /// Indexes of `Char` and `Match` instructions, each with the start offset of its match.
+    active: Vec<(usize, usize)>,
     /// The round in which each instruction was last visited.
     seen: Vec<u32>,
     round: u32,
@@ -256,12 +271,12 @@ struct Threads {
 }
 
 impl Threads {
-    fn new(steps: usize) -> Self {
-        Self { waiting: Vec::new(), seen: vec![0; steps], round: 1, stack: Vec::new() }
+    fn new(instructions: usize) -> Self {
+        Self { active: Vec::new(), seen: vec![0; instructions], round: 1, stack: Vec::new() }
     }
 
     fn clear(&mut self) {
-        self.waiting.clear();
+        self.active.clear();
         self.round = self.round.wrapping_add(1);
         if self.round == 0 {
             self.seen.fill(0);
@@ -271,24 +286,26 @@ impl Threads {
 
     /// Adds the epsilon closure of instruction `from`: everything reachable without consuming a
     /// character.
-    fn follow(
+    fn add_closure(
         &mut self,
-        steps: &[Step],
+        instructions: &[Instruction],
         from: usize,
-        begin: usize,
+        match_start: usize,
         (before, after): (Option<char>, Option<char>),
     ) {
         self.stack.push(from);
-        while let Some(place) = self.stack.pop() {
-            if std::mem::replace(&mut self.seen[place], self.round) == self.round {
+        while let Some(pc) = self.stack.pop() {
+            if std::mem::replace(&mut self.seen[pc], self.round) == self.round {
                 continue;
             }
-            match steps[place] {
-                Step::Fork(first, second) => self.stack.extend([second, first]),
-                Step::Jump(next) => self.stack.push(next),
-                Step::Look(look) if look.is_here(before, after) => self.stack.push(place + 1),
-                Step::Look(_) => {}
-                Step::Char(_) | Step::Done => self.waiting.push((place, begin)),
+            match instructions[pc] {
+                Instruction::Split(first, second) => self.stack.extend([second, first]),
+                Instruction::Jump(next) => self.stack.push(next),
+                Instruction::Assert(assertion) if assertion.holds(before, after) => {
+                    self.stack.push(pc + 1)
+                }
+                Instruction::Assert(_) => {}
+                Instruction::Char(_) | Instruction::Match => self.active.push((pc, match_start)),
             }
         }
     }
@@ -337,10 +354,11 @@ mod tests {
                 let expected = bytes.find(text).map(|found| (found.start(), found.end()));
                 assert_eq!(nfa.find(text, 0), expected, "{expression} in {text:?}");
                 assert_eq!(nfa.is_match(text), expected.is_some(), "{expression} in {text:?}");
-                let each: Vec<&str> = bytes.find_iter(text).map(|found| found.as_str()).collect();
+                let all_matches: Vec<&str> =
+                    bytes.find_iter(text).map(|found| found.as_str()).collect();
                 assert_eq!(
-                    nfa.find_each(text).collect::<Vec<_>>(),
-                    each,
+                    nfa.find_iter(text).collect::<Vec<_>>(),
+                    all_matches,
                     "{expression} in {text:?}"
                 );
             }
@@ -350,7 +368,10 @@ mod tests {
     #[test]
     fn nested_repetition_counts_are_limited() {
         assert!(Nfa::compile("(a{10}){100}").is_ok());
-        assert_eq!(Nfa::compile("(a{10}b){101}").unwrap_err(), "invalid repeat count: `{101}`");
+        assert_eq!(
+            Nfa::compile("(a{10}b){101}").unwrap_err(),
+            RegexpError::syntax("invalid repeat count", "{101}")
+        );
         assert!(Nfa::compile("((a{10}){10}){11}").is_err());
     }
 }

@@ -4,36 +4,37 @@
 use regex::Regex;
 
 use super::{Assertion, Class};
+use crate::error::RegexpError;
 
 /// Maximum product of nested repetition counts.
-const COPIES_MAX: u32 = 1000;
+const REPEAT_MAX: u32 = 1000;
 
 /// A syntax tree node.
 #[derive(Debug)]
 pub(super) enum Node {
     /// One character of the class with this index.
-    Letter(usize),
-    Place(Assertion),
-    Sequence(Vec<Node>),
-    Choice(Vec<Node>),
+    Char(usize),
+    Assert(Assertion),
+    Concat(Vec<Node>),
+    Alternation(Vec<Node>),
     Repeat {
         node: Box<Node>,
-        least: u32,
-        most: Option<u32>,
+        min: u32,
+        max: Option<u32>,
         is_lazy: bool,
     },
 }
 
 impl Node {
     /// Returns the largest product of nested repetition counts in this subtree.
-    fn copies(&self) -> u32 {
+    fn repeat_product(&self) -> u32 {
         match self {
-            Self::Letter(_) | Self::Place(_) => 1,
-            Self::Sequence(nodes) | Self::Choice(nodes) => {
-                nodes.iter().map(Self::copies).max().unwrap_or(1)
+            Self::Char(_) | Self::Assert(_) => 1,
+            Self::Concat(nodes) | Self::Alternation(nodes) => {
+                nodes.iter().map(Self::repeat_product).max().unwrap_or(1)
             }
-            Self::Repeat { node, least, most, .. } => {
-                most.unwrap_or(*least).max(1).saturating_mul(node.copies())
+            Self::Repeat { node, min, max, .. } => {
+                max.unwrap_or(*min).max(1).saturating_mul(node.repeat_product())
             }
         }
     }
@@ -42,22 +43,22 @@ impl Node {
 #[derive(Clone, Copy, Default)]
 struct Flags {
     ignores_case: bool,
-    has_lines: bool,
-    takes_line_ends: bool,
+    multi_line: bool,
+    dot_matches_newline: bool,
     is_lazy: bool,
 }
 
 impl Flags {
     /// Applies inline flags, such as `i-s`.
-    fn set(mut self, letters: &str) -> Self {
-        let mut on = true;
-        for letter in letters.chars() {
-            match letter {
-                '-' => on = false,
-                'i' => self.ignores_case = on,
-                'm' => self.has_lines = on,
-                's' => self.takes_line_ends = on,
-                'U' => self.is_lazy = on,
+    fn set(mut self, characters: &str) -> Self {
+        let mut enable = true;
+        for character in characters.chars() {
+            match character {
+                '-' => enable = false,
+                'i' => self.ignores_case = enable,
+                'm' => self.multi_line = enable,
+                's' => self.dot_matches_newline = enable,
+                'U' => self.is_lazy = enable,
                 _ => {}
             }
         }
@@ -67,8 +68,8 @@ impl Flags {
 
 /// A repetition operator, with its source text for error messages.
 struct Repetition<'a> {
-    least: u32,
-    most: Option<u32>,
+    min: u32,
+    max: Option<u32>,
     is_lazy: bool,
     text: &'a str,
 }
@@ -82,10 +83,10 @@ struct Parser<'a> {
 }
 
 /// Returns the syntax tree of an expression and the character classes that it references.
-pub(super) fn parse(expression: &str) -> Result<(Node, Vec<Class>), String> {
+pub(super) fn parse(expression: &str) -> Result<(Node, Vec<Class>), RegexpError> {
     let mut parser =
         Parser { rest: expression, flags: Flags::default(), classes: Vec::new(), sets: Vec::new() };
-    let node = parser.choice()?;
+    let node = parser.alternation()?;
     Ok((node, parser.classes))
 }
 
@@ -97,38 +98,38 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses alternatives up to the end of the group, which also ends the scope of inline flags.
-    fn choice(&mut self) -> Result<Node, String> {
+    fn alternation(&mut self) -> Result<Node, RegexpError> {
         let flags = self.flags;
-        let mut choices = Vec::new();
+        let mut alternatives = Vec::new();
         let mut sequence = Vec::new();
-        while let Some(letter) = self.rest.chars().next().filter(|letter| *letter != ')') {
-            if letter == '|' {
+        while let Some(character) = self.rest.chars().next().filter(|character| *character != ')') {
+            if character == '|' {
                 self.take(1);
-                choices.push(Node::Sequence(std::mem::take(&mut sequence)));
+                alternatives.push(Node::Concat(std::mem::take(&mut sequence)));
                 continue;
             }
-            let node = self.part(letter)?;
+            let node = self.atom(character)?;
             sequence.push(match self.repetition()? {
-                Some(repetition) => repeated(node, &repetition)?,
+                Some(repetition) => repeat(node, &repetition)?,
                 None => node,
             });
         }
         self.flags = flags;
-        choices.push(Node::Sequence(sequence));
-        Ok(Node::Choice(choices))
+        alternatives.push(Node::Concat(sequence));
+        Ok(Node::Alternation(alternatives))
     }
 
-    fn part(&mut self, letter: char) -> Result<Node, String> {
-        let place = |place| Ok(Node::Place(place));
-        match letter {
+    fn atom(&mut self, character: char) -> Result<Node, RegexpError> {
+        let assertion = |assertion| Ok(Node::Assert(assertion));
+        match character {
             '(' => return self.group(),
             '[' => {
-                let set = self.take(end_of_set(self.rest));
+                let set = self.take(set_length(self.rest));
                 return Ok(self.set(set));
             }
             '^' => {
                 self.take(1);
-                return place(if self.flags.has_lines {
+                return assertion(if self.flags.multi_line {
                     Assertion::LineStart
                 } else {
                     Assertion::Start
@@ -136,7 +137,7 @@ impl<'a> Parser<'a> {
             }
             '$' => {
                 self.take(1);
-                return place(if self.flags.has_lines {
+                return assertion(if self.flags.multi_line {
                     Assertion::LineEnd
                 } else {
                     Assertion::End
@@ -144,16 +145,16 @@ impl<'a> Parser<'a> {
             }
             '.' => {
                 self.take(1);
-                return Ok(self.class(if self.flags.takes_line_ends {
+                return Ok(self.class(if self.flags.dot_matches_newline {
                     Class::Any
                 } else {
-                    Class::AnyInLine
+                    Class::AnyExceptNewline
                 }));
             }
             '\\' => {}
-            letter => {
-                self.take(letter.len_utf8());
-                return Ok(self.letter(letter));
+            character => {
+                self.take(character.len_utf8());
+                return Ok(self.character(character));
             }
         }
         let escaped = self.rest[1..].chars().next().unwrap_or('\\');
@@ -168,15 +169,15 @@ impl<'a> Parser<'a> {
         }
         self.take(1 + escaped.len_utf8());
         match escaped {
-            'A' => place(Assertion::Start),
-            'z' => place(Assertion::End),
-            'b' => place(Assertion::WordBoundary),
-            'B' => place(Assertion::NoWordBoundary),
-            letter => Ok(self.letter(letter)),
+            'A' => assertion(Assertion::Start),
+            'z' => assertion(Assertion::End),
+            'b' => assertion(Assertion::WordBoundary),
+            'B' => assertion(Assertion::NoWordBoundary),
+            character => Ok(self.character(character)),
         }
     }
 
-    fn group(&mut self) -> Result<Node, String> {
+    fn group(&mut self) -> Result<Node, RegexpError> {
         let outer = self.flags;
         if self.rest.starts_with("(?P<") || self.rest.starts_with("(?<") {
             self.take(self.rest.find('>').map_or(1, |end| end + 1));
@@ -184,19 +185,19 @@ impl<'a> Parser<'a> {
             let head = self.take(self.rest.find([':', ')']).map_or(2, |end| end + 1));
             self.flags = outer.set(head);
             if head.ends_with(')') {
-                return Ok(Node::Sequence(Vec::new()));
+                return Ok(Node::Concat(Vec::new()));
             }
         } else {
             self.take(1);
         }
-        let inner = self.choice()?;
+        let inner = self.alternation()?;
         self.take(1);
         self.flags = outer;
         Ok(inner)
     }
 
-    fn repetition(&mut self) -> Result<Option<Repetition<'a>>, String> {
-        let (length, least, most) = match self.rest.chars().next() {
+    fn repetition(&mut self) -> Result<Option<Repetition<'a>>, RegexpError> {
+        let (length, min, max) = match self.rest.chars().next() {
             Some('*') => (1, 0, None),
             Some('+') => (1, 1, None),
             Some('?') => (1, 0, Some(1)),
@@ -206,64 +207,65 @@ impl<'a> Parser<'a> {
                     .split_once(',')
                     .unwrap_or((&self.rest[1..end], &self.rest[1..end]));
                 let count = |digits: &str| {
-                    digits
-                        .parse()
-                        .map_err(|_| format!("invalid repeat count: `{}`", &self.rest[..=end]))
+                    digits.parse().map_err(|_| {
+                        RegexpError::syntax("invalid repeat count", &self.rest[..=end])
+                    })
                 };
                 (end + 1, count(low)?, if high.is_empty() { None } else { Some(count(high)?) })
             }
             _ => return Ok(None),
         };
         let text = self.take(length);
-        let is_turned = self.rest.starts_with('?');
-        self.take(usize::from(is_turned));
-        Ok(Some(Repetition { least, most, is_lazy: is_turned != self.flags.is_lazy, text }))
+        let has_lazy_suffix = self.rest.starts_with('?');
+        self.take(usize::from(has_lazy_suffix));
+        Ok(Some(Repetition { min, max, is_lazy: has_lazy_suffix != self.flags.is_lazy, text }))
     }
 
     fn class(&mut self, class: Class) -> Node {
         self.classes.push(class);
-        Node::Letter(self.classes.len() - 1)
+        Node::Char(self.classes.len() - 1)
     }
 
-    fn letter(&mut self, letter: char) -> Node {
+    fn character(&mut self, character: char) -> Node {
         if self.flags.ignores_case {
-            let escaped = regex::escape(letter.encode_utf8(&mut [0; 4]));
+            let escaped = regex::escape(character.encode_utf8(&mut [0; 4]));
             self.set(&escaped)
         } else {
-            self.class(Class::One(letter))
+            self.class(Class::Literal(character))
         }
     }
 
     /// Returns a node for a character class. Each distinct class is compiled once.
     fn set(&mut self, text: &str) -> Node {
-        let whole = format!(r"\A{}(?:{text})\z", if self.flags.ignores_case { "(?i)" } else { "" });
-        if let Some((_, known)) = self.sets.iter().find(|(known, _)| *known == whole) {
-            return Node::Letter(*known);
+        let anchored =
+            format!(r"\A{}(?:{text})\z", if self.flags.ignores_case { "(?i)" } else { "" });
+        if let Some((_, existing)) = self.sets.iter().find(|(existing, _)| *existing == anchored) {
+            return Node::Char(*existing);
         }
         // This should not fail, because the whole expression has been validated.
-        let Ok(set) = Regex::new(&whole) else { return Node::Sequence(Vec::new()) };
+        let Ok(set) = Regex::new(&anchored) else { return Node::Concat(Vec::new()) };
         let node = self.class(Class::Set(set));
-        self.sets.push((whole, self.classes.len() - 1));
+        self.sets.push((anchored, self.classes.len() - 1));
         node
     }
 }
 
-fn repeated(node: Node, repetition: &Repetition<'_>) -> Result<Node, String> {
-    let Repetition { least, most, is_lazy, text } = *repetition;
-    let repeated = Node::Repeat { node: Box::new(node), least, most, is_lazy };
-    if repeated.copies() > COPIES_MAX {
-        Err(format!("invalid repeat count: `{text}`"))
+fn repeat(node: Node, repetition: &Repetition<'_>) -> Result<Node, RegexpError> {
+    let Repetition { min, max, is_lazy, text } = *repetition;
+    let repeat = Node::Repeat { node: Box::new(node), min, max, is_lazy };
+    if repeat.repeat_product() > REPEAT_MAX {
+        Err(RegexpError::syntax("invalid repeat count", text))
     } else {
-        Ok(repeated)
+        Ok(repeat)
     }
 }
 
 /// Returns the length of the bracketed class at the start of `text`, including nested classes.
-fn end_of_set(text: &str) -> usize {
+fn set_length(text: &str) -> usize {
     let mut depth = 0_usize;
     let mut is_escaped = false;
-    for (at, letter) in text.char_indices() {
-        match letter {
+    for (offset, character) in text.char_indices() {
+        match character {
             _ if is_escaped => {
                 is_escaped = false;
                 continue;
@@ -274,7 +276,7 @@ fn end_of_set(text: &str) -> usize {
             _ => {}
         }
         if depth == 0 {
-            return at + 1;
+            return offset + 1;
         }
     }
     text.len()

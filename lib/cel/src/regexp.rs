@@ -10,6 +10,7 @@ use std::{ops::RangeInclusive, sync::Arc};
 
 use regex::{Regex, RegexBuilder};
 
+use crate::error::RegexpError;
 use crate::nfa::Nfa;
 
 /// Maximum count of a single repetition.
@@ -22,6 +23,7 @@ const SEARCH_BYTES_MAX: usize = 256 << 10;
 
 /// A compiled expression. Cheap to clone.
 #[derive(Clone, Debug)]
+#[deprecated(note = "Expression=>Regexp")]
 pub struct Expression(Arc<Engine>);
 
 #[derive(Debug)]
@@ -40,14 +42,15 @@ impl Expression {
         }
     }
 
-    /// Returns up to `most` matches, from left to right.
+    /// Returns up to `max` matches, from left to right.
     #[must_use]
-    pub fn find<'t>(&self, text: &'t str, most: usize) -> Vec<&'t str> {
+    #[deprecated(note = "find=>find_all")]
+    pub fn find<'t>(&self, text: &'t str, max: usize) -> Vec<&'t str> {
         match &*self.0 {
             Engine::Bytes(regex) => {
-                regex.find_iter(text).take(most).map(|found| found.as_str()).collect()
+                regex.find_iter(text).take(max).map(|found| found.as_str()).collect()
             }
-            Engine::Nfa(nfa) => nfa.find_each(text).take(most).collect(),
+            Engine::Nfa(nfa) => nfa.find_iter(text).take(max).collect(),
         }
     }
 
@@ -56,7 +59,7 @@ impl Expression {
     pub fn size(&self) -> usize {
         match &*self.0 {
             Engine::Bytes(regex) => regex.as_str().len(),
-            Engine::Nfa(nfa) => nfa.steps(),
+            Engine::Nfa(nfa) => nfa.instructions(),
         }
     }
 }
@@ -65,53 +68,50 @@ impl Expression {
 ///
 /// # Errors
 /// Returns Go's error message if the pattern is invalid.
-pub fn compile_expression(pattern: &str) -> Result<Expression, String> {
-    let mut translation = Translation {
+#[deprecated(note = "compile_expression=>compile_regexp")]
+pub fn compile_expression(pattern: &str) -> Result<Expression, RegexpError> {
+    let mut translator = Translator {
         rest: pattern,
         out: String::with_capacity(pattern.len() + 8),
-        open: 0,
+        open_groups: 0,
         is_repeatable: false,
     };
-    let describe = |problem: String| format!("error parsing regexp: {problem}");
-    translation.run(pattern).map_err(describe)?;
-    match RegexBuilder::new(&translation.out)
+    translator.run(pattern)?;
+    match RegexBuilder::new(&translator.out)
         .size_limit(ENGINE_BYTES_MAX)
         .dfa_size_limit(SEARCH_BYTES_MAX)
         .build()
     {
         Ok(regex) => Ok(Expression(Arc::new(Engine::Bytes(regex)))),
         Err(regex::Error::CompiledTooBig(_)) => {
-            let nfa = Nfa::compile(&translation.out).map_err(describe)?;
+            let nfa = Nfa::compile(&translator.out)?;
             Ok(Expression(Arc::new(Engine::Nfa(nfa))))
         }
-        Err(error) => Err(describe(error.to_string())),
+        Err(error) => Err(RegexpError::Engine(error)),
     }
 }
 
-fn syntax_error(what: &str, shown: &str) -> String {
-    format!("{what}: `{shown}`")
-}
-
-struct Translation<'a> {
+struct Translator<'a> {
     rest: &'a str,
     out: String,
     /// Number of unclosed groups.
-    open: usize,
+    open_groups: usize,
     /// Whether a repetition operator is valid at this position.
     is_repeatable: bool,
 }
 
-impl<'a> Translation<'a> {
-    fn run(&mut self, pattern: &str) -> Result<(), String> {
-        while let Some(letter) = self.rest.chars().next() {
+impl<'a> Translator<'a> {
+    fn run(&mut self, pattern: &str) -> Result<(), RegexpError> {
+        while let Some(character) = self.rest.chars().next() {
             let before = self.rest;
-            match letter {
+            match character {
                 '(' => self.open_group()?,
                 ')' => {
-                    let Some(open) = self.open.checked_sub(1) else {
-                        return Err(syntax_error("unexpected )", pattern));
+                    let Some(open_groups) = self.open_groups.checked_sub(1) else {
+                        return Err(RegexpError::syntax("unexpected )", pattern));
                     };
-                    (self.open, self.is_repeatable) = (open, true);
+                    self.open_groups = open_groups;
+                    self.is_repeatable = true;
                     self.copy(1);
                 }
                 '|' => {
@@ -120,9 +120,9 @@ impl<'a> Translation<'a> {
                 }
                 '[' => self.class()?,
                 '*' | '+' | '?' => self.repeat(before, 1)?,
-                '{' => match counted(before) {
+                '{' => match parse_counts(before) {
                     Some((length, counts)) if counts.is_empty() || *counts.end() > REPEAT_MAX => {
-                        return Err(syntax_error("invalid repeat count", &before[..length]));
+                        return Err(RegexpError::syntax("invalid repeat count", &before[..length]));
                     }
                     Some((length, _)) => self.repeat(before, length)?,
                     None => self.literal('{', 1),
@@ -132,10 +132,14 @@ impl<'a> Translation<'a> {
                     self.copy(1);
                     self.is_repeatable = true;
                 }
-                letter => self.literal(letter, letter.len_utf8()),
+                character => self.literal(character, character.len_utf8()),
             }
         }
-        if self.open > 0 { Err(syntax_error("missing closing )", pattern)) } else { Ok(()) }
+        if self.open_groups > 0 {
+            Err(RegexpError::syntax("missing closing )", pattern))
+        } else {
+            Ok(())
+        }
     }
 
     fn copy(&mut self, length: usize) {
@@ -144,17 +148,20 @@ impl<'a> Translation<'a> {
         self.rest = rest;
     }
 
-    fn literal(&mut self, letter: char, length: usize) {
-        self.out.push_str(&regex::escape(letter.encode_utf8(&mut [0; 4])));
+    fn literal(&mut self, character: char, length: usize) {
+        self.out.push_str(&regex::escape(character.encode_utf8(&mut [0; 4])));
         self.rest = &self.rest[length..];
         self.is_repeatable = true;
     }
 
     /// Copies a repetition operator of `length` bytes and its optional lazy `?`. Rejects a second
     /// operator after it.
-    fn repeat(&mut self, before: &str, length: usize) -> Result<(), String> {
+    fn repeat(&mut self, before: &str, length: usize) -> Result<(), RegexpError> {
         if !self.is_repeatable {
-            return Err(syntax_error("missing argument to repetition operator", &before[..length]));
+            return Err(RegexpError::syntax(
+                "missing argument to repetition operator",
+                &before[..length],
+            ));
         }
         self.copy(length);
         if self.rest.starts_with('?') {
@@ -162,40 +169,43 @@ impl<'a> Translation<'a> {
         }
         let next = match self.rest.chars().next() {
             Some('*' | '+' | '?') => 1,
-            Some('{') => counted(self.rest).map_or(0, |(length, _)| length),
+            Some('{') => parse_counts(self.rest).map_or(0, |(length, _)| length),
             _ => 0,
         };
         let end = before.len() - self.rest.len() + next;
         if next > 0 {
-            Err(syntax_error("invalid nested repetition operator", &before[..end]))
+            Err(RegexpError::syntax("invalid nested repetition operator", &before[..end]))
         } else {
             Ok(())
         }
     }
 
-    fn open_group(&mut self) -> Result<(), String> {
+    fn open_group(&mut self) -> Result<(), RegexpError> {
         let length = match self.rest.strip_prefix("(?") {
             None => 1,
             Some(named) if named.starts_with("P<") || named.starts_with('<') => {
                 let length = self
                     .rest
                     .find('>')
-                    .ok_or_else(|| syntax_error("invalid named capture", self.rest))?;
+                    .ok_or_else(|| RegexpError::syntax("invalid named capture", self.rest))?;
                 let name = &self.rest[self.rest.find('<').unwrap_or_default() + 1..length];
                 if name.is_empty()
                     || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
                 {
-                    return Err(syntax_error("invalid named capture", &self.rest[..=length]));
+                    return Err(RegexpError::syntax(
+                        "invalid named capture",
+                        &self.rest[..=length],
+                    ));
                 }
                 length + 1
             }
             Some(flags) => {
                 let end = flags.find(|flag| !"imsU-".contains(flag)).unwrap_or(flags.len());
                 if !flags[end..].starts_with([':', ')']) {
-                    let shown = flags[end..].chars().next().map_or(0, char::len_utf8);
-                    return Err(syntax_error(
+                    let next_length = flags[end..].chars().next().map_or(0, char::len_utf8);
+                    return Err(RegexpError::syntax(
                         "invalid or unsupported Perl syntax",
-                        &self.rest[..2 + end + shown],
+                        &self.rest[..2 + end + next_length],
                     ));
                 }
                 if flags[end..].starts_with(')') {
@@ -206,17 +216,17 @@ impl<'a> Translation<'a> {
             }
         };
         self.copy(length);
-        self.open += 1;
+        self.open_groups += 1;
         self.is_repeatable = false;
         Ok(())
     }
 
-    fn escape(&mut self) -> Result<(), String> {
+    fn escape(&mut self) -> Result<(), RegexpError> {
         self.is_repeatable = true;
-        let Some(letter) = self.rest[1..].chars().next() else {
-            return Err("trailing backslash at end of expression: ``".into());
+        let Some(character) = self.rest[1..].chars().next() else {
+            return Err(RegexpError::syntax("trailing backslash at end of expression", ""));
         };
-        match letter {
+        match character {
             'A' | 'z' | 'B' => self.copy(2),
             'b' => {
                 // Word boundaries are ASCII-only in RE2.
@@ -234,8 +244,8 @@ impl<'a> Translation<'a> {
                     self.out.push_str(&class);
                     self.rest = &self.rest[length..];
                 } else {
-                    let (letter, length) = escaped_char(self.rest)?;
-                    self.literal(letter, length);
+                    let (character, length) = escaped_char(self.rest)?;
+                    self.literal(character, length);
                 }
             }
         }
@@ -244,9 +254,9 @@ impl<'a> Translation<'a> {
 
     /// Translates a bracketed class. Each character is escaped, because the engine supports class
     /// operators that RE2 lacks.
-    fn class(&mut self) -> Result<(), String> {
-        let all = self.rest;
-        let mut rest = &all[1..];
+    fn class(&mut self) -> Result<(), RegexpError> {
+        let source = self.rest;
+        let mut rest = &source[1..];
         self.out.push('[');
         if let Some(negated) = rest.strip_prefix('^') {
             self.out.push('^');
@@ -255,7 +265,7 @@ impl<'a> Translation<'a> {
         let mut is_first = true;
         while is_first || !rest.starts_with(']') {
             if rest.is_empty() {
-                return Err(syntax_error("missing closing ]", all));
+                return Err(RegexpError::syntax("missing closing ]", source));
             }
             is_first = false;
             if let Some(end) = rest.strip_prefix("[:").and_then(|name| name.find(":]")) {
@@ -275,7 +285,7 @@ impl<'a> Translation<'a> {
                     high = end;
                 }
                 if high < low {
-                    return Err(syntax_error(
+                    return Err(RegexpError::syntax(
                         "invalid character class range",
                         &from[..from.len() - rest.len()],
                     ));
@@ -296,7 +306,7 @@ impl<'a> Translation<'a> {
 
 /// Parses `{2}`, `{2,}` or `{2,5}` into its length and counts. Anything else in braces is literal
 /// text.
-fn counted(text: &str) -> Option<(usize, RangeInclusive<u32>)> {
+fn parse_counts(text: &str) -> Option<(usize, RangeInclusive<u32>)> {
     let end = text.find('}')?;
     let inside = &text[1..end];
     let count = |digits: &str| {
@@ -313,10 +323,11 @@ fn counted(text: &str) -> Option<(usize, RangeInclusive<u32>)> {
 
 /// Translates an ASCII-only Perl class such as `\d`, or a Unicode class such as `\p{Greek}`. Also
 /// returns the escape's length.
-fn escaped_class(text: &str) -> Result<Option<(String, usize)>, String> {
-    let mut letters = text.chars();
-    let (Some('\\'), Some(letter)) = (letters.next(), letters.next()) else { return Ok(None) };
-    let class = match letter {
+fn escaped_class(text: &str) -> Result<Option<(String, usize)>, RegexpError> {
+    let mut characters = text.chars();
+    let Some('\\') = characters.next() else { return Ok(None) };
+    let Some(character) = characters.next() else { return Ok(None) };
+    let class = match character {
         'd' => "[0-9]",
         'D' => "[^0-9]",
         's' => r"[\t\n\f\r ]",
@@ -324,17 +335,17 @@ fn escaped_class(text: &str) -> Result<Option<(String, usize)>, String> {
         'w' => "[0-9A-Za-z_]",
         'W' => "[^0-9A-Za-z_]",
         'p' | 'P' => {
-            let length = match letters.next() {
+            let length = match characters.next() {
                 Some('{') => text.find('}').map(|end| end + 1),
                 Some(name) => Some(2 + name.len_utf8()),
                 None => None,
             };
             let length =
-                length.ok_or_else(|| syntax_error("invalid character class range", text))?;
+                length.ok_or_else(|| RegexpError::syntax("invalid character class range", text))?;
             let class = &text[..length];
             let is_known = Regex::new(&class.replace("{^", "{")).is_ok();
             return match (class.strip_prefix(r"\p{^"), class.strip_prefix(r"\P{^")) {
-                _ if !is_known => Err(syntax_error("invalid character class range", class)),
+                _ if !is_known => Err(RegexpError::syntax("invalid character class range", class)),
                 (Some(name), _) => Ok(Some((format!(r"\P{{{name}"), length))),
                 (_, Some(name)) => Ok(Some((format!(r"\p{{{name}"), length))),
                 _ => Ok(Some((class.to_owned(), length))),
@@ -346,26 +357,27 @@ fn escaped_class(text: &str) -> Result<Option<(String, usize)>, String> {
 }
 
 /// Parses one possibly escaped character in a class. Also returns its source length.
-fn class_char(text: &str) -> Result<(char, usize), String> {
+fn class_char(text: &str) -> Result<(char, usize), RegexpError> {
     match text.chars().next() {
         Some('\\') => escaped_char(text),
-        Some(letter) => Ok((letter, letter.len_utf8())),
-        None => Err(syntax_error("missing closing ]", text)),
+        Some(character) => Ok((character, character.len_utf8())),
+        None => Err(RegexpError::syntax("missing closing ]", text)),
     }
 }
 
 /// Decodes an escape sequence into its character and source length.
-fn escaped_char(text: &str) -> Result<(char, usize), String> {
+fn escaped_char(text: &str) -> Result<(char, usize), RegexpError> {
     let escaped = &text[1..];
-    let Some(letter) = escaped.chars().next() else {
-        return Err("trailing backslash at end of expression: ``".into());
+    let Some(character) = escaped.chars().next() else {
+        return Err(RegexpError::syntax("trailing backslash at end of expression", ""));
     };
-    let invalid = || syntax_error("invalid escape sequence", &text[..1 + letter.len_utf8()]);
+    let invalid =
+        || RegexpError::syntax("invalid escape sequence", &text[..1 + character.len_utf8()]);
     let code = |digits: &str, radix: u32| {
         u32::from_str_radix(digits, radix).ok().and_then(char::from_u32).ok_or_else(invalid)
     };
     let is_octal = |byte: &u8| (b'0'..=b'7').contains(byte);
-    let simple = match letter {
+    let simple = match character {
         'a' => '\x07',
         'f' => '\x0c',
         'n' => '\n',
@@ -382,11 +394,11 @@ fn escaped_char(text: &str) -> Result<(char, usize), String> {
             };
         }
         // A single digit from 1 to 7 would be a backreference, which RE2 does not support.
-        '0'..='7' if letter == '0' || escaped.as_bytes().get(1).is_some_and(is_octal) => {
+        '0'..='7' if character == '0' || escaped.as_bytes().get(1).is_some_and(is_octal) => {
             let digits = escaped.bytes().take(3).take_while(is_octal).count();
             return Ok((code(&escaped[..digits], 8)?, 1 + digits));
         }
-        letter if letter.is_ascii() && !letter.is_ascii_alphanumeric() => letter,
+        character if character.is_ascii() && !character.is_ascii_alphanumeric() => character,
         _ => return Err(invalid()),
     };
     Ok((simple, 2))
@@ -398,7 +410,7 @@ mod tests {
 
     #[test]
     fn re2_specific_syntax_is_translated() {
-        for (pattern, fits, fails) in [
+        for (pattern, matching, not_matching) in [
             (r"^[\w-.]+$", "a-b.c", "a b"),
             (r"^[[a]+$", "[a", "b"),
             (r"^[a&&b~~c+--]+$", "a&~,", "e"),
@@ -417,8 +429,11 @@ mod tests {
         ] {
             let expression =
                 compile_expression(pattern).unwrap_or_else(|error| panic!("{pattern}: {error}"));
-            assert!(expression.is_match(fits), "{pattern} should match {fits}");
-            assert!(!expression.is_match(fails), "{pattern} should not match {fails}");
+            assert!(expression.is_match(matching), "{pattern} should match {matching}");
+            assert!(
+                !expression.is_match(not_matching),
+                "{pattern} should not match {not_matching}"
+            );
         }
     }
 
@@ -430,7 +445,8 @@ mod tests {
         assert!(expression.is_match("straße-1.köln") && !expression.is_match("straße_1.köln"));
         let words = compile_expression(r"\p{L}{1,400}").unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(words.find("ein, zwei, drei", 2), ["ein", "zwei"]);
-        let many = compile_expression(r"(\p{L}{500}x){500}").map(drop);
+        let many =
+            compile_expression(r"(\p{L}{500}x){500}").map(drop).map_err(|error| error.to_string());
         assert_eq!(many, Err("error parsing regexp: invalid repeat count: `{500}`".to_owned()));
     }
 
@@ -451,7 +467,7 @@ mod tests {
             (r"\p{Nothing}", r"invalid character class range: `\p{Nothing}`"),
         ] {
             assert_eq!(
-                compile_expression(pattern).map(drop),
+                compile_expression(pattern).map(drop).map_err(|error| error.to_string()),
                 Err(format!("error parsing regexp: {expected}")),
                 "{pattern}"
             );
