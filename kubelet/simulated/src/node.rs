@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 /// What distinguishes simulated nodes.
+#[deprecated(note = "Machine=>NodeDetails")]
 pub struct Machine<'a> {
     pub name: &'a str,
     pub address: &'a str,
@@ -54,7 +55,7 @@ pub fn conditions(since: &str, now: &str) -> Value {
             "lastHeartbeatTime": now, "lastTransitionTime": since,
         })
     };
-    let all = [
+    let healthy = [
         (
             "MemoryPressure",
             "False",
@@ -65,7 +66,7 @@ pub fn conditions(since: &str, now: &str) -> Value {
         ("PIDPressure", "False", "KubeletHasSufficientPID", "kubelet has sufficient PID available"),
         ("Ready", "True", "KubeletReady", "kubelet is posting ready status"),
     ];
-    all.into_iter().map(condition).collect()
+    healthy.into_iter().map(condition).collect()
 }
 
 /// A new Lease of the Node with this name and UID. `renew_time` has microseconds.

@@ -27,6 +27,7 @@ impl Stage {
 }
 
 /// What distinguishes the statuses of pods.
+#[deprecated(note = "Facts=>PodDetails")]
 pub struct Facts<'a> {
     pub uid: &'a str,
     pub host_ip: &'a str,
@@ -65,15 +66,15 @@ pub fn patch(pod: &Facts<'_>, stage: Stage, now: &str) -> Value {
         ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"];
     let reported = names.map(|name| {
         let is_constant = matches!(name, "Initialized" | "PodScheduled");
-        let is_explained = name.ends_with("Ready");
+        let has_reason = name.ends_with("Ready");
         json!({
             "type": name,
             "status": if is_constant || stage == Stage::Running { "True" } else { "False" },
             "lastProbeTime": null,
             "lastTransitionTime": if is_constant { pod.start_time } else { now },
             "observedGeneration": pod.generation,
-            "reason": reason.filter(|_| is_explained),
-            "message": message.filter(|_| is_explained),
+            "reason": reason.filter(|_| has_reason),
+            "message": message.filter(|_| has_reason),
         })
     });
     let removed = ["PodResizePending", "PodResizeInProgress", "AllContainersRestarting"];

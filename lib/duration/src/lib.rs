@@ -30,10 +30,10 @@ pub fn parse(text: &str) -> Result<Duration, Error> {
 pub fn parse_nanos(text: &str) -> Result<i64, Error> {
     let mut nanos: i128 = 0;
     for (number, mut unit) in terms(text.strip_prefix(['+', '-']).unwrap_or(text))? {
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        let whole: u64 =
-            if whole.is_empty() { 0 } else { whole.parse().map_err(|_| Error::Overflow)? };
-        let mut term = i128::from(whole) * unit;
+        let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let integer: u64 =
+            if integer.is_empty() { 0 } else { integer.parse().map_err(|_| Error::Overflow)? };
+        let mut term = i128::from(integer) * unit;
         for digit in fraction.chars() {
             unit /= 10;
             term += i128::from(digit.to_digit(10).ok_or(Error::Invalid)?) * unit;

@@ -17,10 +17,15 @@ pub fn write_atomically(path: &Path, contents: &[u8], mode: u32) -> Result<()> {
     write(path, contents, mode, None)
 }
 
-/// A UID and a GID.
-pub type Owner = (u32, u32);
+/// The owner of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Owner {
+    pub uid: u32,
+    pub gid: u32,
+}
 
 /// Like [`write_atomically`], but sets the file's owner.
+#[deprecated(note = "write_for=>write_with_owner")]
 pub fn write_for(owner: Owner, path: &Path, contents: &[u8], mode: u32) -> Result<()> {
     write(path, contents, mode, Some(owner))
 }
@@ -39,8 +44,8 @@ fn write(path: &Path, contents: &[u8], mode: u32, owner: Option<Owner>) -> Resul
         let _ = fs::remove_file(&temporary);
         let mut file =
             OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
-        if let Some((user, group)) = owner {
-            fchown(&file, Some(user), Some(group))?;
+        if let Some(Owner { uid, gid }) = owner {
+            fchown(&file, Some(uid), Some(gid))?;
         }
         file.write_all(contents)?;
         file.sync_all()?;
@@ -55,8 +60,8 @@ fn write(path: &Path, contents: &[u8], mode: u32, owner: Option<Owner>) -> Resul
 
 fn is_unchanged(path: &Path, contents: &[u8], mode: u32) -> bool {
     let same_mode =
-        fs::metadata(path).is_ok_and(|found| found.permissions().mode() & 0o7777 == mode);
-    same_mode && fs::read(path).is_ok_and(|found| found == contents)
+        fs::metadata(path).is_ok_and(|existing| existing.permissions().mode() & 0o7777 == mode);
+    same_mode && fs::read(path).is_ok_and(|existing| existing == contents)
 }
 
 /// Removes a file unless it is already gone.
@@ -84,8 +89,10 @@ pub fn open_log(path: &Path) -> Result<File> {
 }
 
 /// Mode of files that hold keys.
+#[deprecated(note = "SECRET=>SECRET_FILE_MODE")]
 pub const SECRET: u32 = 0o600;
 /// Mode of files that anyone may read.
+#[deprecated(note = "PUBLIC=>PUBLIC_FILE_MODE")]
 pub const PUBLIC: u32 = 0o644;
 
 #[cfg(test)]

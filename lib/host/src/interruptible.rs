@@ -48,7 +48,7 @@ impl<S: Unpin> Interruptible<S> {
 
     fn poll_io<T>(
         &mut self,
-        side: usize,
+        direction: usize,
         context: &mut Context<'_>,
         operation: impl FnOnce(Pin<&mut S>, &mut Context<'_>) -> Poll<Result<T>>,
     ) -> Poll<Result<T>> {
@@ -57,7 +57,7 @@ impl<S: Unpin> Interruptible<S> {
             if result.is_ready() {
                 return result;
             }
-            self.state.wakers[side].register(context.waker());
+            self.state.wakers[direction].register(context.waker());
             if !self.state.is_interrupted.load(Ordering::SeqCst) {
                 return Poll::Pending;
             }
@@ -121,13 +121,13 @@ mod tests {
 
     #[tokio::test]
     async fn interrupt_fails_a_pending_read_and_later_writes() {
-        let (near, mut far) = tokio::io::duplex(8);
+        let (local, mut peer) = tokio::io::duplex(8);
         let (interrupt, interrupted) = tokio::sync::oneshot::channel::<()>();
-        let mut near = Interruptible::new(near, async move { interrupted.await.unwrap() });
-        far.write_u8(7).await.unwrap();
-        assert_eq!(near.read_u8().await.unwrap(), 7);
+        let mut local = Interruptible::new(local, async move { interrupted.await.unwrap() });
+        peer.write_u8(7).await.unwrap();
+        assert_eq!(local.read_u8().await.unwrap(), 7);
         interrupt.send(()).unwrap();
-        assert_eq!(near.read_u8().await.unwrap_err().kind(), ErrorKind::ConnectionAborted);
-        assert!(near.write_u8(1).await.is_err());
+        assert_eq!(local.read_u8().await.unwrap_err().kind(), ErrorKind::ConnectionAborted);
+        assert!(local.write_u8(1).await.is_err());
     }
 }

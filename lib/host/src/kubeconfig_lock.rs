@@ -11,25 +11,29 @@ use std::{
 use anyhow::{Context, Result, bail};
 
 /// How long to wait for the file's lock. kubectl holds it for a few milliseconds.
+#[deprecated(note = "LOCK_DEADLINE=>KUBECONFIG_LOCK_TIMEOUT")]
 pub const LOCK_DEADLINE: Duration = Duration::from_secs(10);
 /// Interval between attempts to take the lock.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Held until it is dropped.
 pub struct Lock(PathBuf);
 
 impl Lock {
     /// Blocks while another program holds the lock.
-    pub fn take(kubeconfig: &Path, deadline: Duration) -> Result<Self> {
+    #[deprecated(note = "take=>acquire")]
+    pub fn take(kubeconfig: &Path, timeout: Duration) -> Result<Self> {
         let mut path = kubeconfig.as_os_str().to_owned();
         path.push(".lock");
         let path = PathBuf::from(path);
-        let end = Instant::now() + deadline;
+        let deadline = Instant::now() + timeout;
         loop {
             match OpenOptions::new().write(true).create_new(true).mode(0o000).open(&path) {
                 Ok(_) => return Ok(Self(path)),
-                Err(error) if error.kind() == ErrorKind::AlreadyExists && Instant::now() < end => {
-                    std::thread::sleep(POLL)
+                Err(error)
+                    if error.kind() == ErrorKind::AlreadyExists && Instant::now() < deadline =>
+                {
+                    std::thread::sleep(POLL_INTERVAL)
                 }
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                     bail!(

@@ -8,10 +8,16 @@ use ipnet::IpNet;
 /// The destinations that bypass the host's proxy.
 #[derive(Debug, Default)]
 pub struct NoProxy {
-    /// Patterns, each with an optional port restriction.
-    rules: Vec<(Pattern, Option<u16>)>,
+    rules: Vec<Rule>,
     /// Entries that can match nothing, such as `192.168.*`.
     pub invalid: Vec<String>,
+}
+
+#[derive(Debug)]
+struct Rule {
+    pattern: Pattern,
+    /// `None` matches every port.
+    port: Option<u16>,
 }
 
 #[derive(Debug)]
@@ -31,7 +37,7 @@ impl NoProxy {
         for entry in
             text.split(|c: char| c == ',' || c.is_whitespace()).filter(|entry| !entry.is_empty())
         {
-            match rule(&entry.to_ascii_lowercase()) {
+            match parse_rule(&entry.to_ascii_lowercase()) {
                 Some(rule) => parsed.rules.push(rule),
                 None => parsed.invalid.push(entry.to_owned()),
             }
@@ -42,7 +48,7 @@ impl NoProxy {
     /// Makes `.example.com` match `example.com` too, as in curl.
     #[must_use]
     pub fn including_parent_domains(mut self) -> Self {
-        for (pattern, _) in &mut self.rules {
+        for Rule { pattern, .. } in &mut self.rules {
             if let Pattern::Subdomains(domain) = pattern {
                 *pattern = Pattern::Domain(std::mem::take(domain));
             }
@@ -54,31 +60,31 @@ impl NoProxy {
     pub fn matches(&self, host: &str, port: u16) -> bool {
         let host = &host.trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase();
         let address = host.parse::<IpAddr>().ok();
-        let is_below = |domain: &str| {
+        let is_subdomain = |domain: &str| {
             address.is_none() && host.strip_suffix(domain).is_some_and(|rest| rest.ends_with('.'))
         };
-        self.rules.iter().filter(|(_, only)| only.is_none_or(|only| only == port)).any(
-            |(pattern, _)| match pattern {
+        self.rules.iter().filter(|rule| rule.port.is_none_or(|allowed| allowed == port)).any(
+            |rule| match &rule.pattern {
                 Pattern::Any => true,
                 Pattern::Network(network) => address.is_some_and(|ip| {
                     network.contains(&ip) || network.contains(&ip.to_canonical())
                 }),
-                Pattern::Domain(domain) => host == domain || is_below(domain),
-                Pattern::Subdomains(domain) => is_below(domain),
+                Pattern::Domain(domain) => host == domain || is_subdomain(domain),
+                Pattern::Subdomains(domain) => is_subdomain(domain),
             },
         )
     }
 }
 
-fn rule(entry: &str) -> Option<(Pattern, Option<u16>)> {
-    if let Some(pattern) = pattern(entry) {
-        return Some((pattern, None));
+fn parse_rule(entry: &str) -> Option<Rule> {
+    if let Some(pattern) = parse_pattern(entry) {
+        return Some(Rule { pattern, port: None });
     }
     let (host, port) = entry.rsplit_once(':')?;
-    Some((pattern(host)?, Some(port.parse().ok()?)))
+    Some(Rule { pattern: parse_pattern(host)?, port: Some(port.parse().ok()?) })
 }
 
-fn pattern(text: &str) -> Option<Pattern> {
+fn parse_pattern(text: &str) -> Option<Pattern> {
     if text == "*" {
         return Some(Pattern::Any);
     }

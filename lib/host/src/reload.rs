@@ -12,8 +12,9 @@ use std::{
 use parking_lot::Mutex;
 
 /// How long [`Reloading::recent`] may miss a change.
-const RECENT: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Poll interval for tasks that must act on a change within a second.
+#[deprecated(note = "POLL=>RELOAD_POLL_INTERVAL")]
 pub const POLL: Duration = Duration::from_millis(500);
 
 /// File metadata for change detection: device, inode, length and mtime (seconds, nanoseconds).
@@ -42,12 +43,12 @@ struct Loaded<T> {
     /// A failed load is retried, because its cause may be transient, such as a lack of file
     /// descriptors.
     has_failed: bool,
-    checked: Instant,
+    checked_at: Instant,
 }
 
 impl<T> Loaded<T> {
     fn new(value: T, stamps: Vec<Option<Stamp>>) -> Self {
-        Self { value: Arc::new(value), stamps, has_failed: false, checked: Instant::now() }
+        Self { value: Arc::new(value), stamps, has_failed: false, checked_at: Instant::now() }
     }
 }
 
@@ -81,25 +82,26 @@ impl<T: 'static> Reloading<T> {
     }
 
     /// The current value, at the cost of one `stat` for each file.
+    #[deprecated(note = "now=>current")]
     pub fn now(&self) -> Arc<T> {
         self.checked_within(Duration::ZERO)
     }
 
     /// Like [`Self::now`], for the request path: checks the files at most four times a second.
     pub fn recent(&self) -> Arc<T> {
-        self.checked_within(RECENT)
+        self.checked_within(CHECK_INTERVAL)
     }
 
-    fn checked_within(&self, age: Duration) -> Arc<T> {
+    fn checked_within(&self, max_age: Duration) -> Arc<T> {
         let mut last = self.last.lock();
-        if last.checked.elapsed() >= age {
+        if last.checked_at.elapsed() >= max_age {
             self.refresh(&mut last);
         }
         Arc::clone(&last.value)
     }
 
     fn refresh(&self, last: &mut Loaded<T>) {
-        last.checked = Instant::now();
+        last.checked_at = Instant::now();
         let stamps = stamps(&self.paths);
         if stamps == last.stamps && !last.has_failed {
             return;
@@ -116,7 +118,8 @@ impl<T: 'static> Reloading<T> {
                     error,
                     "cannot load the changed files; keeping their previous contents",
                 );
-                (last.stamps, last.has_failed) = (stamps, true);
+                last.stamps = stamps;
+                last.has_failed = true;
             }
             Err(_) => {}
         }

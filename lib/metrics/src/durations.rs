@@ -11,12 +11,13 @@ use prometheus_client::metrics::{MetricType, TypedMetric};
 
 /// A histogram of durations; clones share it.
 #[derive(Clone, Debug)]
+#[deprecated(note = "Durations=>DurationHistogram")]
 pub struct Durations(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
     /// The first upper bound, in nanoseconds.
-    first: u64,
+    first_bound: u64,
     /// Non-cumulative count per bucket. The last bucket is `+Inf`.
     counts: Box<[AtomicU64]>,
     nanoseconds: AtomicU64,
@@ -27,13 +28,13 @@ fn nanoseconds(duration: Duration) -> u64 {
 }
 
 impl Durations {
-    /// Creates a histogram with `count` exponential buckets, starting at `first` with a factor
-    /// of 2.
+    /// Creates a histogram with `count` exponential buckets, starting at `first_bound` with a
+    /// factor of 2.
     #[must_use]
-    pub fn doubling(first: Duration, count: u16) -> Self {
+    pub fn doubling(first_bound: Duration, count: u16) -> Self {
         let counts = (0..=count).map(|_| AtomicU64::new(0)).collect();
         Self(Arc::new(Shared {
-            first: nanoseconds(first).max(1),
+            first_bound: nanoseconds(first_bound).max(1),
             counts,
             nanoseconds: AtomicU64::new(0),
         }))
@@ -41,14 +42,14 @@ impl Durations {
 
     pub fn observe(&self, duration: Duration) {
         let shared = &*self.0;
-        let taken = nanoseconds(duration);
+        let nanos = nanoseconds(duration);
         // The bucket index is the number of doublings from the first bound to the duration.
         let doublings =
-            taken.div_ceil(shared.first).max(1).next_power_of_two().trailing_zeros() as usize;
+            nanos.div_ceil(shared.first_bound).max(1).next_power_of_two().trailing_zeros() as usize;
         if let Some(count) = shared.counts.get(doublings.min(shared.counts.len() - 1)) {
             count.fetch_add(1, Ordering::Relaxed);
         }
-        shared.nanoseconds.fetch_add(taken, Ordering::Relaxed);
+        shared.nanoseconds.fetch_add(nanos, Ordering::Relaxed);
     }
 }
 
@@ -60,7 +61,8 @@ impl EncodeMetric for Durations {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), Error> {
         let shared = &*self.0;
         let seconds = |nanoseconds: u64| Duration::from_nanos(nanoseconds).as_secs_f64();
-        let bounds = std::iter::successors(Some(seconds(shared.first)), |bound| Some(bound * 2.0));
+        let bounds =
+            std::iter::successors(Some(seconds(shared.first_bound)), |bound| Some(bound * 2.0));
         let counts = shared.counts.iter().map(|count| count.load(Ordering::Relaxed));
         let mut buckets: Vec<(f64, u64)> = bounds.zip(counts).collect();
         if let Some((bound, _)) = buckets.last_mut() {
@@ -89,20 +91,23 @@ mod tests {
 
     #[test]
     fn encoding_matches_prometheus_client_histogram() {
-        let ours = Durations::doubling(Duration::from_micros(100), 5);
-        let theirs = doubling(0.0001, 5);
+        let actual = Durations::doubling(Duration::from_micros(100), 5);
+        let reference = doubling(0.0001, 5);
         for microseconds in [0, 1, 99, 100, 101, 200, 300, 1600, 1601, 5_000_000] {
             let duration = Duration::from_micros(microseconds);
-            ours.observe(duration);
-            theirs.observe(duration.as_secs_f64());
+            actual.observe(duration);
+            reference.observe(duration.as_secs_f64());
         }
-        let page = |register: &dyn Fn(&mut Registry)| {
+        let encode = |register: &dyn Fn(&mut Registry)| {
             let mut registry = Registry::default();
             register(&mut registry);
             crate::text(&registry).unwrap_or_default()
         };
-        let ours = page(&|registry| registry.register("seconds", "Seconds", ours.clone()));
-        assert_eq!(ours, page(&|registry| registry.register("seconds", "Seconds", theirs.clone())));
-        assert!(ours.contains("seconds_bucket{le=\"0.0001\"} 4\n"), "{ours}");
+        let actual = encode(&|registry| registry.register("seconds", "Seconds", actual.clone()));
+        assert_eq!(
+            actual,
+            encode(&|registry| registry.register("seconds", "Seconds", reference.clone()))
+        );
+        assert!(actual.contains("seconds_bucket{le=\"0.0001\"} 4\n"), "{actual}");
     }
 }

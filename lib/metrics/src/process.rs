@@ -12,17 +12,17 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
-use crate::runtime::Runtime;
+use crate::runtime::RuntimeCollector;
 
 /// Registers the process and Go runtime collectors.
 pub fn register(registry: &mut Registry) {
-    registry.register_collector(Box::new(Process));
-    registry.register_collector(Box::new(Runtime));
+    registry.register_collector(Box::new(ProcessCollector));
+    registry.register_collector(Box::new(RuntimeCollector));
 }
 
 /// Collects the `process_*` metrics on each scrape.
 #[derive(Debug)]
-struct Process;
+struct ProcessCollector;
 
 /// Field indexes in `/proc/self/stat`, counted from the first field after the command name, which
 /// may contain spaces.
@@ -43,34 +43,39 @@ struct Stats {
 
 impl Stats {
     /// Parses the contents of `/proc/self/stat` and, for the boot time, `/proc/stat`.
-    fn read(own: &str, machine: &str, ticks: f64, page_bytes: f64) -> Option<Self> {
-        let fields: Vec<f64> = own
+    fn parse(
+        process_stat: &str,
+        system_stat: &str,
+        ticks_per_second: f64,
+        page_bytes: f64,
+    ) -> Option<Self> {
+        let fields: Vec<f64> = process_stat
             .rsplit_once(')')?
             .1
             .split_whitespace()
             .map(|field| field.parse().unwrap_or_default())
             .collect();
         let field = |position: usize| fields.get(position).copied();
-        let began = machine
+        let boot_time = system_stat
             .lines()
             .find_map(|line| line.strip_prefix("btime ")?.trim().parse::<f64>().ok())?;
         Some(Self {
-            cpu_seconds: (field(USER_TIME)? + field(SYSTEM_TIME)?) / ticks,
-            start_time_seconds: began + field(START_TIME)? / ticks,
+            cpu_seconds: (field(USER_TIME)? + field(SYSTEM_TIME)?) / ticks_per_second,
+            start_time_seconds: boot_time + field(START_TIME)? / ticks_per_second,
             virtual_bytes: field(VIRTUAL_BYTES)?,
             resident_bytes: field(RESIDENT_PAGES)? * page_bytes,
         })
     }
 
-    fn now() -> Option<Self> {
-        let of_system = |name| sysconf(name).ok().flatten().map(|value| value as f64);
-        let own = fs::read_to_string("/proc/self/stat").ok()?;
-        let machine = fs::read_to_string("/proc/stat").ok()?;
-        Self::read(
-            &own,
-            &machine,
-            of_system(SysconfVar::CLK_TCK)?,
-            of_system(SysconfVar::PAGE_SIZE)?,
+    fn read() -> Option<Self> {
+        let system_value = |name| sysconf(name).ok().flatten().map(|value| value as f64);
+        let process_stat = fs::read_to_string("/proc/self/stat").ok()?;
+        let system_stat = fs::read_to_string("/proc/stat").ok()?;
+        Self::parse(
+            &process_stat,
+            &system_stat,
+            system_value(SysconfVar::CLK_TCK)?,
+            system_value(SysconfVar::PAGE_SIZE)?,
         )
     }
 }
@@ -81,19 +86,19 @@ fn network_bytes(netstat: &str) -> (f64, f64) {
     let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt:"));
     let names = lines.next().unwrap_or_default();
     let values = lines.next().unwrap_or_default();
-    let value = |wanted: &str| {
+    let value = |column: &str| {
         let mut fields = names.split_whitespace().zip(values.split_whitespace());
         fields
-            .find(|(name, _)| *name == wanted)
+            .find(|(name, _)| *name == column)
             .and_then(|(_, value)| value.parse().ok())
             .unwrap_or_default()
     };
     (value("InOctets"), value("OutOctets"))
 }
 
-impl Collector for Process {
+impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
-        let stats = Stats::now().unwrap_or_default();
+        let stats = Stats::read().unwrap_or_default();
         let (received, sent) =
             network_bytes(&fs::read_to_string("/proc/self/net/netstat").unwrap_or_default());
         for (name, help, value) in [
@@ -119,7 +124,7 @@ impl Collector for Process {
         }
         let open = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as f64;
         let limit = |resource| getrlimit(resource).map_or(0, |(soft, _)| soft) as f64;
-        let most = limit(Resource::RLIMIT_NOFILE);
+        let max_fds = limit(Resource::RLIMIT_NOFILE);
         for (name, help, value) in [
             (
                 "process_start_time_seconds",
@@ -138,10 +143,10 @@ impl Collector for Process {
                 stats.resident_bytes,
             ),
             ("process_open_fds", "Number of open file descriptors", open),
-            ("process_max_fds", "Maximum number of open file descriptors", most),
+            ("process_max_fds", "Maximum number of open file descriptors", max_fds),
             // etcd's names for `process_open_fds` and `process_max_fds`.
             ("os_fd_used", "Number of open file descriptors", open),
-            ("os_fd_limit", "Maximum number of open file descriptors", most),
+            ("os_fd_limit", "Maximum number of open file descriptors", max_fds),
         ] {
             let gauge = ConstGauge::new(value);
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
@@ -156,9 +161,9 @@ mod tests {
 
     #[test]
     fn process_stats_are_parsed_from_proc_stat() {
-        let own = "7 (a (b) c) S 1 7 7 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 9 0 1000 4096000 \
-                   300 1844 1 1";
-        let stats = Stats::read(own, "cpu 1 2 3\nbtime 1700000000\n", 100.0, 4096.0);
+        let process_stat = "7 (a (b) c) S 1 7 7 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 9 0 1000 \
+                            4096000 300 1844 1 1";
+        let stats = Stats::parse(process_stat, "cpu 1 2 3\nbtime 1700000000\n", 100.0, 4096.0);
         let expected = Stats {
             cpu_seconds: 3.0,
             start_time_seconds: 1_700_000_010.0,
@@ -166,7 +171,7 @@ mod tests {
             resident_bytes: 1_228_800.0,
         };
         assert_eq!(stats, Some(expected));
-        assert_eq!(Stats::read("", "", 100.0, 4096.0), None);
+        assert_eq!(Stats::parse("", "", 100.0, 4096.0), None);
     }
 
     #[test]

@@ -21,6 +21,7 @@ pub const GO_VERSION: &str = "none";
 
 /// Statistics of the async runtime.
 #[derive(Clone, Copy, Debug, Default)]
+#[deprecated(note = "Tasks=>TaskStats")]
 pub struct Tasks {
     /// Number of spawned tasks that have not finished.
     pub alive: usize,
@@ -32,13 +33,14 @@ static TASKS: OnceLock<fn() -> Tasks> = OnceLock::new();
 
 /// Sets the function that provides task statistics. Call it from `main`; only the first call has an
 /// effect. Without it, the counts are zero.
+#[deprecated(note = "count_tasks_by=>set_task_stats_source")]
 pub fn count_tasks_by(count: fn() -> Tasks) {
     TASKS.get_or_init(|| count);
 }
 
 /// Collects the `go_*` metrics on each scrape.
 #[derive(Debug)]
-pub struct Runtime;
+pub struct RuntimeCollector;
 
 /// Garbage collector and allocator gauges that are always zero.
 const ZERO_GAUGES: [(&str, &str); 17] = [
@@ -77,7 +79,7 @@ struct ProcessStatus {
 }
 
 impl ProcessStatus {
-    fn read(status: &str) -> Self {
+    fn parse(status: &str) -> Self {
         let number = |name: &str| {
             let rest = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
             rest.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok())
@@ -96,15 +98,15 @@ fn gauge(
     ConstGauge::new(value).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)
 }
 
-impl Collector for Runtime {
+impl Collector for RuntimeCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
-        let held =
-            ProcessStatus::read(&fs::read_to_string("/proc/self/status").unwrap_or_default());
+        let status =
+            ProcessStatus::parse(&fs::read_to_string("/proc/self/status").unwrap_or_default());
         let tasks = TASKS.get().map_or_else(Tasks::default, |count| count());
-        let bytes = held.bytes as f64;
+        let bytes = status.bytes as f64;
         for (name, help, value) in [
             ("go_goroutines", "Number of live async tasks", tasks.alive as f64),
-            ("go_threads", "Number of OS threads", held.threads as f64),
+            ("go_threads", "Number of OS threads", status.threads as f64),
             (
                 "go_sched_gomaxprocs_threads",
                 "Number of worker threads that run tasks",
@@ -162,21 +164,22 @@ mod tests {
                       RssFile:\t 600 kB\n\
                       VmSwap:\t  20 kB\n\
                       Threads:\t7\n";
-        assert_eq!(ProcessStatus::read(status), ProcessStatus { threads: 7, bytes: 320 * 1024 });
-        assert_eq!(ProcessStatus::read(""), ProcessStatus::default());
+        assert_eq!(ProcessStatus::parse(status), ProcessStatus { threads: 7, bytes: 320 * 1024 });
+        assert_eq!(ProcessStatus::parse(""), ProcessStatus::default());
     }
 
     #[test]
     fn task_metrics_come_from_the_registered_callback() {
         let mut registry = Registry::default();
-        registry.register_collector(Box::new(Runtime));
+        registry.register_collector(Box::new(RuntimeCollector));
         count_tasks_by(|| Tasks { alive: 12, workers: 3 });
-        let page = crate::text(&registry).unwrap();
+        let output = crate::text(&registry).unwrap();
         for line in ["go_goroutines 12", "go_sched_gomaxprocs_threads 3"] {
             assert!(
-                page.lines()
+                output
+                    .lines()
                     .any(|reported| reported.strip_suffix(".0").unwrap_or(reported) == line),
-                "{line} is not in\n{page}"
+                "{line} is not in\n{output}"
             );
         }
     }

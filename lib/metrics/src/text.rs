@@ -10,19 +10,20 @@ use prometheus_client::{encoding, registry::Registry};
 pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Encodes a registry in the Prometheus text format.
+#[deprecated(note = "text=>encode_registry")]
 pub fn text(registry: &Registry) -> Result<String, Error> {
-    let mut open = String::new();
-    encoding::text::encode(&mut open, registry)?;
-    Ok(plain(&open))
+    let mut open_metrics = String::new();
+    encoding::text::encode(&mut open_metrics, registry)?;
+    Ok(from_open_metrics(&open_metrics))
 }
 
 /// Converts OpenMetrics to the Prometheus text format. In OpenMetrics, a counter's `HELP` and
 /// `TYPE` lines omit the `_total` suffix that its samples have. In the output, these lines use the
 /// same name as the samples, which has no suffix only for a [`BareCounter`](crate::BareCounter).
-fn plain(open: &str) -> String {
-    let mut text = String::with_capacity(open.len());
+fn from_open_metrics(open_metrics: &str) -> String {
+    let mut text = String::with_capacity(open_metrics.len());
     let mut help = None;
-    let mut lines = open.lines().peekable();
+    let mut lines = open_metrics.lines().peekable();
     while let Some(line) = lines.next() {
         if let Some(rest) = line.strip_prefix("# HELP ") {
             help = rest.split_once(' ');
@@ -32,7 +33,7 @@ fn plain(open: &str) -> String {
             let is_bare = |sample: &&str| {
                 sample.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']))
             };
-            let (ending, kind) = match kind {
+            let (suffix, kind) = match kind {
                 "counter" => {
                     (if lines.peek().is_some_and(is_bare) { "" } else { "_total" }, "counter")
                 }
@@ -40,10 +41,10 @@ fn plain(open: &str) -> String {
                 "unknown" => ("", "untyped"),
                 kind => ("", kind),
             };
-            if let Some((_, words)) = help.take().filter(|(about, _)| *about == name) {
-                text.extend(["# HELP ", name, ending, " ", words, "\n"]);
+            if let Some((_, help_text)) = help.take().filter(|(help_name, _)| *help_name == name) {
+                text.extend(["# HELP ", name, suffix, " ", help_text, "\n"]);
             }
-            text.extend(["# TYPE ", name, ending, " ", kind, "\n"]);
+            text.extend(["# TYPE ", name, suffix, " ", kind, "\n"]);
         } else if line != "# EOF" && !line.starts_with("# UNIT ") {
             text.extend([line, "\n"]);
         }
@@ -68,7 +69,7 @@ mod tests {
         changes.get_or_create(&[("operation", "create")]).inc();
         registry.register("changes", "Changes", changes);
         registry.register("depth", "Depth", Gauge::<i64>::default());
-        let page = "# HELP requests_total Requests.\n\
+        let output = "# HELP requests_total Requests.\n\
                     # TYPE requests_total counter\n\
                     requests_total 1\n\
                     # HELP changes Changes.\n\
@@ -77,6 +78,6 @@ mod tests {
                     # HELP depth Depth.\n\
                     # TYPE depth gauge\n\
                     depth 0\n";
-        assert_eq!(text(&registry).as_deref(), Ok(page));
+        assert_eq!(text(&registry).as_deref(), Ok(output));
     }
 }

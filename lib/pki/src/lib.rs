@@ -21,6 +21,7 @@ use serde_json::json;
 
 /// A certificate and its key.
 #[derive(Clone, Debug)]
+#[deprecated(note = "Pair=>CertificateKeyPair")]
 pub struct Pair {
     /// Certificate, PEM.
     pub certificate: String,
@@ -58,6 +59,7 @@ impl Pair {
 
 /// Subject and SANs of a leaf certificate.
 #[derive(Clone, Debug, Default)]
+#[deprecated(note = "Leaf=>LeafSubject")]
 pub struct Leaf<'a> {
     /// The Kubernetes user name.
     pub common_name: &'a str,
@@ -70,6 +72,7 @@ pub struct Leaf<'a> {
 }
 
 /// A CA that signs leaf certificates.
+#[deprecated(note = "Authority=>CertificateAuthority")]
 pub struct Authority {
     pair: Pair,
     issuer: Issuer<'static, KeyPair>,
@@ -108,9 +111,9 @@ impl Authority {
         if directory.join(format!("{name}.key")).exists() {
             return Self::read(directory, name);
         }
-        let authority = Self::generate(common_name)?;
-        authority.pair.write(directory, name)?;
-        Ok(authority)
+        let ca = Self::generate(common_name)?;
+        ca.pair.write(directory, name)?;
+        Ok(ca)
     }
 
     /// The CA certificate, PEM.
@@ -145,7 +148,8 @@ impl Authority {
     ) -> Result<String> {
         let key = SubjectPublicKeyInfo::from_pem(public_key).context("parse the public key")?;
         let mut parameters = parameters(leaf.common_name, leaf.organizations)?;
-        (parameters.not_before, parameters.not_after) = (not_before.into(), not_after.into());
+        parameters.not_before = not_before.into();
+        parameters.not_after = not_after.into();
         self.sign_leaf(leaf, &key, parameters)
     }
 
@@ -178,11 +182,18 @@ impl Authority {
     }
 }
 
-/// Generates a signing key for ServiceAccount tokens. Returns the private (PKCS #8) and the public
-/// key as PEM.
-pub fn service_account_key() -> Result<(String, String)> {
+/// A key pair for signing tokens.
+pub struct SigningKey {
+    /// PKCS #8 PEM.
+    pub private_key: String,
+    /// PEM.
+    pub public_key: String,
+}
+
+/// Generates a signing key for ServiceAccount tokens.
+pub fn service_account_key() -> Result<SigningKey> {
     let key = KeyPair::generate().context("generate the ServiceAccount signing key")?;
-    Ok((key.serialize_pem(), key.public_key_pem()))
+    Ok(SigningKey { private_key: key.serialize_pem(), public_key: key.public_key_pem() })
 }
 
 /// An EncryptionConfiguration, as YAML, that encrypts Secrets with a new key and still reads
@@ -226,9 +237,9 @@ mod tests {
     #[test]
     fn leaf_has_expected_subject_key_usage_and_issuer() {
         let directory = tempfile::tempdir().unwrap();
-        let made = Authority::read_or_generate(directory.path(), "ca", "kubernetes").unwrap();
+        let generated = Authority::read_or_generate(directory.path(), "ca", "kubernetes").unwrap();
         let read = Authority::read_or_generate(directory.path(), "ca", "kubernetes").unwrap();
-        assert_eq!(made.certificate(), read.certificate());
+        assert_eq!(generated.certificate(), read.certificate());
         let leaf = read
             .sign(&Leaf {
                 common_name: "system:node:a",
@@ -243,8 +254,8 @@ mod tests {
         assert_eq!(subject.iter_common_name().next().unwrap().as_str().unwrap(), "system:node:a");
         assert_eq!(subject.iter_organization().next().unwrap().as_str().unwrap(), "system:nodes");
         assert!(certificate.extended_key_usage().unwrap().unwrap().value.server_auth);
-        let (_, authority) = parse_x509_pem(made.certificate().as_bytes()).unwrap();
-        let authority = authority.parse_x509().unwrap();
-        assert_eq!(certificate.issuer(), authority.subject());
+        let (_, ca) = parse_x509_pem(generated.certificate().as_bytes()).unwrap();
+        let ca = ca.parse_x509().unwrap();
+        assert_eq!(certificate.issuer(), ca.subject());
     }
 }

@@ -39,8 +39,9 @@ impl Quantity {
 
     /// Converts an integer number of units.
     #[must_use]
-    pub fn from_whole(whole: i64) -> Self {
-        Self { nano: i128::from(whole) * NANO }
+    #[deprecated(note = "from_whole=>from_integer")]
+    pub fn from_whole(integer: i64) -> Self {
+        Self { nano: i128::from(integer) * NANO }
     }
 
     /// Parses like [`FromStr`], but returns `None` where that saturates.
@@ -52,13 +53,14 @@ impl Quantity {
     /// The value in milli-units, rounded away from zero and clamped to `i64`.
     #[must_use]
     pub fn milli(self) -> i64 {
-        clamp(ceiling(self.nano, NANO / 1000))
+        clamp(div_round_up(self.nano, NANO / 1000))
     }
 
     /// The value as an integer, rounded away from zero and clamped to `i64`.
     #[must_use]
+    #[deprecated(note = "whole=>value")]
     pub fn whole(self) -> i64 {
-        clamp(ceiling(self.nano, NANO))
+        clamp(div_round_up(self.nano, NANO))
     }
 
     /// The value, if it is an integer that fits in an `i64`.
@@ -87,13 +89,13 @@ impl Quantity {
     /// Formats without a suffix, as in `1500` or `0.25`.
     #[must_use]
     pub fn to_plain_decimal(self) -> String {
-        let whole = self.nano / NANO;
+        let integer = self.nano / NANO;
         let fraction = (self.nano % NANO).unsigned_abs();
         if fraction == 0 {
-            return whole.to_string();
+            return integer.to_string();
         }
-        let sign = if self.nano < 0 && whole == 0 { "-" } else { "" };
-        format!("{sign}{whole}.{}", format!("{fraction:09}").trim_end_matches('0'))
+        let sign = if self.nano < 0 && integer == 0 { "-" } else { "" };
+        format!("{sign}{integer}.{}", format!("{fraction:09}").trim_end_matches('0'))
     }
 
     /// Formats with the largest binary suffix that gives an integer. Falls back to decimal for
@@ -157,9 +159,9 @@ fn clamp(number: i128) -> i64 {
 }
 
 /// Divides, rounding away from zero, so that loss of precision never reduces the magnitude.
-fn ceiling(number: i128, by: i128) -> i128 {
-    let quotient = number / by;
-    if number % by == 0 { quotient } else { quotient + number.signum() }
+fn div_round_up(number: i128, divisor: i128) -> i128 {
+    let quotient = number / divisor;
+    if number % divisor == 0 { quotient } else { quotient + number.signum() }
 }
 
 impl FromStr for Quantity {
@@ -184,19 +186,19 @@ fn parse(text: &str) -> Result<Parsed, QuantityError> {
     };
     let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
     let (number, suffix) = rest.split_at(end);
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
+    let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));
+    if integer.is_empty() && fraction.is_empty() || fraction.contains('.') {
         return Err(QuantityError::Format);
     }
     let (multiplier, exponent) = scale(suffix)?;
-    let digits = format!("{whole}{fraction}");
+    let digits = format!("{integer}{fraction}");
     let mantissa: i128 = digits.parse().map_err(|_| QuantityError::Suffix)?;
-    let places = i32::try_from(fraction.len()).map_err(|_| QuantityError::Format)?;
-    let power = exponent.saturating_add(9 - places);
+    let decimal_places = i32::try_from(fraction.len()).map_err(|_| QuantityError::Format)?;
+    let power = exponent.saturating_add(9 - decimal_places);
     let value = mantissa.checked_mul(multiplier).ok_or(QuantityError::Suffix)?;
     let magnitude = 10_i128.checked_pow(power.unsigned_abs());
     let in_range = magnitude.and_then(|factor| {
-        if power >= 0 { value.checked_mul(factor) } else { Some(ceiling(value, factor)) }
+        if power >= 0 { value.checked_mul(factor) } else { Some(div_round_up(value, factor)) }
     });
     let nano = match in_range {
         Some(nano) => nano,
@@ -248,12 +250,13 @@ fn suffix_error(suffix: &str) -> QuantityError {
 
 /// Returns the canonical string that Kubernetes stores: the same value in its original format
 /// (binary, decimal or exponent), with the largest suffix that gives an integer.
+#[deprecated(note = "canonical=>to_canonical_string")]
 pub fn canonical(text: &str) -> Result<String, QuantityError> {
     let quantity: Quantity = text.parse()?;
     if text.ends_with('i') {
         return Ok(quantity.to_binary());
     }
-    let exponent_form = text.find(['e', 'E']).is_some_and(|at| at + 1 < text.len());
+    let exponent_form = text.find(['e', 'E']).is_some_and(|index| index + 1 < text.len());
     if exponent_form && quantity.nano != 0 {
         let mut number = quantity.nano;
         let mut exponent = -9;

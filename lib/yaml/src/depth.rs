@@ -34,20 +34,20 @@ pub fn exceeds(text: &[u8], limit: usize) -> bool {
     for character in String::from_utf8_lossy(text).chars() {
         let open =
             STATES.into_iter().zip(std::mem::take(&mut depths)).filter(|(_, depth)| *depth > 0);
-        let mut reach = |(state, depth): (State, usize)| {
+        let mut record = |(state, depth): (State, usize)| {
             depths[state as usize] = depths[state as usize].max(depth)
         };
         if matches!(character, '[' | '{') && (is_blank(previous) || previous == BYTE_ORDER_MARK) {
-            reach((BetweenTokens, 1));
+            record((BetweenTokens, 1));
         }
         for (state, depth) in open {
             if depth > limit {
                 return true;
             }
-            reach(step(state, depth, previous, character));
+            record(transition(state, depth, previous, character));
             // Depending on their position, these characters belong to a token or separate two.
             if matches!((state, character), (Tag, ',') | (BetweenTokens, BYTE_ORDER_MARK)) {
-                reach((BetweenTokens, depth));
+                record((BetweenTokens, depth));
             }
         }
         previous = character;
@@ -56,7 +56,7 @@ pub fn exceeds(text: &[u8], limit: usize) -> bool {
 }
 
 /// The state and depth after `character`. Depth 0 ends the collection.
-fn step(state: State, depth: usize, previous: char, character: char) -> (State, usize) {
+fn transition(state: State, depth: usize, previous: char, character: char) -> (State, usize) {
     let next = match (state, character) {
         (SingleQuoted, '\'') | (DoubleQuoted, '"') => BetweenTokens,
         (DoubleQuoted, '\\') => Escape,

@@ -2,6 +2,7 @@
 //! v2). Alias expansion is bounded.
 
 mod depth;
+mod error;
 mod node;
 mod plain;
 mod rewrite;
@@ -16,14 +17,16 @@ use self::{
     node::{ALREADY_SET, Node, Pass},
     source::Source,
 };
+pub use error::DecodeError;
 pub use source::to_utf8;
 pub use typed::{Error, from_slice, from_slice_strict};
 pub use write::encode;
 
 /// Maximum number of duplicate keys reported. Each costs another pass over the document.
+#[deprecated(note = "REPEATED_MAX=>REPORTED_DUPLICATES_MAX")]
 pub const REPEATED_MAX: usize = 10;
 /// Bytes that may be reparsed to locate duplicate keys, in addition to one full pass.
-const READ_AGAIN_MAX: usize = 1 << 20;
+const REPARSE_BYTES_MAX: usize = 1 << 20;
 /// Maximum nesting depth of flow collections. A deeper document is rejected without being parsed.
 const DEPTH_MAX: usize = 1000;
 
@@ -32,13 +35,14 @@ const DEPTH_MAX: usize = 1000;
 pub struct Document {
     pub value: Value,
     /// Kubernetes' messages for the first duplicate keys, with line numbers.
+    #[deprecated(note = "repeated=>duplicate_keys")]
     pub repeated: Vec<String>,
 }
 
 /// Combines duplicate key messages into one error message.
 #[must_use]
-pub fn unmarshal_error(repeated: &[String]) -> String {
-    format!("yaml: unmarshal errors:\n  {}", repeated.join("\n  "))
+pub fn unmarshal_error(duplicates: &[String]) -> String {
+    format!("yaml: unmarshal errors:\n  {}", duplicates.join("\n  "))
 }
 
 /// Decodes the first document of a YAML or JSON body and ignores the remaining documents. An empty
@@ -46,36 +50,39 @@ pub fn unmarshal_error(repeated: &[String]) -> String {
 ///
 /// # Errors
 /// The syntax is invalid, or the document exceeds the nesting or alias expansion limit.
-pub fn decode(body: &[u8]) -> Result<Document, String> {
+pub fn decode(body: &[u8]) -> Result<Document, DecodeError> {
     let text = source::to_utf8(body)?;
     let source = Source::first_document(&text);
     if let Some(document) = decode_json(&source.text) {
         return Ok(document);
     }
     if depth::exceeds(&source.text, DEPTH_MAX) {
-        return Err(format!("yaml: exceeded max depth of {DEPTH_MAX}"));
+        return Err(DecodeError::TooDeep);
     }
     let mut source = source.with_visible_tags();
     rewrite::unescape_apostrophes(&mut source.text)?;
     rewrite::rename_redefined_anchors(&mut source.text)?;
     let parse = |pass: &Pass<'_>| parse_first(&source.text, Node(pass));
     let line = |error: &serde_norway::Error| {
-        error.location().map_or(0, |at| at.line().saturating_sub(source.added_lines))
+        error.location().map_or(0, |location| location.line().saturating_sub(source.added_lines))
     };
-    let message = |error: serde_norway::Error| match error.to_string().split_once(" at line ") {
-        Some((problem, _)) => format!("yaml: line {}: {problem}", line(&error)),
-        None => format!("yaml: {error}"),
+    let decode_error = |error: serde_norway::Error| match error.to_string().split_once(" at line ")
+    {
+        Some((problem, _)) => {
+            DecodeError::Syntax { line: line(&error), message: problem.to_owned() }
+        }
+        None => DecodeError::Invalid { message: error.to_string() },
     };
     let mut pass = Pass::new(&source.text);
-    let mut value = parse(&pass).map_err(message)?;
+    let mut value = parse(&pass).map_err(decode_error)?;
     if pass.is_provisional() {
-        pass = pass.again(None);
-        value = parse(&pass).map_err(message)?;
+        pass = pass.next_pass(None);
+        value = parse(&pass).map_err(decode_error)?;
     }
-    let repeated = locate_duplicates(&pass, |again| {
-        parse(again).err().map(|error| (line(&error), error.to_string()))
+    let duplicates = locate_duplicates(&pass, |next_pass| {
+        parse(next_pass).err().map(|error| (line(&error), error.to_string()))
     });
-    Ok(Document { value, repeated })
+    Ok(Document { value, repeated: duplicates })
 }
 
 /// Makes serde_norway read the syntax of a UTF-8 document as go-yaml does, for a caller that needs
@@ -83,9 +90,9 @@ pub fn decode(body: &[u8]) -> Result<Document, String> {
 ///
 /// # Errors
 /// The document exceeds the nesting limit, or needs too many rewrites.
-pub fn prepare(text: &[u8]) -> Result<Vec<u8>, String> {
+pub fn prepare(text: &[u8]) -> Result<Vec<u8>, DecodeError> {
     if depth::exceeds(text, DEPTH_MAX) {
-        return Err(format!("yaml: exceeded max depth of {DEPTH_MAX}"));
+        return Err(DecodeError::TooDeep);
     }
     let mut text = std::borrow::Cow::Borrowed(text);
     rewrite::unescape_apostrophes(&mut text)?;
@@ -104,10 +111,10 @@ fn decode_json(text: &[u8]) -> Option<Document> {
     };
     let pass = Pass::new(text);
     let value = parse(&pass).ok()?;
-    let repeated = locate_duplicates(&pass, |again| {
-        parse(again).err().map(|error| (error.line(), error.to_string()))
+    let duplicates = locate_duplicates(&pass, |next_pass| {
+        parse(next_pass).err().map(|error| (error.line(), error.to_string()))
     });
-    Some(Document { value, repeated })
+    Some(Document { value, repeated: duplicates })
 }
 
 /// Parses as far as the end of the first document.
@@ -129,12 +136,15 @@ fn locate_duplicates(
     fail: impl Fn(&Pass<'_>) -> Option<(usize, String)>,
 ) -> Vec<String> {
     let count =
-        pass.duplicates().min(REPEATED_MAX).min(1 + READ_AGAIN_MAX / pass.text.len().max(1));
+        pass.duplicates().min(REPEATED_MAX).min(1 + REPARSE_BYTES_MAX / pass.text.len().max(1));
     let describe = |(line, error): (usize, String)| {
         let key = error.get(error.find("key \"")?..error.find(ALREADY_SET)?)?;
         Some(format!("line {line}: {key}{ALREADY_SET}"))
     };
-    (1..=count).filter_map(|number| fail(&pass.again(Some(number)))).filter_map(describe).collect()
+    (1..=count)
+        .filter_map(|ordinal| fail(&pass.next_pass(Some(ordinal))))
+        .filter_map(describe)
+        .collect()
 }
 
 #[cfg(test)]
@@ -146,7 +156,7 @@ mod tests {
 
     #[test]
     fn equivalent_yaml_and_json_decode_to_the_same_value() {
-        let wanted = json!({"a": [1, "x", null, true, 1.5], "80": {"b": {}}});
+        let expected = json!({"a": [1, "x", null, true, 1.5], "80": {"b": {}}});
         for text in [
             "a: [1, x, null, true, 1.5]\n80:\n  b: {}\n",
             r#" {"a": [1, "x", null, true, 1.5], "80": {"b": {}}}"#,
@@ -154,7 +164,7 @@ mod tests {
         ] {
             assert_eq!(
                 decode(text.as_bytes()).unwrap(),
-                Document { value: wanted.clone(), repeated: Vec::new() },
+                Document { value: expected.clone(), repeated: Vec::new() },
                 "{text}"
             );
         }
@@ -170,8 +180,8 @@ mod tests {
                     few: 2.0\n\
                     \"<<\": a\n";
         let texts = json!(["yes", "0644", "no", "010", "2026-01-02", "10.0.0.1"]);
-        let wanted = json!({"mode": 420, "true": true, "texts": texts, "few": 2, "<<": "a"});
-        assert_eq!(decode(text.as_bytes()).unwrap().value, wanted);
+        let expected = json!({"mode": 420, "true": true, "texts": texts, "few": 2, "<<": "a"});
+        assert_eq!(decode(text.as_bytes()).unwrap().value, expected);
         assert_eq!(
             decode(br#"{"on": "yes", "<<": "0644"}"#).unwrap().value,
             json!({"on": "yes", "<<": "0644"})
@@ -209,7 +219,10 @@ mod tests {
         for empty in ["", " \n", "# comment!!\n", "---\n", "---\n---\na: 1"] {
             assert_eq!(decode(empty.as_bytes()).unwrap().value, Value::Null, "{empty}");
         }
-        assert_eq!(decode(b"\xff\xfea").unwrap_err(), "yaml: incomplete UTF-16 character");
+        assert_eq!(
+            decode(b"\xff\xfea").unwrap_err().to_string(),
+            "yaml: incomplete UTF-16 character"
+        );
     }
 
     /// The expected values match the values that kube-apiserver v1.34 stores.
@@ -256,12 +269,13 @@ mod tests {
             ["line 2: key \"a\" already set in map"]
         );
         assert_eq!(
-            decode(b"a: !!str 1\nb: c: d").unwrap_err(),
+            decode(b"a: !!str 1\nb: c: d").unwrap_err().to_string(),
             "yaml: line 2: mapping values are not allowed in this context"
         );
         assert!(
             decode("- &a 1\n- *a\n".repeat(100_000).as_bytes())
                 .unwrap_err()
+                .to_string()
                 .contains("redefined anchors")
         );
     }
@@ -271,24 +285,24 @@ mod tests {
         let text = "one: &one {a: 1, b: 1}\n\
                     other: &other {b: 2, c: 2}\n\
                     all:\n  <<: [*one, *other]\n  c: 3\n";
-        let found = decode(text.as_bytes()).unwrap();
-        assert_eq!(found.value["all"], json!({"a": 1, "b": 1, "c": 3}));
-        assert_eq!(found.repeated, ["line 5: key \"c\" already set in map"]);
-        assert!(decode(b"a:\n  <<: 1").unwrap_err().contains("map merge requires map"));
+        let document = decode(text.as_bytes()).unwrap();
+        assert_eq!(document.value["all"], json!({"a": 1, "b": 1, "c": 3}));
+        assert_eq!(document.repeated, ["line 5: key \"c\" already set in map"]);
+        assert!(decode(b"a:\n  <<: 1").unwrap_err().to_string().contains("map merge requires map"));
     }
 
     #[test]
     fn duplicate_keys_are_reported_with_line_numbers() {
         let text = "\napiVersion: v1\nspec:\n  foo: 1\n  bar: 2\n  foo: 3\napiVersion: v2\n";
-        let found = decode(text.as_bytes()).unwrap();
-        assert_eq!(found.value["spec"]["foo"], 3);
+        let document = decode(text.as_bytes()).unwrap();
+        assert_eq!(document.value["spec"]["foo"], 3);
         assert_eq!(
-            unmarshal_error(&found.repeated),
+            unmarshal_error(&document.repeated),
             "yaml: unmarshal errors:\n  line 6: key \"foo\" already set in map\n  line 7: key \
              \"apiVersion\" already set in map"
         );
-        let found = decode(b"{\"a\": 1,\n \"a\": 2}").unwrap();
-        assert_eq!(found.repeated, ["line 2: key \"a\" already set in map"]);
+        let document = decode(b"{\"a\": 1,\n \"a\": 2}").unwrap();
+        assert_eq!(document.repeated, ["line 2: key \"a\" already set in map"]);
         assert_eq!(decode("a: 1\n".repeat(1000).as_bytes()).unwrap().repeated.len(), REPEATED_MAX);
     }
 
@@ -299,13 +313,16 @@ mod tests {
             let before = format!("*a{}", level - 1);
             bomb.push_str(&format!("a{level}: &a{level} [{}]\n", [before.as_str(); 9].join(", ")));
         }
-        let refused = decode(bomb.as_bytes()).unwrap_err();
+        let error = decode(bomb.as_bytes()).unwrap_err().to_string();
         assert!(
-            refused.contains("excessive aliasing") || refused.contains("repetition limit"),
-            "{refused}"
+            error.contains("excessive aliasing") || error.contains("repetition limit"),
+            "{error}"
         );
         let deep = format!("{}{}", "[".repeat(1_000_000), "]".repeat(1_000_000));
-        assert_eq!(decode(deep.as_bytes()).unwrap_err(), "yaml: exceeded max depth of 1000");
+        assert_eq!(
+            decode(deep.as_bytes()).unwrap_err().to_string(),
+            "yaml: exceeded max depth of 1000"
+        );
         let colours = format!("text: \"{}\"", "\\e[31m".repeat(2000));
         assert!(
             decode(colours.as_bytes()).is_ok(),

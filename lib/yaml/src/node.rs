@@ -16,9 +16,9 @@ use super::plain;
 
 /// End of the message for a duplicate key.
 pub const ALREADY_SET: &str = " already set in map";
-const NO_MAP: &str = "map merge requires map or sequence of maps as the value";
+const INVALID_MERGE: &str = "map merge requires map or sequence of maps as the value";
 /// Bytes that aliases may add to a document, beyond [`NODE_COST`] times its own size.
-const EXPANSION_FREE: usize = 4 << 20;
+const EXPANSION_ALLOWANCE: usize = 4 << 20;
 /// Bytes that a node is charged in addition to its text.
 const NODE_COST: usize = 8;
 
@@ -41,7 +41,7 @@ impl<'t> Pass<'t> {
     pub fn new(text: &'t [u8]) -> Self {
         Self {
             text,
-            budget: Cell::new(EXPANSION_FREE + NODE_COST * text.len()),
+            budget: Cell::new(EXPANSION_ALLOWANCE + NODE_COST * text.len()),
             duplicates: Cell::new(0),
             stop_at: None,
             tagged_nodes: Cell::new(0),
@@ -50,7 +50,7 @@ impl<'t> Pass<'t> {
     }
 
     /// Creates the state for another pass, reusing the tagged scalars that `self` found.
-    pub fn again(&self, stop_at: Option<usize>) -> Self {
+    pub fn next_pass(&self, stop_at: Option<usize>) -> Self {
         Self { stop_at, tagged_scalars: self.tagged_scalars.clone(), ..Self::new(self.text) }
     }
 
@@ -65,8 +65,9 @@ impl<'t> Pass<'t> {
     }
 
     fn spend<E: Error>(&self, bytes: usize) -> Result<(), E> {
-        let left = self.budget.get().checked_sub(bytes + NODE_COST);
-        self.budget.set(left.ok_or_else(|| E::custom("document contains excessive aliasing"))?);
+        let remaining = self.budget.get().checked_sub(bytes + NODE_COST);
+        self.budget
+            .set(remaining.ok_or_else(|| E::custom("document contains excessive aliasing"))?);
         Ok(())
     }
 
@@ -133,12 +134,12 @@ impl<'de> Visitor<'de> for Node<'_> {
         if !value.is_finite() {
             return Err(E::custom(format!("unsupported value in JSON: {value}")));
         }
-        self.0.spend(0).map(|()| plain::number(value))
+        self.0.spend(0).map(|()| plain::float_to_json(value))
     }
 
     fn visit_borrowed_str<E: Error>(self, value: &'de str) -> Result<Value, E> {
-        match plain::read(value).filter(|_| plain::is_plain(self.0.text, value)) {
-            Some(read) => self.0.spend(value.len()).map(|()| read),
+        match plain::resolve(value).filter(|_| plain::is_plain(self.0.text, value)) {
+            Some(resolved) => self.0.spend(value.len()).map(|()| resolved),
             None => self.visit_str(value),
         }
     }
@@ -151,16 +152,16 @@ impl<'de> Visitor<'de> for Node<'_> {
     /// are ignored.
     fn visit_enum<A: EnumAccess<'de>>(self, tagged: A) -> Result<Value, A::Error> {
         let (tag, content) = tagged.variant::<String>()?;
-        let number = self.0.tagged_nodes.replace(self.0.tagged_nodes.get() + 1);
+        let node_index = self.0.tagged_nodes.replace(self.0.tagged_nodes.get() + 1);
         self.0.spend(tag.len())?;
-        if tag == "!str" || self.0.tagged_scalars.borrow().contains(&number) {
+        if tag == "!str" || self.0.tagged_scalars.borrow().contains(&node_index) {
             let scalar: String = content.newtype_variant()?;
             self.0.spend(scalar.len())?;
-            return plain::tagged(&tag, scalar).map_err(A::Error::custom);
+            return plain::tagged(&tag, scalar);
         }
         let value = content.newtype_variant_seed(self)?;
         if !value.is_array() && !value.is_object() {
-            self.0.tagged_scalars.borrow_mut().insert(number);
+            self.0.tagged_scalars.borrow_mut().insert(node_index);
         }
         Ok(value)
     }
@@ -181,7 +182,9 @@ impl<'de> Visitor<'de> for Node<'_> {
         while let Some(name) = map.next_key_seed(Key { pass: self.0, seen: &mut seen })? {
             let value = map.next_value_seed(self)?;
             let Some(name) = name else {
-                for (name, value) in merged(value).ok_or_else(|| A::Error::custom(NO_MAP))? {
+                for (name, value) in
+                    merge_entries(value).ok_or_else(|| A::Error::custom(INVALID_MERGE))?
+                {
                     self.0.record_key(&name, &mut seen)?;
                     members.insert(name, value);
                 }
@@ -195,13 +198,13 @@ impl<'de> Visitor<'de> for Node<'_> {
 
 /// Returns the entries that a merge key (`<<`) adds. If several merged maps have the same key, the
 /// first map's value wins.
-fn merged(value: Value) -> Option<Map<String, Value>> {
+fn merge_entries(value: Value) -> Option<Map<String, Value>> {
     match value {
         Value::Object(members) => Some(members),
-        Value::Array(maps) => maps.into_iter().rev().try_fold(Map::new(), |mut all, map| {
+        Value::Array(maps) => maps.into_iter().rev().try_fold(Map::new(), |mut merged, map| {
             let Value::Object(members) = map else { return None };
-            all.extend(members);
-            Some(all)
+            merged.extend(members);
+            Some(merged)
         }),
         _ => None,
     }
@@ -255,11 +258,11 @@ impl<'de> Visitor<'de> for Key<'_, '_> {
     }
 
     fn visit_borrowed_str<E: Error>(self, value: &'de str) -> Result<Self::Value, E> {
-        let read = plain::read(value);
-        if (read.is_none() && value != "<<") || !plain::is_plain(self.pass.text, value) {
+        let resolved = plain::resolve(value);
+        if (resolved.is_none() && value != "<<") || !plain::is_plain(self.pass.text, value) {
             return self.visit_str(value);
         }
-        read.map_or(Ok(None), |read| self.visit_resolved(&read))
+        resolved.map_or(Ok(None), |resolved| self.visit_resolved(&resolved))
     }
 
     fn visit_str<E: Error>(self, value: &str) -> Result<Self::Value, E> {
@@ -275,6 +278,6 @@ impl<'de> Visitor<'de> for Key<'_, '_> {
         if tag == "!merge" && scalar == "<<" {
             return Ok(None);
         }
-        self.visit_resolved(&plain::tagged(&tag, scalar).map_err(A::Error::custom)?)
+        self.visit_resolved(&plain::tagged::<A::Error>(&tag, scalar)?)
     }
 }

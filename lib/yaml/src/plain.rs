@@ -17,8 +17,8 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 /// (`!<...>`).
 #[must_use]
 pub fn is_plain(document: &[u8], scalar: &str) -> bool {
-    let at = scalar.as_ptr().addr().checked_sub(document.as_ptr().addr());
-    let Some((before, rest)) = at.and_then(|at| document.split_at_checked(at)) else {
+    let offset = scalar.as_ptr().addr().checked_sub(document.as_ptr().addr());
+    let Some((before, rest)) = offset.and_then(|offset| document.split_at_checked(offset)) else {
         return false;
     };
     !matches!(rest.get(scalar.len()), Some(b'"' | b'\''))
@@ -26,7 +26,7 @@ pub fn is_plain(document: &[u8], scalar: &str) -> bool {
 }
 
 /// Resolves a tagged scalar. A scalar with an unknown tag resolves to a string.
-pub fn tagged(tag: &str, scalar: String) -> Result<Value, String> {
+pub fn tagged<E: serde::de::Error>(tag: &str, scalar: String) -> Result<Value, E> {
     let is_of_type = match tag {
         "!null" => Value::is_null,
         "!bool" => Value::is_boolean,
@@ -35,12 +35,14 @@ pub fn tagged(tag: &str, scalar: String) -> Result<Value, String> {
         "!binary" => {
             let bytes = BASE64
                 .decode(scalar.replace(['\r', '\n'], ""))
-                .map_err(|_| "!!binary value contains invalid base64 data")?;
+                .map_err(|_| E::custom("!!binary value contains invalid base64 data"))?;
             return Ok(String::from_utf8_lossy(&bytes).into());
         }
         _ => return Ok(scalar.into()),
     };
-    read(&scalar).filter(is_of_type).ok_or_else(|| format!("cannot decode `{scalar}` as a !{tag}"))
+    resolve(&scalar)
+        .filter(is_of_type)
+        .ok_or_else(|| E::custom(format!("cannot decode `{scalar}` as a !{tag}")))
 }
 
 /// A floating-point key as a string: Go's `%g` at single precision.
@@ -60,8 +62,8 @@ pub fn float_key(value: f64) -> String {
 
 /// Resolves a plain scalar to a null, boolean or number by YAML 1.1. Returns `None` for a string.
 #[must_use]
-pub fn read(word: &str) -> Option<Value> {
-    match word {
+pub fn resolve(scalar: &str) -> Option<Value> {
+    match scalar {
         "" | "~" | "null" | "Null" | "NULL" => return Some(Value::Null),
         "true" | "True" | "TRUE" | "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => {
             return Some(true.into());
@@ -71,30 +73,31 @@ pub fn read(word: &str) -> Option<Value> {
         }
         _ => {}
     }
-    if !word.starts_with(|letter: char| letter.is_ascii_digit() || matches!(letter, '+' | '-'))
-        && !is_fraction(word)
+    if !scalar
+        .starts_with(|character: char| character.is_ascii_digit() || matches!(character, '+' | '-'))
+        && !is_fraction(scalar)
     {
         return None;
     }
-    let digits = word.replace('_', "");
-    if let Some(whole) = integer(&digits) {
-        return i64::try_from(whole)
+    let digits = scalar.replace('_', "");
+    if let Some(integral) = parse_integer(&digits) {
+        return i64::try_from(integral)
             .map(Value::from)
-            .or_else(|_| u64::try_from(whole).map(Value::from))
+            .or_else(|_| u64::try_from(integral).map(Value::from))
             .ok();
     }
     let is_number =
-        digits.bytes().all(|letter| letter.is_ascii_digit() || b".eE+-".contains(&letter));
+        digits.bytes().all(|character| character.is_ascii_digit() || b".eE+-".contains(&character));
     let number: f64 = digits.parse().ok().filter(|number: &f64| is_number && number.is_finite())?;
-    Some(self::number(number))
+    Some(float_to_json(number))
 }
 
-fn is_fraction(word: &str) -> bool {
-    matches!(word.as_bytes(), [b'.', b'0'..=b'9', ..])
+fn is_fraction(scalar: &str) -> bool {
+    matches!(scalar.as_bytes(), [b'.', b'0'..=b'9', ..])
 }
 
 /// Parses an integer with an optional sign and base prefix.
-fn integer(digits: &str) -> Option<i128> {
+fn parse_integer(digits: &str) -> Option<i128> {
     let (sign, digits) = match digits.strip_prefix('-') {
         Some(digits) => (-1, digits),
         None => (1, digits.strip_prefix('+').unwrap_or(digits)),
@@ -113,9 +116,9 @@ fn integer(digits: &str) -> Option<i128> {
 /// Converts a float to JSON. A whole number becomes an integer, as it does when Kubernetes decodes
 /// the JSON.
 #[must_use]
-pub fn number(value: f64) -> Value {
-    let whole = (value.fract() == 0.0).then(|| value.to_string().parse::<i64>().ok());
-    whole
+pub fn float_to_json(value: f64) -> Value {
+    let integral = (value.fract() == 0.0).then(|| value.to_string().parse::<i64>().ok());
+    integral
         .flatten()
         .map_or_else(|| Number::from_f64(value).map_or(Value::Null, Value::Number), Value::from)
 }
@@ -128,7 +131,7 @@ mod tests {
 
     #[test]
     fn plain_scalars_resolve_as_in_yaml_1_1() {
-        for (word, value) in [
+        for (scalar, value) in [
             ("yes", json!(true)),
             ("Off", json!(false)),
             ("0644", json!(420)),
@@ -139,13 +142,13 @@ mod tests {
             ("1_0.5", json!(10.5)),
             ("18446744073709551615", json!(u64::MAX)),
         ] {
-            assert_eq!(read(word), Some(value), "{word}");
+            assert_eq!(resolve(scalar), Some(value), "{scalar}");
         }
         for text in
             ["yEs", "nope", "2026-01-02", "1.2.3", "1Gi", "0x", "-", "+-1", "1e999", "10.0.0.0/8"]
         {
-            assert_eq!(read(text), None, "{text}");
+            assert_eq!(resolve(text), None, "{text}");
         }
-        assert_eq!((number(3.0), number(-0.5)), (json!(3), json!(-0.5)));
+        assert_eq!((float_to_json(3.0), float_to_json(-0.5)), (json!(3), json!(-0.5)));
     }
 }

@@ -2,22 +2,24 @@
 
 use std::borrow::Cow;
 
+use crate::DecodeError;
+
 /// A directive that turns `!!name` into a local tag. serde_norway passes local tags to the visitor,
 /// whereas it resolves standard tags by YAML 1.2 rules or drops them.
 const TAG_DIRECTIVE: &str = "%TAG !! !!\n";
 
 /// Converts a body with a UTF-16 byte order mark to UTF-8. Removes any byte order mark.
-pub fn to_utf8(body: &[u8]) -> Result<Cow<'_, [u8]>, String> {
+pub fn to_utf8(body: &[u8]) -> Result<Cow<'_, [u8]>, DecodeError> {
     let (bytes, unit): (_, fn([u8; 2]) -> u16) = match body {
         [0xff, 0xfe, rest @ ..] => (rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => (rest, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => return Ok(rest.into()),
     };
     let (pairs, []) = bytes.as_chunks() else {
-        return Err("yaml: incomplete UTF-16 character".to_owned());
+        return Err(DecodeError::IncompleteUtf16);
     };
     let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-    Ok(text.map_err(|_| "yaml: invalid UTF-16 surrogate pair")?.into_bytes().into())
+    Ok(text.map_err(|_| DecodeError::InvalidSurrogatePair)?.into_bytes().into())
 }
 
 /// The text of one document.
@@ -34,19 +36,19 @@ impl<'a> Source<'a> {
     /// Cuts a stream at the `---` or `...` line that ends its first document.
     pub fn first_document(stream: &'a [u8]) -> Self {
         let mut end = 0;
-        let mut has_begun = false;
+        let mut has_content = false;
         let mut has_start_marker = false;
         let mut redefines_standard_tags = false;
         for line in stream.split_inclusive(|byte| matches!(byte, b'\n' | b'\r')) {
             let is_marker = (line.starts_with(b"---") || line.starts_with(b"..."))
                 && line.get(3).is_none_or(u8::is_ascii_whitespace);
-            if has_begun && is_marker {
+            if has_content && is_marker {
                 break;
             }
-            if !has_begun {
+            if !has_content {
                 has_start_marker = is_marker;
                 redefines_standard_tags |= line.starts_with(b"%TAG !! ");
-                has_begun = !matches!(line.trim_ascii_start().first(), None | Some(b'#' | b'%'));
+                has_content = !matches!(line.trim_ascii_start().first(), None | Some(b'#' | b'%'));
             }
             end += line.len();
         }

@@ -19,6 +19,7 @@ use serde::{
 use serde_json::{Map, Value};
 
 use super::{decode, parse_first, to_utf8, unmarshal_error};
+use crate::DecodeError;
 
 /// A syntax error with its line, or an invalid value with its key.
 #[derive(Debug)]
@@ -28,9 +29,9 @@ pub struct Error {
     message: String,
 }
 
-impl From<String> for Error {
-    fn from(message: String) -> Self {
-        Self { key: String::new(), message }
+impl From<DecodeError> for Error {
+    fn from(error: DecodeError) -> Self {
+        de::Error::custom(error)
     }
 }
 
@@ -45,7 +46,7 @@ impl std::error::Error for Error {}
 
 impl de::Error for Error {
     fn custom<T: fmt::Display>(message: T) -> Self {
-        Self::from(message.to_string())
+        Self { key: String::new(), message: message.to_string() }
     }
 }
 
@@ -62,13 +63,13 @@ pub fn from_slice<T: DeserializeOwned>(text: &[u8]) -> Result<T, Error> {
 pub fn from_slice_strict<T: DeserializeOwned>(text: &[u8]) -> Result<T, Error> {
     let document = decode(text)?;
     if !document.repeated.is_empty() {
-        return Err(unmarshal_error(&document.repeated).into());
+        return Err(de::Error::custom(unmarshal_error(&document.repeated)));
     }
     T::deserialize(Field { value: &document.value, path: Vec::new(), text })
 }
 
 #[derive(Clone, Copy)]
-enum Step<'a> {
+enum PathSegment<'a> {
     Key(&'a str),
     Index(usize),
 }
@@ -76,24 +77,24 @@ enum Step<'a> {
 /// A decoded value and its position in the file `text`.
 struct Field<'a> {
     value: &'a Value,
-    path: Vec<Step<'a>>,
+    path: Vec<PathSegment<'a>>,
     text: &'a [u8],
 }
 
 impl<'a> Field<'a> {
-    fn child(&self, step: Step<'a>, value: &'a Value) -> Self {
-        Self { value, path: self.path.iter().copied().chain([step]).collect(), text: self.text }
+    fn child(&self, segment: PathSegment<'a>, value: &'a Value) -> Self {
+        Self { value, path: self.path.iter().copied().chain([segment]).collect(), text: self.text }
     }
 
     /// Adds this field's key to an error, unless a nested field has added its own.
     fn locate(&self, mut error: Error) -> Error {
         if error.key.is_empty() {
-            let steps = self.path.iter().enumerate().map(|(depth, step)| match step {
-                Step::Key(key) if depth == 0 => (*key).to_owned(),
-                Step::Key(key) => format!(".{key}"),
-                Step::Index(index) => format!("[{index}]"),
+            let segments = self.path.iter().enumerate().map(|(depth, segment)| match segment {
+                PathSegment::Key(key) if depth == 0 => (*key).to_owned(),
+                PathSegment::Key(key) => format!(".{key}"),
+                PathSegment::Index(index) => format!("[{index}]"),
             });
-            error.key = steps.collect();
+            error.key = segments.collect();
         }
         error
     }
@@ -131,13 +132,13 @@ impl<'de> Deserializer<'de> for Field<'_> {
                 let items = items
                     .iter()
                     .enumerate()
-                    .map(|(index, item)| self.child(Step::Index(index), item));
+                    .map(|(index, item)| self.child(PathSegment::Index(index), item));
                 visitor.visit_seq(SeqDeserializer::<_, Error>::new(items))
             }
             Value::Object(members) => {
                 let members = members
                     .iter()
-                    .map(|(key, value)| (key.as_str(), self.child(Step::Key(key), value)));
+                    .map(|(key, value)| (key.as_str(), self.child(PathSegment::Key(key), value)));
                 visitor.visit_map(MapDeserializer::<_, Error>::new(members))
             }
             scalar => scalar.clone().deserialize_any(visitor).map_err(de::Error::custom),
@@ -215,7 +216,7 @@ impl<'de> Deserializer<'de> for Field<'_> {
 }
 
 /// Finds the text of the scalar at a path.
-struct ScalarAt<'a>(&'a [Step<'a>]);
+struct ScalarAt<'a>(&'a [PathSegment<'a>]);
 
 impl<'de> DeserializeSeed<'de> for ScalarAt<'_> {
     type Value = Option<String>;
@@ -240,7 +241,7 @@ impl<'de> Visitor<'de> for ScalarAt<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Option<String>, A::Error> {
-        let [Step::Index(index), rest @ ..] = self.0 else { return Ok(None) };
+        let [PathSegment::Index(index), rest @ ..] = self.0 else { return Ok(None) };
         for _ in 0..*index {
             items.next_element::<IgnoredAny>()?;
         }
@@ -250,10 +251,10 @@ impl<'de> Visitor<'de> for ScalarAt<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Option<String>, A::Error> {
-        let [Step::Key(wanted), rest @ ..] = self.0 else { return Ok(None) };
+        let [PathSegment::Key(expected), rest @ ..] = self.0 else { return Ok(None) };
         let mut found = None;
         while let Some(key) = members.next_key::<String>()? {
-            if key == *wanted {
+            if key == *expected {
                 found = members.next_value_seed(ScalarAt(rest))?;
             } else {
                 members.next_value::<IgnoredAny>()?;

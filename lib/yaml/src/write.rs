@@ -22,8 +22,8 @@ pub fn encode(value: &Value) -> String {
 
 /// Writes a block mapping. The first entry continues the current line.
 fn write_members(text: &mut String, members: &serde_json::Map<String, Value>, indent: usize) {
-    for (at, (name, value)) in members.iter().enumerate() {
-        if at > 0 {
+    for (index, (name, value)) in members.iter().enumerate() {
+        if index > 0 {
             start_line(text, indent);
         }
         write_string(text, name);
@@ -50,8 +50,8 @@ fn write_members(text: &mut String, members: &serde_json::Map<String, Value>, in
 
 /// Writes a block sequence. The first item continues the current line.
 fn write_items(text: &mut String, items: &[Value], indent: usize) {
-    for (at, item) in items.iter().enumerate() {
-        if at > 0 {
+    for (index, item) in items.iter().enumerate() {
+        if index > 0 {
             start_line(text, indent);
         }
         text.push_str("- ");
@@ -72,8 +72,8 @@ fn start_line(text: &mut String, indent: usize) {
 /// Writes a scalar or an empty collection.
 fn write_leaf(text: &mut String, value: &Value, indent: usize) {
     match value {
-        Value::String(words) if is_block(words) => return write_block(text, words, indent),
-        Value::String(words) => write_string(text, words),
+        Value::String(string) if is_block(string) => return write_block(text, string, indent),
+        Value::String(string) => write_string(text, string),
         // Numbers, booleans, null, `{}` and `[]` are written as in JSON.
         other => text.push_str(&other.to_string()),
     }
@@ -82,18 +82,18 @@ fn write_leaf(text: &mut String, value: &Value, indent: usize) {
 
 /// Whether a multi-line string can be written as a literal block scalar.
 fn is_block(text: &str) -> bool {
-    let is_seen = |letter: char| matches!(letter, '\n' | '\t') || is_printable(letter);
-    text.contains('\n') && !text.starts_with([' ', '\t', '\n']) && text.chars().all(is_seen)
+    let is_allowed = |character: char| matches!(character, '\n' | '\t') || is_printable(character);
+    text.contains('\n') && !text.starts_with([' ', '\t', '\n']) && text.chars().all(is_allowed)
 }
 
-fn write_block(text: &mut String, words: &str, indent: usize) {
-    text.push_str(match (words.ends_with("\n\n"), words.ends_with('\n')) {
+fn write_block(text: &mut String, string: &str, indent: usize) {
+    text.push_str(match (string.ends_with("\n\n"), string.ends_with('\n')) {
         (true, _) => "|+",
         (false, true) => "|",
         (false, false) => "|-",
     });
     text.push('\n');
-    for line in words.strip_suffix('\n').unwrap_or(words).split('\n') {
+    for line in string.strip_suffix('\n').unwrap_or(string).split('\n') {
         if !line.is_empty() {
             start_line(text, indent);
             text.push_str(line);
@@ -103,48 +103,49 @@ fn write_block(text: &mut String, words: &str, indent: usize) {
 }
 
 /// Writes a string on one line, quoting it if necessary.
-fn write_string(text: &mut String, word: &str) {
-    if is_plain(word) {
-        return text.push_str(word);
+fn write_string(text: &mut String, scalar: &str) {
+    if is_plain(scalar) {
+        return text.push_str(scalar);
     }
     text.push('"');
-    for letter in word.chars() {
-        match letter {
-            '"' | '\\' => text.extend(['\\', letter]),
+    for character in scalar.chars() {
+        match character {
+            '"' | '\\' => text.extend(['\\', character]),
             '\n' => text.push_str("\\n"),
             '\t' => text.push_str("\\t"),
-            letter if is_printable(letter) => text.push(letter),
-            letter => {
-                let _ = write!(text, "\\u{:04x}", u32::from(letter));
+            character if is_printable(character) => text.push(character),
+            character => {
+                let _ = write!(text, "\\u{:04x}", u32::from(character));
             }
         }
     }
     text.push('"');
 }
 
-fn is_printable(letter: char) -> bool {
-    !letter.is_control()
-        && !matches!(letter, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
+fn is_printable(character: char) -> bool {
+    !character.is_control()
+        && !matches!(character, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
 }
 
 /// Whether every YAML parser reads the unquoted string back unchanged.
-fn is_plain(word: &str) -> bool {
-    let is_begun = word.starts_with(|first: char| {
+fn is_plain(scalar: &str) -> bool {
+    let has_safe_start = scalar.starts_with(|first: char| {
         first.is_alphanumeric() || matches!(first, '/' | '_' | '$' | '(')
     });
-    let is_harmless =
-        |letter: char| letter.is_alphanumeric() || " /_.$()+-:;=@%~^*?!<>|".contains(letter);
-    is_begun
-        && word.chars().all(is_harmless)
-        && !word.ends_with([' ', ':'])
-        && !word.contains(": ")
-        && !resolves_to_non_string(word)
+    let is_safe = |character: char| {
+        character.is_alphanumeric() || " /_.$()+-:;=@%~^*?!<>|".contains(character)
+    };
+    has_safe_start
+        && scalar.chars().all(is_safe)
+        && !scalar.ends_with([' ', ':'])
+        && !scalar.contains(": ")
+        && !resolves_to_non_string(scalar)
 }
 
 /// Whether the unquoted string would resolve to a boolean, null, number or timestamp.
-fn resolves_to_non_string(word: &str) -> bool {
-    let digits = word.replace('_', "");
-    let is_clock = || {
+fn resolves_to_non_string(scalar: &str) -> bool {
+    let digits = scalar.replace('_', "");
+    let is_sexagesimal = || {
         let mut parts = digits.trim_start_matches(['+', '-']).split(':');
         let is_number =
             |part: &str| part.bytes().all(|digit| digit.is_ascii_digit() || digit == b'.');
@@ -155,11 +156,11 @@ fn resolves_to_non_string(word: &str) -> bool {
         digits.contains('-') && year.len() == 4 && year.bytes().all(|digit| digit.is_ascii_digit())
     };
     matches!(
-        word.to_ascii_lowercase().as_str(),
+        scalar.to_ascii_lowercase().as_str(),
         "true" | "false" | "null" | ".inf" | "+.inf" | ".nan"
-    ) || plain::read(word).is_some()
+    ) || plain::resolve(scalar).is_some()
         || digits.parse::<f64>().is_ok()
-        || is_clock()
+        || is_sexagesimal()
         || is_date()
 }
 
@@ -173,7 +174,7 @@ mod tests {
 
     #[test]
     fn encoded_values_round_trip() {
-        let words = [
+        let strings = [
             "yes",
             "No",
             "y",
@@ -250,9 +251,9 @@ mod tests {
             "x\n---\ny",
         ];
         let named: serde_json::Map<_, _> =
-            words.iter().map(|word| ((*word).to_owned(), json!([word]))).collect();
+            strings.iter().map(|scalar| ((*scalar).to_owned(), json!([scalar]))).collect();
         let value = json!({
-            "words": words.as_slice(),
+            "words": strings.as_slice(),
             "named": named,
             "number": [0, -1, 1.5, u64::MAX],
             "other": [true, null, {}, [], [[1], {"a": {"b": []}}]],

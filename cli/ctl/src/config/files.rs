@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, anyhow, ensure};
 use kontiki_client::grpc::Config;
 use kontiki_host::{
-    files::write_for,
+    files::{Owner, write_for},
     kubeconfig_lock::{LOCK_DEADLINE, Lock},
 };
 use serde_json::{Value, json};
@@ -114,7 +114,7 @@ pub fn update_contexts(path: &Path, edit: impl FnOnce(&mut Vec<Value>, &mut Stri
     content["contexts"] = contexts.into();
     content[CURRENT_CONTEXT] = current.into();
     write_for(
-        (metadata.uid(), metadata.gid()),
+        Owner { uid: metadata.uid(), gid: metadata.gid() },
         &file,
         kontiki_yaml::encode(&content).as_bytes(),
         metadata.mode() & 0o777,
