@@ -15,6 +15,7 @@ use std::{
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use jiff::Timestamp;
+use kontiki_backoff::Exponential;
 use kontiki_client::{Client, https::HttpsTransport};
 use kontiki_host::files::{PUBLIC, write_atomically};
 use kontiki_node::{agent, client, files, sleep_with_jitter};
@@ -27,7 +28,7 @@ use crate::{
     certificates::{self, Validity},
     join_client::{self, CallError, Join, ServerUrl},
     machine,
-    protocol::{self, Info, Issued, NodeIdentity, Role},
+    protocol::{self, Info, IssuedCertificate, NodeIdentity, Role},
     routes::is_listening,
     settings::{Requested, Settings},
     state::{self, Phase, State, StateFile},
@@ -36,15 +37,16 @@ use crate::{
 
 /// Poll interval for the server list and for a pending rotation.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The pause after a long poll.
-const LONG_POLL_PAUSE: Duration = Duration::from_secs(1);
+/// The delay between two long polls.
+const LONG_POLL_DELAY: Duration = Duration::from_secs(1);
 /// Interval of the local check whether the certificate is due for renewal.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-const RENEWAL_BACKOFF_MAX: Duration = Duration::from_secs(10);
-const CLOCK_BACKOFF: Duration = Duration::from_secs(15);
-const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
+const RENEWAL_BACKOFF: Exponential =
+    Exponential::new(Duration::from_secs(2), Duration::from_secs(10));
+const CLOCK_SKEW_RETRY_DELAY: Duration = Duration::from_secs(15);
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const ADDRESS_MISSES_MAX: u32 = 3;
-pub(crate) const CERTIFICATE: &str = "kubelet";
+pub(crate) const KUBELET_CERTIFICATE: &str = "kubelet";
 
 /// An agent's options for joining a cluster.
 pub struct Options {
@@ -59,6 +61,7 @@ pub struct Options {
     /// The server and the token.
     pub join: Join,
     /// Cluster-wide settings that flags specify.
+    #[deprecated(note = "requested=>requested_settings")]
     pub requested: Requested,
 }
 
@@ -97,7 +100,7 @@ impl Identity {
         let cluster_dns = state.settings.cluster_dns()?;
         let Settings { cluster_cidr, cluster_domain, .. } = state.settings;
         let ca = pki.join("ca.crt");
-        let certificate = certificates::paths(pki, CERTIFICATE);
+        let certificate = certificates::paths(pki, KUBELET_CERTIFICATE);
         Ok(Self {
             name: state.name,
             addresses: state.addresses,
@@ -121,6 +124,7 @@ pub enum Exit {
 }
 
 /// An agent that has a certificate.
+#[deprecated(note = "Enrolled=>EnrolledAgent")]
 pub struct Enrolled {
     options: Options,
     pki: PathBuf,
@@ -131,12 +135,12 @@ pub struct Enrolled {
     ca_hint: watch::Sender<ca_rotation::agent::Hint>,
     /// Serializes renewals, so that a delayed certificate from a former CA cannot replace a newer
     /// one.
-    renewing: tokio::sync::Mutex<()>,
+    renewal_lock: tokio::sync::Mutex<()>,
     /// Whether, at the last check, the `--join` URL served the current epoch and no voter was
     /// directly reachable.
     needs_join_url: AtomicBool,
     /// Whether a server has refused the node's certificate since the last renewal.
-    is_refused: AtomicBool,
+    is_unauthorized: AtomicBool,
 }
 
 /// Joins the cluster at the first start. A later start contacts no server.
@@ -174,15 +178,15 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
         pki,
         addresses,
         _lock: lock,
-        ca_hint: watch::Sender::new((0, None)),
-        renewing: tokio::sync::Mutex::default(),
+        ca_hint: watch::Sender::default(),
+        renewal_lock: tokio::sync::Mutex::default(),
         needs_join_url: AtomicBool::new(false),
-        is_refused: AtomicBool::new(false),
+        is_unauthorized: AtomicBool::new(false),
     })
 }
 
 /// A request for a certificate, and the private key for it.
-fn identity(
+fn new_certificate_request(
     options: &Options,
     name: String,
     addresses: &[IpAddr],
@@ -205,15 +209,17 @@ async fn join(
     name: String,
     addresses: &[IpAddr],
 ) -> Result<State> {
-    let (node, key) = identity(options, name.clone(), addresses)?;
+    let (node, key) = new_certificate_request(options, name.clone(), addresses)?;
     let (_, info, response) =
         options.join.send(Role::Agent, node, options.requested.clone()).await?;
-    let Issued { certificate, rotation } =
+    let IssuedCertificate { certificate, rotation } =
         response.issued.context("the server issued no certificate")?;
     write_atomically(&pki.join("ca.crt"), info.ca.as_bytes(), PUBLIC)?;
-    certificates::write(pki, CERTIFICATE, &Pair { certificate, key })?;
+    certificates::write(pki, KUBELET_CERTIFICATE, &Pair { certificate, key })?;
     let mut state = State::new(name, addresses.to_vec(), response.settings, Phase::Member);
-    (state.servers, state.epoch, state.rotation) = (info.servers, info.epoch, rotation);
+    state.servers = info.servers;
+    state.epoch = info.epoch;
+    state.rotation = rotation;
     tracing::info!(name = %state.name, "joined the cluster");
     Ok(state)
 }
@@ -257,7 +263,7 @@ impl Enrolled {
         self,
         mut options: agent::Options,
         cancel: CancellationToken,
-        machine_stops: CancellationToken,
+        machine_shutdown: CancellationToken,
     ) -> Result<Exit> {
         options.reserved.servers.extend(self.state.get().settings.vip.map(IpAddr::V4));
         agent::warn_if_rotation_is_ignored(&options, true);
@@ -267,10 +273,10 @@ impl Enrolled {
         let (rotation_sender, rotation) = watch::channel(None);
         let (renewal_sender, renewal) = watch::channel(None);
         let stop = cancel.child_token();
-        let mut has_moved = false;
-        let stop_after_move = async {
+        let mut has_address_changed = false;
+        let stop_on_address_change = async {
             self.wait_for_new_address().await;
-            has_moved = true;
+            has_address_changed = true;
             stop.cancel();
             std::future::pending::<()>().await;
         };
@@ -281,13 +287,13 @@ impl Enrolled {
             || self.renew(self.state.get().name),
         ));
         tokio::select! {
-            result = agent::run_with(options, Arc::clone(&transport), Some(renewal), stop.clone(), machine_stops.clone()) => result?,
-            () = self.follow_cluster(transport, rotation_sender) => {}
+            result = agent::run_with(options, Arc::clone(&transport), Some(renewal), stop.clone(), machine_shutdown.clone()) => result?,
+            () = self.watch_cluster_info(transport, rotation_sender) => {}
             () = self.keep_certificate_current(rotation, renewal_sender) => {}
             () = rotate_cas => {}
-            () = stop_after_move => {}
+            () = stop_on_address_change => {}
         }
-        Ok(if has_moved && !cancel.is_cancelled() && !machine_stops.is_cancelled() {
+        Ok(if has_address_changed && !cancel.is_cancelled() && !machine_shutdown.is_cancelled() {
             Exit::AddressChanged
         } else {
             Exit::Stopped
@@ -298,8 +304,8 @@ impl Enrolled {
     /// is reachable from a different address.
     async fn wait_for_new_address(&self) {
         let mut misses = 0;
-        while misses < ADDRESS_MISSES_MAX || !self.reaches_a_server().await {
-            sleep_with_jitter(ADDRESS_INTERVAL).await;
+        while misses < ADDRESS_MISSES_MAX || !self.can_reach_any_server().await {
+            sleep_with_jitter(ADDRESS_CHECK_INTERVAL).await;
             misses = if self.options.addresses.is_empty()
                 && !kontiki_node::preflight::has_address(self.addresses[0])
             {
@@ -314,28 +320,28 @@ impl Enrolled {
         );
     }
 
-    async fn follow_cluster(
+    async fn watch_cluster_info(
         &self,
         transport: Arc<HttpsTransport>,
         rotation: watch::Sender<Option<String>>,
     ) {
         let client = Client::new(transport.clone(), &client::user_agent("kubelet"));
-        let mut known = String::new();
+        let mut known_digest = String::new();
         loop {
-            let path = format!("{}?known={known}", protocol::INFO);
+            let path = format!("{}?known={known_digest}", protocol::INFO);
             let poll = async {
                 let response = client.request(http::Method::GET, path, "", Bytes::new()).await;
                 if response
                     .as_ref()
                     .is_err_and(|error| error.status().is_some_and(|status| status.code == 401))
                 {
-                    self.is_refused.store(true, Ordering::Relaxed);
+                    self.is_unauthorized.store(true, Ordering::Relaxed);
                 }
                 let Some(info) = serde_json::from_slice::<Option<Info>>(&response?)? else {
-                    return Ok(LONG_POLL_PAUSE);
+                    return Ok(LONG_POLL_DELAY);
                 };
-                known.clone_from(&info.digest);
-                self.adopt(info, &rotation).map(|()| POLL_INTERVAL)
+                known_digest.clone_from(&info.digest);
+                self.apply_cluster_info(info, &rotation).map(|()| POLL_INTERVAL)
             };
             // Log at debug level only, because the kubelet already reports an unreachable API
             // server.
@@ -348,11 +354,11 @@ impl Enrolled {
                     self.options.rejoin_hint()
                 );
             }
-            let is_unsettled = polled.is_err() || self.needs_join_url.load(Ordering::Relaxed);
-            if is_unsettled {
-                known.clear();
+            let needs_full_refresh = polled.is_err() || self.needs_join_url.load(Ordering::Relaxed);
+            if needs_full_refresh {
+                known_digest.clear();
             }
-            if is_unsettled && self.state.get().epoch > 0 {
+            if needs_full_refresh && self.state.get().epoch > 0 {
                 self.needs_join_url.store(
                     self.check_join_url(&rotation).await.unwrap_or(false),
                     Ordering::Relaxed,
@@ -366,7 +372,11 @@ impl Enrolled {
     }
 
     /// Stores a server's cluster info, unless it is from an older epoch.
-    fn adopt(&self, info: Info, rotation: &watch::Sender<Option<String>>) -> Result<()> {
+    fn apply_cluster_info(
+        &self,
+        info: Info,
+        rotation: &watch::Sender<Option<String>>,
+    ) -> Result<()> {
         let is_current = info.epoch >= self.state.get().epoch;
         if !is_current {
             tracing::warn!(
@@ -375,22 +385,28 @@ impl Enrolled {
             );
         }
         ensure!(is_current && !info.servers.is_empty(), "the server's member list is outdated");
-        self.state.update(|state| (state.servers, state.epoch) = (info.servers, info.epoch))?;
+        self.state.update(|state| {
+            state.servers = info.servers;
+            state.epoch = info.epoch;
+        })?;
         rotation.send_replace(info.rotation);
-        let hint = (info.epoch, info.ca_step);
-        self.ca_hint.send_if_modified(|known| std::mem::replace(known, hint.clone()) != hint);
+        let hint = ca_rotation::agent::Hint { epoch: info.epoch, ca_step: info.ca_step };
+        self.ca_hint.send_if_modified(|current| std::mem::replace(current, hint.clone()) != hint);
         Ok(())
     }
 
     /// Fetches the list of voters from the `--join` URL. Returns true if no voter is directly
     /// reachable, so that the URL is needed.
     async fn check_join_url(&self, rotation: &watch::Sender<Option<String>>) -> Result<bool> {
-        let tls = join_client::trusting(&files::read_text(&self.pki.join("ca.crt"))?)?;
-        self.adopt(join_client::info(&self.options.join.server, &tls).await?, rotation)?;
-        Ok(!self.reaches_a_server().await)
+        let tls = join_client::tls_config_with_ca(&files::read_text(&self.pki.join("ca.crt"))?)?;
+        self.apply_cluster_info(
+            join_client::info(&self.options.join.server, &tls).await?,
+            rotation,
+        )?;
+        Ok(!self.can_reach_any_server().await)
     }
 
-    async fn reaches_a_server(&self) -> bool {
+    async fn can_reach_any_server(&self) -> bool {
         let state = self.state.get();
         let probes = state
             .servers
@@ -405,6 +421,7 @@ impl Enrolled {
         failure: watch::Sender<Option<String>>,
     ) {
         let mut interval = RENEWAL_INTERVAL;
+        let mut retry = 0;
         loop {
             let state = self.state.get();
             // A lagging server may report an outdated rotation, so renew at most once per report.
@@ -414,20 +431,32 @@ impl Enrolled {
                     .as_ref()
                     .is_some_and(|rotation| *rotation != state.rotation);
             let has_failed =
-                self.is_refused.swap(false, Ordering::Relaxed) || failure.borrow().is_some();
-            if is_rotated || has_failed || self.is_due() || state.addresses != self.addresses {
-                let (next, error) = match self.renew(state.name).await {
-                    Ok(()) if self.is_due() => (
-                        CLOCK_BACKOFF,
+                self.is_unauthorized.swap(false, Ordering::Relaxed) || failure.borrow().is_some();
+            if is_rotated
+                || has_failed
+                || self.is_renewal_due()
+                || state.addresses != self.addresses
+            {
+                let error = match self.renew(state.name).await {
+                    Ok(()) if self.is_renewal_due() => {
+                        interval = CLOCK_SKEW_RETRY_DELAY;
+                        // A failure that follows is retried after the maximum delay.
+                        retry = u32::MAX;
                         Some(
                             "the new certificate is already due for renewal; check this machine's \
                              clock"
                                 .to_owned(),
-                        ),
-                    ),
-                    Ok(()) => (RENEWAL_INTERVAL, None),
+                        )
+                    }
+                    Ok(()) => {
+                        interval = RENEWAL_INTERVAL;
+                        retry = 0;
+                        None
+                    }
                     Err(error) => {
-                        (RENEWAL_BACKOFF_MAX.min(interval * 2), Some(format!("{error:#}")))
+                        interval = RENEWAL_BACKOFF.delay(retry);
+                        retry = retry.saturating_add(1);
+                        Some(format!("{error:#}"))
                     }
                 };
                 if let Some(error) = &error {
@@ -435,37 +464,41 @@ impl Enrolled {
                     kontiki_kubelet::metrics::renewal_failed();
                 }
                 failure.send_replace(error);
-                interval = next;
             }
             sleep_with_jitter(interval).await;
         }
     }
 
-    fn is_due(&self) -> bool {
-        let validity = Validity::of_file(&certificates::path(&self.pki, CERTIFICATE)).ok();
+    fn is_renewal_due(&self) -> bool {
+        let validity =
+            Validity::read_pem_file(&certificates::path(&self.pki, KUBELET_CERTIFICATE)).ok();
         validity.is_none_or(|validity| validity.needs_renewal(Timestamp::now()))
     }
 
     async fn renew(&self, name: String) -> Result<()> {
-        let _guard = self.renewing.lock().await;
-        let tls = join_client::trusting(&files::read_text(&self.pki.join("ca.crt"))?)?;
-        let (node, key) = identity(&self.options, name.clone(), &self.addresses)?;
+        let _guard = self.renewal_lock.lock().await;
+        let tls = join_client::tls_config_with_ca(&files::read_text(&self.pki.join("ca.crt"))?)?;
+        let (node, key) = new_certificate_request(&self.options, name.clone(), &self.addresses)?;
         let mut last_error = anyhow!("no server is known");
-        let mut refusal = None;
+        let mut rejection = None;
         for server in self.servers() {
             let rotation = match join_client::renew(&server, &tls, &node).await {
-                Ok(Issued { certificate, rotation }) => {
-                    certificates::write(&self.pki, CERTIFICATE, &Pair { certificate, key })?;
+                Ok(IssuedCertificate { certificate, rotation }) => {
+                    certificates::write(
+                        &self.pki,
+                        KUBELET_CERTIFICATE,
+                        &Pair { certificate, key },
+                    )?;
                     rotation
                 }
-                Err(CallError::Refused(reason)) if self.options.join.token.is_ok() => {
+                Err(CallError::Denied(reason)) if self.options.join.token.is_ok() => {
                     join(&self.options, &self.pki, name, &self.addresses)
                         .await
                         .context(reason)?
                         .rotation
                 }
-                Err(CallError::Refused(reason)) => {
-                    refusal = Some(anyhow!("{server}: {reason}"));
+                Err(CallError::Denied(reason)) => {
+                    rejection = Some(anyhow!("{server}: {reason}"));
                     continue;
                 }
                 Err(error) => {
@@ -475,9 +508,10 @@ impl Enrolled {
             };
             tracing::info!("renewed the node's certificate");
             return self.state.update(|state| {
-                (state.rotation, state.addresses) = (rotation, self.addresses.clone())
+                state.rotation = rotation;
+                state.addresses.clone_from(&self.addresses);
             });
         }
-        Err(refusal.unwrap_or(last_error))
+        Err(rejection.unwrap_or(last_error))
     }
 }

@@ -25,7 +25,7 @@ pub struct Validity {
 }
 
 impl Validity {
-    pub fn starting(now: Timestamp, lifetime: Duration) -> Result<Self> {
+    pub fn starting_at(now: Timestamp, lifetime: Duration) -> Result<Self> {
         Ok(Self {
             not_before: now.checked_sub(CLOCK_SKEW_MAX)?,
             not_after: now.checked_add(lifetime)?,
@@ -33,7 +33,7 @@ impl Validity {
     }
 
     /// Reads the validity of the first certificate in a PEM file.
-    pub fn of_file(path: &Path) -> Result<Self> {
+    pub fn read_pem_file(path: &Path) -> Result<Self> {
         let parse = |text: &[u8]| {
             let (_, pem) = x509_parser::pem::parse_x509_pem(text).ok()?;
             let validity = pem.parse_x509().ok()?.validity().clone();
@@ -106,7 +106,7 @@ mod tests {
     #[test]
     fn a_certificate_is_renewed_after_two_thirds_of_its_lifetime() {
         let at = |second: i64| Timestamp::from_second(1_800_000_000 + second).unwrap();
-        let validity = Validity::starting(at(0), Duration::from_secs(90)).unwrap();
+        let validity = Validity::starting_at(at(0), Duration::from_secs(90)).unwrap();
         for (second, expected) in
             [(-301, true), (-1, false), (59, false), (60, true), (1_000_000, true)]
         {

@@ -38,7 +38,7 @@ pub fn applies_to(expulsion: &Expulsion, secret: &str) -> bool {
 }
 
 /// The message that an expelled agent logs.
-pub fn explain(expulsion: &Expulsion) -> String {
+pub fn rejection_message(expulsion: &Expulsion) -> String {
     format!(
         "the Node {} was deleted at {:.0}; to join again, restart the agent with a new token from \
          `kontiki token create`, or in a local cluster run `kontiki up`",
@@ -46,11 +46,12 @@ pub fn explain(expulsion: &Expulsion) -> String {
     )
 }
 
-/// Checks that a token that was created at the store revision `created` admits the machine under an
-/// expelled node's name.
-pub fn check_token(expulsion: &Expulsion, secret: &str, created: i64) -> Result<()> {
+/// Checks that a token that was created at the store revision `create_revision` admits the machine
+/// under an expelled node's name.
+pub fn check_token(expulsion: &Expulsion, secret: &str, create_revision: i64) -> Result<()> {
     ensure!(
-        created > expulsion.revision || (expulsion.is_released && !applies_to(expulsion, secret)),
+        create_revision > expulsion.revision
+            || (expulsion.is_released && !applies_to(expulsion, secret)),
         "the token is older than the deletion of the Node {}; create a new one with `kontiki \
          token create`",
         expulsion.name
@@ -79,19 +80,18 @@ pub async fn find_node(client: &Client, name: &str) -> Result<Option<Value>> {
 }
 
 /// Whether the node's certificates have expired, and no token is left that must not readmit it.
-/// `oldest_token` is a revision.
-fn is_obsolete(expulsion: &Expulsion, oldest_token: i64, now: Timestamp) -> bool {
+fn is_obsolete(expulsion: &Expulsion, oldest_token_revision: i64, now: Timestamp) -> bool {
     now.duration_since(expulsion.time) > RETENTION
-        && (expulsion.is_released || oldest_token > expulsion.revision)
+        && (expulsion.is_released || oldest_token_revision > expulsion.revision)
 }
 
 /// The store revision that created a token; 0 if it is gone. Its resourceVersion would also change
 /// with each re-encryption.
-pub async fn token_revision(running: &Running, id: &str) -> Result<i64> {
+pub async fn token_revision(context: &Running, id: &str) -> Result<i64> {
     let key = Storage::record_key(TokenRecord::KIND, id).map_err(anyhow::Error::msg)?;
-    let found =
-        running.store.range(RangeRequest { key: key.into(), ..RangeRequest::default() }).await?;
-    Ok(found.kvs.first().map_or(0, |pair| pair.create_revision))
+    let response =
+        context.store.range(RangeRequest { key: key.into(), ..RangeRequest::default() }).await?;
+    Ok(response.kvs.first().map_or(0, |kv| kv.create_revision))
 }
 
 /// Expels the owner of a name, unless the deletion of its Node has done so, and lets other machines
@@ -126,20 +126,21 @@ pub async fn release(client: &Client, name: &str) -> Result<()> {
 
 /// Deletes the revocations of expelled nodes whose certificates have expired, and obsolete
 /// expulsions.
-pub async fn prune(running: &Running, now: Timestamp) -> Result<()> {
-    let client = &running.client;
-    let mut old = records::list::<Expulsion>(client).await?;
-    old.retain(|expulsion| now.duration_since(expulsion.time) > RETENTION);
-    if old.is_empty() {
+pub async fn prune(context: &Running, now: Timestamp) -> Result<()> {
+    let client = &context.client;
+    let mut expired = records::list::<Expulsion>(client).await?;
+    expired.retain(|expulsion| now.duration_since(expulsion.time) > RETENTION);
+    if expired.is_empty() {
         return Ok(());
     }
-    let mut oldest_token = i64::MAX;
+    let mut oldest_token_revision = i64::MAX;
     for token in records::list::<TokenRecord>(client).await? {
         if token.expires.is_none_or(|expires| expires > now) {
-            oldest_token = oldest_token.min(token_revision(running, &token.id).await?);
+            oldest_token_revision =
+                oldest_token_revision.min(token_revision(context, &token.id).await?);
         }
     }
-    for Expulsion { name, .. } in old {
+    for Expulsion { name, .. } in expired {
         let key = kontiki_api::revocation::key(&certificates::node_user(&name));
         if let Some((record, version)) = records::get::<RevocationRecord>(client, &key).await?
             && now.duration_since(record.revocation.cutoff) > RETENTION
@@ -147,7 +148,7 @@ pub async fn prune(running: &Running, now: Timestamp) -> Result<()> {
             records::delete_version::<RevocationRecord>(client, &key, version).await?;
         }
         if let Some((expulsion, version)) = records::get::<Expulsion>(client, &name).await?
-            && is_obsolete(&expulsion, oldest_token, now)
+            && is_obsolete(&expulsion, oldest_token_revision, now)
         {
             records::delete_version::<Expulsion>(client, &name, version).await?;
         }
@@ -171,7 +172,7 @@ mod tests {
 
     #[test]
     fn an_expelled_machine_needs_a_token_from_after_the_deletion() {
-        for (is_released, secret, created, expected) in [
+        for (is_released, secret, create_revision, expected) in [
             (false, "own", 10, false),
             (false, "other", 10, false),
             (false, "own", 11, true),
@@ -179,9 +180,9 @@ mod tests {
             (true, "other", 10, true),
         ] {
             assert_eq!(
-                check_token(&expulsion(is_released), secret, created).is_ok(),
+                check_token(&expulsion(is_released), secret, create_revision).is_ok(),
                 expected,
-                "{is_released} {secret} {created}"
+                "{is_released} {secret} {create_revision}"
             );
         }
     }

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use kontiki_pki::Authority;
 
 use crate::{
-    admission, backup::archive, certificates, keys, machine, protocol::JoinRequest,
+    backup::archive, certificates, join_validation, keys, machine, protocol::JoinRequest,
     settings::Settings,
 };
 
@@ -18,7 +18,7 @@ pub fn join(body: &[u8], settings: &Settings) -> Result<()> {
     let node = &request.node;
     settings.check(&request.settings)?;
     machine::check_name(&node.name)?;
-    admission::check_addresses(&node.addresses, &[], settings)?;
+    join_validation::check_addresses(&node.addresses, &[], settings)?;
     let user = certificates::node_user(&node.name);
     let now = SystemTime::now();
     let leaf = certificates::node_leaf(&user, &node.addresses);
@@ -30,6 +30,6 @@ pub fn join(body: &[u8], settings: &Settings) -> Result<()> {
 pub fn backup(contents: &[u8], directory: &Path) -> Result<()> {
     let manifest = archive::read_contents(contents, &directory.join("snapshot"))?;
     manifest.settings.cluster_dns()?;
-    admission::check_addresses(&manifest.servers, &[], &manifest.settings)?;
+    join_validation::check_addresses(&manifest.servers, &[], &manifest.settings)?;
     keys::import(directory, manifest.keys.as_bytes())
 }

@@ -12,17 +12,17 @@ use kontiki_kubelet::images::{ImageRecord, ImageStore};
 use kontiki_node::{agent::image_directory, client, files};
 use serde_json::Value;
 
-use crate::{agent::CERTIFICATE, certificates, protocol, state::State};
+use crate::{agent::KUBELET_CERTIFICATE, certificates, protocol, state::State};
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of hexadecimal digits in a short image ID, which `kontiki image list` shows and which is
 /// accepted in place of a name.
-const SHORT_ID: usize = 12;
+const SHORT_ID_DIGITS: usize = 12;
 
 /// An image's ID, abbreviated.
 #[must_use]
 pub fn short_id(image: &ImageRecord) -> String {
-    image.id.trim_start_matches("sha256:").chars().take(SHORT_ID).collect()
+    image.id.trim_start_matches("sha256:").chars().take(SHORT_ID_DIGITS).collect()
 }
 
 /// The image stores of one or more nodes.
@@ -36,17 +36,17 @@ pub trait Images {
     /// Lists each image once, with the tags from all nodes merged.
     fn list(&self) -> Result<Vec<ImageRecord>> {
         let mut images = self.stored()?;
-        images.sort_by(|one, other| (&one.id, other.origin).cmp(&(&other.id, one.origin)));
-        images.dedup_by(|image, kept| {
-            let is_same = image.id == kept.id;
+        images.sort_by(|left, right| (&left.id, right.origin).cmp(&(&right.id, left.origin)));
+        images.dedup_by(|image, merged| {
+            let is_same = image.id == merged.id;
             if is_same {
-                image.tags.retain(|tag| !kept.tags.contains(tag));
-                kept.tags.append(&mut image.tags);
-                kept.digests.append(&mut image.digests);
+                image.tags.retain(|tag| !merged.tags.contains(tag));
+                merged.tags.append(&mut image.tags);
+                merged.digests.append(&mut image.digests);
             }
             is_same
         });
-        images.sort_by(|one, other| one.tags.cmp(&other.tags));
+        images.sort_by(|left, right| left.tags.cmp(&right.tags));
         Ok(images)
     }
 
@@ -54,13 +54,13 @@ pub trait Images {
     /// image selected by tag has another tag that is not in `names`, or if an image is in use and
     /// `force` is not set.
     fn remove(&self, names: &[String], force: bool) -> Result<Vec<ImageRecord>> {
-        let images = select(self.list()?, names)?;
+        let images = select_images(self.list()?, names)?;
         if !force {
             let pods = self
                 .pods()
                 .context("cannot check whether pods use the images, which --force skips")?;
             for image in &images {
-                if let Some(pod) = pods.iter().find(|pod| uses(pod, image)) {
+                if let Some(pod) = pods.iter().find(|pod| pod_uses_image(pod, image)) {
                     let name = image.tags.first().unwrap_or(&image.id);
                     bail!(
                         "pod {}/{} uses {name}; delete the pod first",
@@ -133,13 +133,16 @@ pub(crate) fn node_client(data_dir: &Path) -> Result<(Client, String)> {
             .map(|server| protocol::url(*server, state.settings.api_port))
             .collect(),
         authority_pem: files::read_text(&pki.join("ca.crt"))?,
-        identity: Some(files::reloading_certificate(&certificates::paths(&pki, CERTIFICATE))?),
+        identity: Some(files::reloading_certificate(&certificates::paths(
+            &pki,
+            KUBELET_CERTIFICATE,
+        ))?),
         token_file: None,
     };
     Ok((Client::https(config, &client::user_agent("kontiki"))?, state.name))
 }
 
-fn select(mut images: Vec<ImageRecord>, names: &[String]) -> Result<Vec<ImageRecord>> {
+fn select_images(mut images: Vec<ImageRecord>, names: &[String]) -> Result<Vec<ImageRecord>> {
     let has_id = |image: &ImageRecord, name: &String| image.id == *name || short_id(image) == *name;
     let matches = |image: &ImageRecord, name: &String| has_id(image, name) || image.is_named(name);
     if let Some(name) = names.iter().find(|name| !images.iter().any(|image| matches(image, name))) {
@@ -162,8 +165,8 @@ fn select(mut images: Vec<ImageRecord>, names: &[String]) -> Result<Vec<ImageRec
 
 /// Whether a pod that has not terminated uses an image. The image IDs in the status are checked
 /// too, because an import may have moved a running container's tag to another image.
-fn uses(pod: &Value, image: &ImageRecord) -> bool {
-    let places = [
+fn pod_uses_image(pod: &Value, image: &ImageRecord) -> bool {
+    let image_fields = [
         ("/spec/containers", "/image"),
         ("/spec/initContainers", "/image"),
         ("/spec/ephemeralContainers", "/image"),
@@ -171,10 +174,10 @@ fn uses(pod: &Value, image: &ImageRecord) -> bool {
         ("/status/containerStatuses", "/imageID"),
         ("/status/initContainerStatuses", "/imageID"),
     ];
-    let names_image = |(list, field): (&str, &str)| {
+    let references_image = |(list, field): (&str, &str)| {
         let items = pod.pointer(list).and_then(Value::as_array).into_iter().flatten();
         items.filter_map(|item| item.pointer(field)?.as_str()).any(|name| image.is_named(name))
     };
     !matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
-        && places.into_iter().any(names_image)
+        && image_fields.into_iter().any(references_image)
 }

@@ -1,7 +1,7 @@
 //! The client of the routes that need no Kubernetes identity. It authenticates the cluster before
 //! it sends a secret.
 
-use std::{fmt, net::IpAddr, str::FromStr, sync::Arc, time::Duration};
+use std::{fmt, net::IpAddr, path::PathBuf, str::FromStr, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -19,7 +19,7 @@ use tokio::{net::TcpStream, time::Instant};
 
 use crate::{
     certificates::CLOCK_SKEW_MAX,
-    protocol::{self, Info, Issued, JoinRequest, JoinResponse, NodeIdentity, Role},
+    protocol::{self, Info, IssuedCertificate, JoinRequest, JoinResponse, NodeIdentity, Role},
     settings::Requested,
     token::Token,
 };
@@ -28,9 +28,9 @@ const DEFAULT_PORT: u16 = 6443;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a join keeps retrying an unreachable server, which may still be starting.
-const UNREACHABLE_DEADLINE: Duration = Duration::from_secs(5);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a join retries a server that responds but is not ready.
-pub(super) const BUSY_DEADLINE: Duration = Duration::from_secs(120);
+pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
@@ -65,21 +65,25 @@ impl ServerUrl {
     }
 }
 
+/// The text is not a [`ServerUrl`].
+#[derive(Debug, thiserror::Error)]
+#[error("expected https://HOST:PORT")]
+pub struct ParseServerUrlError;
+
 impl FromStr for ServerUrl {
-    type Err = &'static str;
+    type Err = ParseServerUrlError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const EXPECTED: &str = "expected https://HOST:PORT";
-        let uri: Uri = text.trim().parse().map_err(|_| EXPECTED)?;
-        let host = uri.host().filter(|host| !host.is_empty()).ok_or(EXPECTED)?;
+        let uri: Uri = text.trim().parse().map_err(|_| ParseServerUrlError)?;
+        let host = uri.host().filter(|host| !host.is_empty()).ok_or(ParseServerUrlError)?;
         let server = Self { host: host.to_owned(), port: uri.port_u16().unwrap_or(DEFAULT_PORT) };
-        let is_plain = uri.authority().is_some_and(|authority| {
+        let is_host_and_port = uri.authority().is_some_and(|authority| {
             *authority == host || *authority == *format!("{host}:{}", server.port)
         });
-        let is_valid = is_plain
+        let is_valid = is_host_and_port
             && matches!(uri.scheme_str(), None | Some("https"))
             && matches!(uri.path(), "" | "/");
-        if is_valid { Ok(server) } else { Err(EXPECTED) }
+        if is_valid { Ok(server) } else { Err(ParseServerUrlError) }
     }
 }
 
@@ -91,12 +95,22 @@ impl fmt::Display for ServerUrl {
 
 /// A server to join, and the token to present.
 #[derive(Clone)]
+#[deprecated(note = "Join=>JoinConfig")]
 pub struct Join {
     /// Any server of the cluster.
     pub server: ServerUrl,
     /// A token for this machine's role, or the reason why none is available. A token is required
     /// only on the first start.
-    pub token: Result<Token, String>,
+    pub token: Result<Token, MissingToken>,
+}
+
+/// Why no join token is available.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum MissingToken {
+    #[error("--join requires --token or --token-file until this machine has joined")]
+    NotSpecified,
+    #[error("--token-file {}: {error}", path.display())]
+    FileNotFound { path: PathBuf, error: Arc<std::io::Error> },
 }
 
 /// Why a request failed.
@@ -111,7 +125,7 @@ pub(super) enum CallError {
     Busy(String),
     /// The server denied the request with this message.
     #[error("{0}")]
-    Refused(String),
+    Denied(String),
     #[error("TLS handshake: {0}")]
     Untrusted(String),
     #[error("{0}")]
@@ -153,15 +167,16 @@ impl Join {
         let join = async {
             // This connection is unverified; the CA in the response is checked against the token's
             // pin.
-            let unverified = tls::config(Trust::Anyone, None).map_err(anyhow::Error::msg)?;
-            let claimed: Info = retry(|| call(server, &unverified, protocol::INFO, None)).await?;
+            let unverified_tls = tls::config(Trust::Anyone, None).map_err(anyhow::Error::msg)?;
+            let unverified_info: Info =
+                retry(|| call(server, &unverified_tls, protocol::INFO, None)).await?;
             ensure!(
-                token.pins(&claimed.ca),
+                token.pins(&unverified_info.ca),
                 "the token is for another cluster, or is older than the last `kontiki cert \
                  rotate-ca`: the server's CA is not the one that it pins"
             );
-            check_clock(claimed.time, Timestamp::now())?;
-            let tls = trusting(&claimed.ca)?;
+            check_clock(unverified_info.time, Timestamp::now())?;
+            let tls = tls_config_with_ca(&unverified_info.ca)?;
             let request = serde_json::to_vec(&JoinRequest {
                 token_id: token.id(),
                 proof: token.proof(),
@@ -176,8 +191,8 @@ impl Join {
     }
 }
 
-fn check_clock(server: Timestamp, own: Timestamp) -> Result<()> {
-    let skew = own.duration_since(server);
+fn check_clock(server: Timestamp, local: Timestamp) -> Result<()> {
+    let skew = local.duration_since(server);
     if skew.abs() > CLOCK_SKEW_MAX {
         let direction = if skew.is_negative() { "behind" } else { "ahead of" };
         bail!(
@@ -189,11 +204,12 @@ fn check_clock(server: Timestamp, own: Timestamp) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn trusting(ca: &str) -> Result<Arc<ClientConfig>> {
+pub(super) fn tls_config_with_ca(ca: &str) -> Result<Arc<ClientConfig>> {
     tls::config(Trust::Authorities(ca.as_bytes()), None)
         .map_err(|error| anyhow!("the cluster's CA: {error}"))
 }
 
+#[deprecated(note = "info=>fetch_info")]
 pub(super) async fn info(server: &ServerUrl, tls: &Arc<ClientConfig>) -> Result<Info, CallError> {
     call(server, tls, protocol::INFO, None).await
 }
@@ -202,7 +218,7 @@ pub(super) async fn renew(
     server: &ServerUrl,
     tls: &Arc<ClientConfig>,
     node: &NodeIdentity,
-) -> Result<Issued, CallError> {
+) -> Result<IssuedCertificate, CallError> {
     let request = serde_json::to_vec(node).map_err(|error| CallError::Failed(error.to_string()))?;
     call(server, tls, protocol::RENEW, Some(&request)).await
 }
@@ -211,18 +227,18 @@ async fn retry<T, F: Future<Output = Result<T, CallError>>>(
     attempt: impl Fn() -> F,
 ) -> Result<T, CallError> {
     let start = Instant::now();
-    let mut logged = String::new();
+    let mut last_logged = String::new();
     loop {
         let error = match attempt().await {
-            Err(error @ CallError::Unreachable(_)) if start.elapsed() < UNREACHABLE_DEADLINE => {
+            Err(error @ CallError::Unreachable(_)) if start.elapsed() < UNREACHABLE_TIMEOUT => {
                 error.to_string()
             }
-            Err(error @ CallError::Busy(_)) if start.elapsed() < BUSY_DEADLINE => error.to_string(),
+            Err(error @ CallError::Busy(_)) if start.elapsed() < BUSY_TIMEOUT => error.to_string(),
             result => return result,
         };
-        if error != logged {
+        if error != last_logged {
             tracing::info!("retrying: {error}");
-            logged = error;
+            last_logged = error;
         }
         sleep_with_jitter(RETRY_INTERVAL).await;
     }
@@ -252,13 +268,13 @@ async fn call<T: DeserializeOwned>(
         serde_json::from_slice::<Status>(&body)
             .map_or(status.to_string(), |status| status.message.replace(char::is_control, " "))
     };
-    let foreign = || {
+    let not_kontiki_error = || {
         CallError::Failed(
             "it is not a Kontiki server that was started with --cluster-init or --join".to_owned(),
         )
     };
     match status {
-        StatusCode::OK => serde_json::from_slice(&body).map_err(|_| foreign()),
+        StatusCode::OK => serde_json::from_slice(&body).map_err(|_| not_kontiki_error()),
         _ if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
             Err(CallError::Busy(message()))
         }
@@ -267,8 +283,8 @@ async fn call<T: DeserializeOwned>(
              --cluster-init or --join"
                 .to_owned(),
         )),
-        _ if request.is_none() => Err(foreign()),
-        _ => Err(CallError::Refused(message())),
+        _ if request.is_none() => Err(not_kontiki_error()),
+        _ => Err(CallError::Denied(message())),
     }
 }
 
@@ -279,26 +295,26 @@ async fn exchange(
     path: &str,
     request: Option<&[u8]>,
 ) -> Result<(StatusCode, Bytes), CallError> {
-    let failed = |error: &dyn fmt::Display| CallError::Failed(error.to_string());
-    let broken = |error: &dyn fmt::Display| CallError::Unreachable(error.to_string());
-    let name =
-        ServerName::try_from(server.bare_host().to_owned()).map_err(|error| failed(&error))?;
+    let request_error = |error: &dyn fmt::Display| CallError::Failed(error.to_string());
+    let connection_error = |error: &dyn fmt::Display| CallError::Unreachable(error.to_string());
+    let name = ServerName::try_from(server.bare_host().to_owned())
+        .map_err(|error| request_error(&error))?;
     let stream = tokio_rustls::TlsConnector::from(Arc::clone(tls))
         .connect(name, stream)
         .await
         .map_err(|error| match error.get_ref().and_then(|inner| inner.downcast_ref()) {
             Some(rustls::Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) => failed(&format!(
+            )) => request_error(&format!(
                 "the server's certificate is not valid for {0}; start it with --tls-san {0}",
                 server.bare_host()
             )),
             Some(error) => CallError::Untrusted(error.to_string()),
-            None => broken(&error),
+            None => connection_error(&error),
         })?;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
-        .map_err(|error| broken(&error))?;
+        .map_err(|error| connection_error(&error))?;
     let _connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
     let mut builder =
         Request::get(path).header(header::HOST, format!("{}:{}", server.host, server.port));
@@ -307,11 +323,13 @@ async fn exchange(
             .method(Method::POST)
             .header(protocol::REQUEST_HEADER, BASE64_STANDARD.encode(request));
     }
-    let request = builder.body(Empty::<Bytes>::new()).map_err(|error| failed(&error))?;
+    let request = builder.body(Empty::<Bytes>::new()).map_err(|error| request_error(&error))?;
     let (head, body) =
-        sender.send_request(request).await.map_err(|error| broken(&error))?.into_parts();
-    let body =
-        Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(|error| broken(&error))?;
+        sender.send_request(request).await.map_err(|error| connection_error(&error))?.into_parts();
+    let body = Limited::new(body, RESPONSE_BYTES_MAX)
+        .collect()
+        .await
+        .map_err(|error| connection_error(&error))?;
     Ok((head.status, body.to_bytes()))
 }
 

@@ -22,7 +22,7 @@ pub const FRONT_PROXY_CA: &str = "front-proxy-ca";
 /// confirms.
 pub const SERVING_CA: &str = "serving-ca";
 /// The file stem and the common name of each CA.
-pub const AUTHORITIES: [(&str, &str); 4] = [
+pub const CA_NAMES: [(&str, &str); 4] = [
     (CA, "kubernetes"),
     (NODE_CA, "kontiki-nodes"),
     (STORE_CA, "kontiki-store"),
@@ -51,6 +51,7 @@ const FILES: [&str; 10] = [
 const OPTIONAL_FILES: [&str; 2] = [SERVICE_ACCOUNT_PUBLIC, FORMER_PINS];
 
 /// The permissions of the file `name`.
+#[deprecated(note = "mode=>file_mode")]
 pub fn mode(name: &str) -> u32 {
     if name.ends_with(".crt") { PUBLIC } else { SECRET }
 }
@@ -70,7 +71,7 @@ pub fn serving_ca(pki: &Path) -> Result<Authority> {
 
 /// Creates the keys that `pki` lacks.
 pub fn generate(pki: &Path) -> Result<()> {
-    for (name, common_name) in AUTHORITIES {
+    for (name, common_name) in CA_NAMES {
         Authority::read_or_generate(pki, name, common_name)?;
     }
     if !pki.join(SERVICE_ACCOUNT_KEY).exists() {
@@ -101,10 +102,10 @@ pub fn export(pki: &Path) -> Result<Vec<u8>> {
     export_with(pki, &[])
 }
 
-/// Like [`export`], but reads each file named in `replaced` from the given path instead of from
+/// Like [`export`], but reads each file named in `overrides` from the given path instead of from
 /// `pki`.
-pub fn export_with(pki: &Path, replaced: &[(&str, &Path)]) -> Result<Vec<u8>> {
-    let read = |name: &str| match replaced.iter().find(|(replaced, _)| *replaced == name) {
+pub fn export_with(pki: &Path, overrides: &[(&str, &Path)]) -> Result<Vec<u8>> {
+    let read = |name: &str| match overrides.iter().find(|(overrides, _)| *overrides == name) {
         Some((_, path)) => read_text(path),
         None => read_text(&pki.join(name)),
     };

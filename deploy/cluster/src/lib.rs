@@ -7,7 +7,6 @@
 //! holds the commands that act on a running cluster, and [`status`] diagnoses it. [`install`] runs
 //! a server or an agent as a systemd service, and [`doctor`] checks a machine for that use.
 
-mod admission;
 pub mod agent;
 pub mod autoscaler;
 pub mod backup;
@@ -21,6 +20,7 @@ pub mod fuzz;
 pub mod images;
 pub mod install;
 pub mod join_client;
+mod join_validation;
 mod keys;
 mod machine;
 mod marker;
@@ -38,4 +38,4 @@ mod tasks;
 pub mod token;
 mod vip_holder;
 
-pub use self::tasks::upkeep::default_storage_class;
+pub use self::tasks::maintenance::default_storage_class;

@@ -18,6 +18,7 @@ const NAME_LENGTH_MAX: usize = 63;
 const DEFAULT_ROUTE_PROBE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
 /// The requested name, or else the host name in lower case.
+#[deprecated(note = "name=>node_name")]
 pub(super) fn name(requested: Option<&str>) -> Result<String> {
     let name = match requested {
         Some(name) => name.to_owned(),

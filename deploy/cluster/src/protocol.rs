@@ -16,14 +16,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::{backup, settings::Settings};
 
-/// `GET`: [`Info`].
+/// `GET`: [`ClusterInfo`].
 pub const INFO: &str = "/kontiki/v1/info";
 /// `POST`: takes a [`JoinRequest`] and returns a [`JoinResponse`].
 pub const JOIN: &str = "/kontiki/v1/join";
-/// `POST`: takes a [`NodeIdentity`] and returns an [`Issued`] certificate.
+/// `POST`: takes a [`NodeIdentity`] and returns an [`IssuedCertificate`].
 pub const RENEW: &str = "/kontiki/v1/renew";
-/// `GET`: lists the [`Member`]s. `POST`: takes an [`AddMember`] and returns [`MemberAdded`].
-/// `DELETE` with `/NAME` or `/ID` appended: removes that member and its Node, and can be repeated.
+/// `GET`: lists the [`Member`]s. `POST`: takes an [`AddMemberRequest`] and returns
+/// [`AddMemberResponse`]. `DELETE` with `/NAME` or `/ID` appended: removes that member and its
+/// Node, and can be repeated.
 pub const MEMBERS: &str = "/kontiki/v1/members";
 /// `POST` with `?member=ID`: makes that quarantined member set its data aside and join again, and
 /// returns the [`Member`].
@@ -52,6 +53,30 @@ pub fn url(address: IpAddr, port: u16) -> String {
     format!("https://{}", SocketAddr::new(address, port))
 }
 
+/// The result of an operation in another process, which sends a failure as its message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome<T> {
+    #[serde(rename = "Ok")]
+    Succeeded(T),
+    #[serde(rename = "Err")]
+    Failed(String),
+}
+
+impl<T> Outcome<T> {
+    pub fn into_result(self) -> anyhow::Result<T> {
+        match self {
+            Self::Succeeded(value) => Ok(value),
+            Self::Failed(message) => Err(anyhow::Error::msg(message)),
+        }
+    }
+}
+
+impl<T> From<anyhow::Result<T>> for Outcome<T> {
+    fn from(result: anyhow::Result<T>) -> Self {
+        result.map_or_else(|error| Self::Failed(format!("{error:#}")), Self::Succeeded)
+    }
+}
+
 /// A machine's role in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -68,19 +93,25 @@ impl fmt::Display for Role {
     }
 }
 
+/// The text is not a [`Role`].
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected agent or server")]
+pub struct ParseRoleError;
+
 impl FromStr for Role {
-    type Err = &'static str;
+    type Err = ParseRoleError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         [Self::Agent, Self::Server]
             .into_iter()
             .find(|role| role.to_string() == text)
-            .ok_or("expected agent or server")
+            .ok_or(ParseRoleError)
     }
 }
 
 /// Public cluster information from one server's local state. Available without a quorum.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[deprecated(note = "Info=>ClusterInfo")]
 pub struct Info {
     /// The CA certificate, PEM.
     pub ca: String,
@@ -137,17 +168,17 @@ pub struct JoinResponse {
     /// The cluster-wide settings.
     pub settings: Settings,
     /// For an agent: its node certificate.
-    pub issued: Option<Issued>,
+    pub issued: Option<IssuedCertificate>,
     /// For a server: the cluster's keys, sealed with the token.
     pub sealed_keys: Option<String>,
 }
 
 /// A node certificate.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Issued {
+pub struct IssuedCertificate {
     /// The PEM-encoded certificate.
     pub certificate: String,
-    /// ID of the rotation request ([`Info::rotation`]) that the certificate satisfies.
+    /// ID of the rotation request ([`ClusterInfo::rotation`]) that the certificate satisfies.
     pub rotation: String,
 }
 
@@ -183,12 +214,14 @@ pub struct KeyRotation {
     /// During a long rewrite: the processed and the total number of Secrets.
     pub progress: Option<(u64, u64)>,
     /// An error that blocks the rewrite until the operator resolves it.
+    #[serde(rename = "obstacle")]
+    #[deprecated(note = "obstacle=>blocking_error")]
     pub obstacle: Option<String>,
 }
 
 /// A request to add a server to the store as a learner.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct AddMember {
+pub struct AddMemberRequest {
     /// Name of the server.
     pub name: String,
     /// Peer address of the server's store member.
@@ -197,7 +230,7 @@ pub struct AddMember {
 
 /// The identity of an added member.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct MemberAdded {
+pub struct AddMemberResponse {
     /// The store's cluster ID.
     pub cluster_id: u64,
     /// The new member's ID.
@@ -222,10 +255,11 @@ pub struct Member {
 }
 
 impl Member {
-    /// Whether `wanted` is the member's name or its hexadecimal ID.
+    /// Whether `name_or_id` is the member's name or its hexadecimal ID.
     #[must_use]
-    pub fn matches(&self, wanted: &str) -> bool {
-        !wanted.is_empty() && (self.name == wanted || format!("{:x}", self.id) == wanted)
+    pub fn matches(&self, name_or_id: &str) -> bool {
+        !name_or_id.is_empty()
+            && (self.name == name_or_id || format!("{:x}", self.id) == name_or_id)
     }
 }
 
@@ -240,6 +274,8 @@ pub struct ServerStatus {
     pub revision: i64,
     pub backups: Option<backup::Status>,
     /// A warning, if the server's disk is nearly full.
+    #[serde(rename = "full_disk")]
+    #[deprecated(note = "full_disk=>disk_warning")]
     pub full_disk: Option<String>,
     /// False for a version that accepts revoked certificates.
     #[serde(default)]
@@ -252,4 +288,18 @@ pub struct ServerStatus {
     pub disputed: BTreeSet<u64>,
     /// Failures of the server's background tasks, such as a manifest that cannot be applied.
     pub problems: Vec<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn outcome_is_encoded_like_a_result() {
+        let succeeded = Outcome::from(Ok(1));
+        let failed = Outcome::from(Err::<i32, _>(anyhow::anyhow!("cause").context("step")));
+        assert_eq!(json!([succeeded, failed]), json!([{ "Ok": 1 }, { "Err": "step: cause" }]));
+    }
 }

@@ -93,20 +93,21 @@ impl Record for NodeRecord {
 
 /// The operator's latest request for new certificates.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Rotation {
+pub struct RotationRequest {
     pub id: String,
 }
 
-impl Record for Rotation {
+impl Record for RotationRequest {
     const KIND: &str = "rotation";
     fn key(&self) -> &str {
         "certificates"
     }
 }
 
-/// The ID of the latest [`Rotation`]; empty if there was none.
+/// The ID of the latest [`RotationRequest`]; empty if there was none.
+#[deprecated(note = "rotation=>read_rotation_id")]
 pub async fn rotation(client: &Client) -> Result<String> {
-    Ok(get::<Rotation>(client, "certificates")
+    Ok(get::<RotationRequest>(client, "certificates")
         .await?
         .map(|(rotation, _)| rotation.id)
         .unwrap_or_default())
@@ -144,12 +145,16 @@ pub async fn list<R: Record>(client: &Client) -> Result<Vec<R>> {
     client.list::<Value>(SECRETS, NAMESPACE, &params).await?.items.iter().map(decode).collect()
 }
 
-/// Creates a record, or updates it if `replaces` holds its current resourceVersion. Fails on a
-/// write conflict.
-pub async fn put<R: Record>(client: &Client, record: &R, replaces: Option<&str>) -> Result<()> {
+/// Creates a record, or updates it if `resource_version` holds its current resourceVersion. Fails
+/// on a write conflict.
+pub async fn put<R: Record>(
+    client: &Client,
+    record: &R,
+    resource_version: Option<&str>,
+) -> Result<()> {
     let name = secret_name::<R>(record.key());
     let mut secret = stored::encode(R::KIND, record.key(), record)?;
-    match replaces {
+    match resource_version {
         None => client.create::<Value>(SECRETS, NAMESPACE, &secret).await?,
         Some(version) => {
             secret["metadata"]["resourceVersion"] = version.into();

@@ -29,12 +29,12 @@ use crate::{
 
 /// Followed by `MEMBER_ID/ATTEMPT`. Each attempt has its own key, so that a refused one does not
 /// withdraw a concurrent one.
-const PENDING: &str = "/kontiki/members/removing/";
+const PENDING_PREFIX: &str = "/kontiki/members/removing/";
 /// Followed by the member ID. These entries let a repeated command succeed.
-const COMPLETED: &str = "/kontiki/members/removed/";
+const COMPLETED_PREFIX: &str = "/kontiki/members/removed/";
 /// The leader completes a removal that is due at two consecutive checks, which leaves the handling
 /// server time to do so.
-const INTERVAL: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The removal of one member.
 #[derive(Serialize, Deserialize)]
@@ -45,9 +45,10 @@ pub struct Removal {
 }
 
 impl Removal {
-    /// Stores the removal, and returns the key for [`withdraw`].
+    /// Stores the removal, and returns the key for [`cancel_attempt`].
+    #[deprecated(note = "begin=>record")]
     pub async fn begin(&self, store: &dyn Kv) -> Result<String> {
-        let key = format!("{PENDING}{:x}/{:x}", self.member.id, rand::random::<u64>());
+        let key = format!("{PENDING_PREFIX}{:x}/{:x}", self.member.id, rand::random::<u64>());
         match write(store, &key, serde_json::to_vec(self)?).await {
             // Removing a member may be the repair for a store that refuses writes. The command can
             // be repeated afterwards.
@@ -57,34 +58,36 @@ impl Removal {
     }
 
     /// Takes the second step. The member must be gone. Can be repeated.
-    pub async fn complete(&self, running: &Running) -> Result<()> {
+    pub async fn complete(&self, context: &Running) -> Result<()> {
         let Member { id, name, .. } = &self.member;
         // A member that never started has no name, no certificate in use and no Node.
         if !name.is_empty() {
-            let owner = records::get::<NodeRecord>(&running.client, name).await?;
-            if !self
-                .is_name_reused(owner.map(|(record, _)| record.joined), &routes::of_store(running))
-            {
-                expulsion::release(&running.client, name).await?;
-                match running.client.delete(NODES, "", name, &DeleteOptions::default()).await {
+            let owner = records::get::<NodeRecord>(&context.client, name).await?;
+            if !self.is_name_reused(
+                owner.map(|(record, _)| record.joined),
+                &routes::local_members(context),
+            ) {
+                expulsion::release(&context.client, name).await?;
+                match context.client.delete(NODES, "", name, &DeleteOptions::default()).await {
                     Err(error) if !error.is_not_found() => return Err(error.into()),
                     _ => {}
                 }
             }
         }
-        match write(&running.store, &format!("{COMPLETED}{id:x}"), serde_json::to_vec(self)?).await
+        match write(&context.store, &format!("{COMPLETED_PREFIX}{id:x}"), serde_json::to_vec(self)?)
+            .await
         {
             // Without this entry, a repeated command reports that there is no such member.
             Ok(()) | Err(Error::NoSpace) => {}
             Err(error) => return Err(error.into()),
         }
-        let attempts = format!("{PENDING}{id:x}/");
+        let attempts_prefix = format!("{PENDING_PREFIX}{id:x}/");
         let request = pb::DeleteRangeRequest {
-            range_end: range_end(&attempts),
-            key: attempts.into(),
+            range_end: range_end(&attempts_prefix),
+            key: attempts_prefix.into(),
             ..Default::default()
         };
-        Ok(running.store.delete_range(request).await.map(drop)?)
+        Ok(context.store.delete_range(request).await.map(drop)?)
     }
 
     /// Whether a machine has joined under the member's name since, and so owns the Node. `joined`
@@ -105,6 +108,7 @@ async fn write(store: &dyn Kv, key: &str, value: Vec<u8>) -> Result<(), Error> {
 }
 
 /// Deletes an attempt that the store has refused.
+#[deprecated(note = "withdraw=>cancel_attempt")]
 pub async fn withdraw(store: &dyn Kv, key: String) {
     // An entry that remains has no effect while its member exists.
     drop(
@@ -113,15 +117,17 @@ pub async fn withdraw(store: &dyn Kv, key: String) {
 }
 
 /// The removals whose member is gone, but whose second step is not done.
-pub async fn due(running: &Running) -> Result<Vec<Removal>> {
-    let mut removals = read(&running.store, PENDING).await?;
-    let members = running.store.members();
+#[deprecated(note = "due=>list_due")]
+pub async fn due(context: &Running) -> Result<Vec<Removal>> {
+    let mut removals = read(&context.store, PENDING_PREFIX).await?;
+    let members = context.store.members();
     removals.retain(|removal| members.iter().all(|member| member.id != removal.member.id));
     Ok(removals)
 }
 
-pub async fn completed(running: &Running) -> Result<Vec<Removal>> {
-    read(&running.store, COMPLETED).await
+#[deprecated(note = "completed=>list_completed")]
+pub async fn completed(context: &Running) -> Result<Vec<Removal>> {
+    read(&context.store, COMPLETED_PREFIX).await
 }
 
 /// Reads this member's own state, from which its member list comes too.
@@ -132,28 +138,28 @@ async fn read(store: &dyn Kv, prefix: &'static str) -> Result<Vec<Removal>> {
         serializable: true,
         ..Default::default()
     };
-    let pairs = store.range(request).await?.kvs;
-    let removals = pairs.iter().map(|pair| serde_json::from_slice(&pair.value));
+    let kvs = store.range(request).await?.kvs;
+    let removals = kvs.iter().map(|kv| serde_json::from_slice(&kv.value));
     removals
         .collect::<Result<_, _>>()
         .with_context(|| format!("an entry below {prefix} is damaged"))
 }
 
 /// On the leader, completes the removals that were interrupted. Never returns.
-pub async fn run(running: Arc<Running>) {
+pub async fn run(context: Arc<Running>) {
     let mut previous: BTreeSet<u64> = BTreeSet::new();
     loop {
-        sleep_with_jitter(INTERVAL).await;
+        sleep_with_jitter(CHECK_INTERVAL).await;
         // A store that cannot be read is reported as a problem of its own.
         let removals =
-            if running.is_leader() { due(&running).await.unwrap_or_default() } else { Vec::new() };
+            if context.is_leader() { due(&context).await.unwrap_or_default() } else { Vec::new() };
         let mut problems = Vec::new();
         for removal in &removals {
             if !previous.contains(&removal.member.id) {
                 continue;
             }
             let name = &removal.member.name;
-            match removal.complete(&running).await {
+            match removal.complete(&context).await {
                 Ok(()) => tracing::info!(%name, "completed the removal of a server"),
                 Err(error) => problems.push(format!(
                     "the server {name} was removed, but not yet its Node: {error:#}; fix the \
@@ -161,7 +167,7 @@ pub async fn run(running: Arc<Running>) {
                 )),
             }
         }
-        running.report("complete the removal of servers", problems);
+        context.report("complete the removal of servers", problems);
         previous = removals.iter().map(|removal| removal.member.id).collect();
     }
 }
@@ -170,10 +176,10 @@ pub async fn run(running: Arc<Running>) {
 mod tests {
     use super::*;
 
-    fn member(name: &str, last: u8) -> Member {
-        let peer = ([192, 0, 2, last], 2380).into();
+    fn member(name: &str, last_octet: u8) -> Member {
+        let peer = ([192, 0, 2, last_octet], 2380).into();
         Member {
-            id: last.into(),
+            id: last_octet.into(),
             name: name.to_owned(),
             peer,
             url: String::new(),

@@ -20,7 +20,7 @@ pub const ADMIN_USER: &str = "kubernetes-admin";
 pub(crate) const SERVER_USER: &str = "system:kontiki:server";
 /// The user as which a local cluster's supervisor and commands call its servers.
 pub const SUPERVISOR_USER: &str = "system:kontiki:supervisor";
-const OWN_USERS: [&str; 4] =
+const INTERNAL_USERS: [&str; 4] =
     [SERVER_USER, SUPERVISOR_USER, "kube-apiserver", "kube-apiserver-kubelet-client"];
 const USER_BYTES_MAX: usize = 1024;
 
@@ -46,6 +46,7 @@ pub(crate) struct RevokeRequest {
 
 /// The response to a [`RevokeRequest`].
 #[derive(Serialize, Deserialize)]
+#[deprecated(note = "Revoked=>RevokeResponse")]
 pub struct Revoked {
     pub cutoff: Timestamp,
     /// The machines whose version does not enforce revocations.
@@ -62,7 +63,7 @@ pub(crate) fn check_user(user: &str) -> Result<()> {
         "the user name must not be longer than {USER_BYTES_MAX} bytes"
     );
     ensure!(
-        !OWN_USERS.contains(&user),
+        !INTERNAL_USERS.contains(&user),
         "{user} is one of the cluster's own identities; `kontiki cert rotate-ca` replaces them"
     );
     Ok(())
@@ -115,9 +116,9 @@ pub fn reissue_admin(
     ca: &kontiki_pki::Authority,
     earliest: Timestamp,
 ) -> Result<Option<kontiki_pki::Pair>> {
-    let old = Validity::of_file(path)?;
-    (old.not_before < earliest)
-        .then(|| Validity { not_before: earliest, ..old }.sign(ca, &admin_leaf()))
+    let validity = Validity::read_pem_file(path)?;
+    (validity.not_before < earliest)
+        .then(|| Validity { not_before: earliest, ..validity }.sign(ca, &admin_leaf()))
         .transpose()
 }
 
@@ -140,7 +141,7 @@ mod tests {
                 .into_iter()
                 .all(|user| check_user(user).is_ok())
         );
-        assert!(OWN_USERS.into_iter().chain(["", " "]).all(|user| check_user(user).is_err()));
+        assert!(INTERNAL_USERS.into_iter().chain(["", " "]).all(|user| check_user(user).is_err()));
     }
 
     #[test]
@@ -155,7 +156,7 @@ mod tests {
             .unwrap()
             .write(directory.path(), "admin")
             .unwrap();
-        assert_eq!(Validity::of_file(&path).unwrap().not_before, earliest);
+        assert_eq!(Validity::read_pem_file(&path).unwrap().not_before, earliest);
         assert!(reissue_admin(&path, &ca, earliest).unwrap().is_none());
     }
 }

@@ -34,6 +34,7 @@ pub struct Settings {
 /// The immutable settings that are set explicitly on the command line. A field is `None` if its
 /// flag is not given.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[deprecated(note = "Requested=>RequestedSettings")]
 pub struct Requested {
     /// `--cluster-cidr`.
     pub cluster_cidr: Option<String>,
@@ -92,7 +93,7 @@ impl Settings {
 
     /// Fails if a flag differs from the cluster's setting.
     pub fn check(&self, requested: &Requested) -> Result<()> {
-        fn same<T: PartialEq + std::fmt::Display>(
+        fn check_flag<T: PartialEq + std::fmt::Display>(
             flag: &str,
             requested: Option<&T>,
             actual: &T,
@@ -105,11 +106,15 @@ impl Settings {
                 None => Ok(()),
             }
         }
-        same("cluster-cidr", requested.cluster_cidr.as_ref(), &self.cluster_cidr)?;
-        same("service-cluster-ip-range", requested.service_cidr.as_ref(), &self.service_cidr)?;
-        same("cluster-domain", requested.cluster_domain.as_ref(), &self.cluster_domain)?;
-        same("secure-port", requested.api_port.as_ref(), &self.api_port)?;
-        same(
+        check_flag("cluster-cidr", requested.cluster_cidr.as_ref(), &self.cluster_cidr)?;
+        check_flag(
+            "service-cluster-ip-range",
+            requested.service_cidr.as_ref(),
+            &self.service_cidr,
+        )?;
+        check_flag("cluster-domain", requested.cluster_domain.as_ref(), &self.cluster_domain)?;
+        check_flag("secure-port", requested.api_port.as_ref(), &self.api_port)?;
+        check_flag(
             "cluster-dns",
             requested.cluster_dns.as_ref(),
             &self.cluster_dns().context("find the cluster DNS")?,

@@ -28,9 +28,9 @@ pub struct State {
     pub settings: Settings,
     /// Addresses of the voting members when they were last seen.
     pub servers: Vec<IpAddr>,
-    /// See [`protocol::Info::epoch`].
+    /// See [`protocol::ClusterInfo::epoch`].
     pub epoch: u64,
-    /// The [`protocol::Info::rotation`] that the machine's certificates satisfy.
+    /// The [`protocol::ClusterInfo::rotation`] that the machine's certificates satisfy.
     pub rotation: String,
     /// The membership phase. Only meaningful for a server.
     pub phase: Phase,

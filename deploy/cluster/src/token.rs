@@ -48,7 +48,7 @@ impl Token {
         ca_hash(ca_pem).is_ok_and(|hash| hash == self.ca_hash)
     }
 
-    /// The result of [`pin_of`] for the CA certificate for which the token was generated.
+    /// The result of [`ca_pin`] for the CA certificate for which the token was generated.
     pub(super) fn pin(&self) -> String {
         hex::encode(self.ca_hash)
     }
@@ -115,7 +115,7 @@ fn ca_hash(pem: &str) -> Result<[u8; 32]> {
 }
 
 /// The hexadecimal hash with which a token pins `ca_pem`.
-pub(super) fn pin_of(ca_pem: &str) -> Result<String> {
+pub(super) fn ca_pin(ca_pem: &str) -> Result<String> {
     ca_hash(ca_pem).map(hex::encode)
 }
 
@@ -173,8 +173,8 @@ mod tests {
         {
             assert!(text.parse::<Token>().unwrap() == token);
         }
-        let whole = token.to_string();
-        for text in ["", "abcdef.0123456789abcdef", &whole[..whole.len() - 1], &whole[3..]] {
+        let encoded = token.to_string();
+        for text in ["", "abcdef.0123456789abcdef", &encoded[..encoded.len() - 1], &encoded[3..]] {
             assert!(
                 text.parse::<Token>().err().unwrap().to_string().starts_with("not a join token")
             );
@@ -183,11 +183,11 @@ mod tests {
 
     #[test]
     fn a_token_pins_exactly_one_ca() {
-        let own = ca();
+        let pinned = ca();
         let other = ca();
-        let token = Token::generate(&own).unwrap();
-        assert!(token.pins(&own));
-        assert!(!token.pins(&other) && !token.pins(&format!("{own}{other}")) && !token.pins(""));
+        let token = Token::generate(&pinned).unwrap();
+        assert!(token.pins(&pinned));
+        assert!(!token.pins(&other) && !token.pins(&format!("{pinned}{other}")) && !token.pins(""));
     }
 
     #[test]

@@ -34,7 +34,7 @@ pub(super) enum Holder {
 }
 
 /// Whether another machine accepts or refuses a connection to the address.
-pub(super) async fn is_taken(vip: Ipv4Addr, port: u16) -> bool {
+pub(super) async fn is_in_use(vip: Ipv4Addr, port: u16) -> bool {
     if machine::local_addresses().is_ok_and(|local| local.contains(&vip.into())) {
         return false;
     }
@@ -46,10 +46,11 @@ pub(super) async fn is_taken(vip: Ipv4Addr, port: u16) -> bool {
 
 pub(super) async fn probe(server: &Enrolled, vip: Ipv4Addr) -> Holder {
     let state = server.state.get();
-    if !is_taken(vip, state.settings.api_port).await {
+    if !is_in_use(vip, state.settings.api_port).await {
         return Holder::Absent;
     }
-    let Ok(tls) = server.ca_certificate().and_then(|ca| join_client::trusting(&ca)) else {
+    let Ok(tls) = server.ca_certificate().and_then(|ca| join_client::tls_config_with_ca(&ca))
+    else {
         return Holder::Unidentified;
     };
     match timeout(

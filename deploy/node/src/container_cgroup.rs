@@ -21,7 +21,7 @@ const LEAF: &str = "init";
 /// The files by which Docker and Podman mark a container.
 const CONTAINER_MARKERS: [&str; 2] = ["/.dockerenv", "/run/.containerenv"];
 /// How long new processes may keep a cgroup from becoming empty.
-const DEADLINE: Duration = Duration::from_secs(10);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The cgroup of the container that this process runs in, relative to the mount point. It is empty
@@ -30,18 +30,18 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 pub fn path() -> &'static Path {
     static PATH: LazyLock<PathBuf> = LazyLock::new(|| {
         let is_container = CONTAINER_MARKERS.iter().any(|marker| Path::new(marker).exists());
-        let of_init = fs::read_to_string("/proc/1/cgroup")
+        let init_cgroup = fs::read_to_string("/proc/1/cgroup")
             .ok()
             .filter(|_| is_container)
             .and_then(|text| parse(&text));
-        of_init
+        init_cgroup
             .filter(|path| Path::new(MOUNT_POINT).join(path).join("cgroup.controllers").exists())
             .unwrap_or_default()
     });
     &PATH
 }
 
-/// The v2 cgroup in `/proc/PID/cgroup`, as it was before [`vacate`].
+/// The v2 cgroup in `/proc/PID/cgroup`, as it was before [`enable_nesting`].
 fn parse(text: &str) -> Option<PathBuf> {
     let path = Path::new(text.lines().find_map(|line| line.strip_prefix("0::/"))?);
     let path = if path.ends_with(LEAF) { path.parent()? } else { path };
@@ -50,6 +50,7 @@ fn parse(text: &str) -> Option<PathBuf> {
 
 /// Moves the processes of a cgroup into a child, and enables its controllers. Does nothing in a
 /// cgroup without processes, in the host's root cgroup and under cgroup v1.
+#[deprecated(note = "vacate=>enable_nesting")]
 pub fn vacate(cgroup: &Path) -> Result<()> {
     let directory = Path::new(MOUNT_POINT).join(cgroup);
     if !directory.join("cgroup.type").exists() || processes(&directory).is_empty() {
@@ -61,7 +62,7 @@ pub fn vacate(cgroup: &Path) -> Result<()> {
         available.split_whitespace().map(|controller| format!("+{controller}")).collect();
     // Until the controllers are enabled, a fork or a `docker exec` can add a process. Afterwards
     // the kernel refuses that.
-    let deadline = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + MOVE_TIMEOUT;
     loop {
         move_to_leaf(&directory)?;
         match fs::write(directory.join("cgroup.subtree_control"), request.join(" ")) {
@@ -78,9 +79,9 @@ pub fn vacate(cgroup: &Path) -> Result<()> {
 }
 
 fn processes(directory: &Path) -> Vec<String> {
-    let listed = fs::read_to_string(directory.join("cgroup.procs")).unwrap_or_default();
+    let procs = fs::read_to_string(directory.join("cgroup.procs")).unwrap_or_default();
     // A process of another PID namespace is listed as 0.
-    listed.lines().filter(|pid| *pid != "0").map(str::to_owned).collect()
+    procs.lines().filter(|pid| *pid != "0").map(str::to_owned).collect()
 }
 
 fn move_to_leaf(directory: &Path) -> Result<()> {

@@ -3,9 +3,10 @@
 use std::path::Path;
 
 /// A large disk with this much free space is not nearly full, however small the fraction is.
-const AMPLE_BYTES: u64 = 10 << 30;
+const SUFFICIENT_FREE_BYTES: u64 = 10 << 30;
 
 /// Describes the file system of `directory` if it is nearly full.
+#[deprecated(note = "shortage=>describe_shortage")]
 pub fn shortage(directory: &Path) -> Option<String> {
     let stats = nix::sys::statvfs::statvfs(directory).ok()?;
     let bytes = [stats.blocks_available(), stats.blocks()]
@@ -19,7 +20,7 @@ pub fn shortage(directory: &Path) -> Option<String> {
 fn describe(bytes: [u64; 2], inodes: [u64; 2]) -> Option<String> {
     let percent = |[free, total]: [u64; 2]| (u128::from(free) * 100).checked_div(total.into());
     match (percent(bytes), percent(inodes)) {
-        (Some(free @ ..10), _) if bytes[0] < AMPLE_BYTES => Some(format!("{free}% free")),
+        (Some(free @ ..10), _) if bytes[0] < SUFFICIENT_FREE_BYTES => Some(format!("{free}% free")),
         (_, Some(free @ ..5)) => Some(format!("{free}% of its inodes free")),
         _ => None,
     }

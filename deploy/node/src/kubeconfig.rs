@@ -31,7 +31,8 @@ impl CurrentContext {
             .with_context(|| path.display().to_string())?;
         if context.config.identity.is_none() && context.authorization.is_none() {
             let config = grpc::Config::load(Some(path), None)?;
-            (context.config.identity, context.plugin) = (config.identity, config.credential_plugin);
+            context.config.identity = config.identity;
+            context.plugin = config.credential_plugin;
             ensure!(
                 context.plugin.is_some(),
                 "{}: the user needs a client certificate, a token or a credential plugin",
@@ -47,11 +48,11 @@ impl CurrentContext {
         let kubeconfig = Kubeconfig::parse(text)?;
         let (cluster, user) = kubeconfig.resolve()?;
         let name = kubeconfig.current_context;
-        let is_plain = !cluster.insecure_skip_tls_verify
+        let is_supported = !cluster.insecure_skip_tls_verify
             && cluster.proxy_url.is_empty()
             && cluster.tls_server_name.is_empty();
         ensure!(
-            is_plain,
+            is_supported,
             "this command does not support insecure-skip-tls-verify, proxy-url or tls-server-name"
         );
         let ca =
@@ -79,7 +80,7 @@ impl CurrentContext {
     /// A new connection to `servers`, with the context's credentials.
     pub(crate) fn transport(&self, servers: Vec<String>) -> Result<Arc<dyn Transport>> {
         let inner = HttpsTransport::new(HttpsConfig { servers, ..self.config.clone() })?;
-        Ok(Arc::new(Authorized {
+        Ok(Arc::new(AuthenticatingTransport {
             inner,
             header: self.authorization.clone(),
             plugin: self.plugin.clone(),
@@ -92,14 +93,14 @@ impl CurrentContext {
 }
 
 /// Adds an `Authorization` header, if there is one, to every request.
-struct Authorized {
+struct AuthenticatingTransport {
     inner: HttpsTransport,
     header: Option<HeaderValue>,
     plugin: Option<Arc<CredentialPlugin>>,
 }
 
 #[async_trait]
-impl Transport for Authorized {
+impl Transport for AuthenticatingTransport {
     async fn send(
         &self,
         mut request: http::Request<Bytes>,

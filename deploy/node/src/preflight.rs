@@ -13,9 +13,17 @@ use kontiki_host::environment::{self, search_path};
 use kontiki_kubelet::{cgroups::Hierarchies, user_namespace};
 use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, statfs};
 
-/// Programs that a node runs, with the Debian and the RHEL package of each.
-const PROGRAMS: [(&str, &str, &str); 2] =
-    [("nft", "nftables", "nftables"), ("ip", "iproute2", "iproute")];
+/// A program that a node runs.
+struct Program {
+    name: &'static str,
+    debian_package: &'static str,
+    rhel_package: &'static str,
+}
+
+const PROGRAMS: [Program; 2] = [
+    Program { name: "nft", debian_package: "nftables", rhel_package: "nftables" },
+    Program { name: "ip", debian_package: "iproute2", rhel_package: "iproute" },
+];
 /// The modules that [`check`] loads. The kernel loads others, such as those of nftables
 /// expressions, on first use.
 pub const MODULES: [&str; 5] = ["overlay", "bridge", "veth", "nf_tables", "nf_conntrack"];
@@ -23,8 +31,10 @@ pub const MODULES: [&str; 5] = ["overlay", "bridge", "veth", "nf_tables", "nf_co
 const CAPABILITIES: [(&str, u32); 2] = [("CAP_NET_ADMIN", 12), ("CAP_SYS_ADMIN", 21)];
 
 /// A requirement that the host does not meet.
+#[deprecated(note = "Missing=>MissingRequirement")]
 pub struct Missing {
     /// A noun phrase, such as "the program nft".
+    #[deprecated(note = "what=>description")]
     pub what: String,
     /// Instructions for meeting the requirement.
     pub remedy: String,
@@ -91,9 +101,12 @@ pub fn missing_file_system(directory: &Path) -> Option<Missing> {
 }
 
 /// Fails unless `missing` is empty.
+#[deprecated(note = "report=>ensure_none_missing")]
 pub fn report(missing: &[Missing]) -> Result<()> {
-    let lines: Vec<String> =
-        missing.iter().map(|Missing { what, remedy }| format!("{what} ({remedy})")).collect();
+    let lines: Vec<String> = missing
+        .iter()
+        .map(|Missing { what: description, remedy }| format!("{description} ({remedy})"))
+        .collect();
     if lines.is_empty() {
         Ok(())
     } else {
@@ -106,11 +119,12 @@ pub fn report(missing: &[Missing]) -> Result<()> {
 pub fn missing_programs() -> Vec<Missing> {
     PROGRAMS
         .into_iter()
-        .filter(|(program, ..)| !environment::has_program(program))
-        .map(|(program, debian, rhel)| Missing {
-            what: format!("the program {program}"),
+        .filter(|program| !environment::has_program(program.name))
+        .map(|Program { name, debian_package, rhel_package }| Missing {
+            what: format!("the program {name}"),
             remedy: format!(
-                "Debian and Ubuntu: apt-get install {debian}; RHEL: dnf install {rhel}"
+                "Debian and Ubuntu: apt-get install {debian_package}; RHEL: dnf install \
+                 {rhel_package}"
             ),
         })
         .collect()

@@ -12,6 +12,7 @@ const SOCKET: &str = "NOTIFY_SOCKET";
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports that the service is ready, if systemd started it.
+#[deprecated(note = "ready=>notify_ready")]
 pub fn ready() {
     if let Some(socket) = std::env::var_os(SOCKET).filter(|socket| !socket.is_empty())
         && let Err(error) = notify(&socket)
@@ -25,9 +26,9 @@ fn notify(socket: &OsStr) -> std::io::Result<()> {
         Some((b'@', name)) => SocketAddr::from_abstract_name(name)?,
         _ => SocketAddr::from_pathname(socket)?,
     };
-    let from = UnixDatagram::unbound()?;
-    from.set_write_timeout(Some(SEND_TIMEOUT))?;
-    from.send_to_addr(b"READY=1", &address).map(drop)
+    let sender = UnixDatagram::unbound()?;
+    sender.set_write_timeout(Some(SEND_TIMEOUT))?;
+    sender.send_to_addr(b"READY=1", &address).map(drop)
 }
 
 #[cfg(test)]

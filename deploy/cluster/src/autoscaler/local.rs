@@ -10,25 +10,29 @@ use kontiki_autoscaler::{
     provider::{Enrollment, GROUP_LABEL, Group, Labels, Node, Provider, Removal},
 };
 
-use super::{Tokens, socket, socket::Request};
+use super::{JoinTokens, socket, socket::Request};
 
-const GROUP: &str = "agents";
+const NODE_GROUP: &str = "agents";
 /// The labels that every kubelet derives from the machine.
 const MACHINE_LABELS: [&str; 4] =
     ["kubernetes.io/os", "kubernetes.io/arch", "beta.kubernetes.io/os", "beta.kubernetes.io/arch"];
 
 pub(super) struct LocalProvider {
     pub socket: PathBuf,
-    pub tokens: Arc<Tokens>,
+    pub tokens: Arc<JoinTokens>,
 }
 
-/// Builds the template Node for a new agent. It has the same resources as `model`, because all
-/// nodes share one machine, but does not inherit custom labels, taints or devices.
-fn template(model: &Node, labels: &Labels) -> Node {
-    let mut node = Node { status: model.status.clone(), ..Node::default() };
+/// Builds the template Node for a new agent. It has the same resources as `reference_node`, because
+/// all nodes share one machine, but does not inherit custom labels, taints or devices.
+#[deprecated(note = "template=>build_template_node")]
+fn template(reference_node: &Node, labels: &Labels) -> Node {
+    let mut node = Node { status: reference_node.status.clone(), ..Node::default() };
     node.status.allocatable.amounts.others.retain(|resource, _| resource.starts_with("hugepages-"));
-    let derived =
-        model.metadata.labels.iter().filter(|(key, _)| MACHINE_LABELS.contains(&key.as_str()));
+    let derived = reference_node
+        .metadata
+        .labels
+        .iter()
+        .filter(|(key, _)| MACHINE_LABELS.contains(&key.as_str()));
     *node.metadata.labels =
         derived.chain(labels).map(|(key, value)| (key.clone(), value.clone())).collect();
     node
@@ -38,11 +42,11 @@ fn template(model: &Node, labels: &Labels) -> Node {
 impl Provider for LocalProvider {
     async fn groups(&self, nodes: &[Arc<Node>], defaults: &GroupSettings) -> Result<Vec<Group>> {
         let agents = socket::call(&self.socket, &Request::List).await?;
-        let labels = Labels::from([(GROUP_LABEL.to_owned(), GROUP.to_owned())]);
-        let reported = || nodes.iter().filter(|node| node.status.allocatable.pods > 0);
-        let model = reported()
+        let labels = Labels::from([(GROUP_LABEL.to_owned(), NODE_GROUP.to_owned())]);
+        let nodes_with_capacity = || nodes.iter().filter(|node| node.status.allocatable.pods > 0);
+        let reference_node = nodes_with_capacity()
             .find(|node| node.metadata.name == agents.model)
-            .or_else(|| reported().next());
+            .or_else(|| nodes_with_capacity().next());
         // An initial agent that has not registered yet needs no replacement.
         let joining = agents
             .names
@@ -54,9 +58,9 @@ impl Provider for LocalProvider {
             fixed_nodes: &agents.names - &agents.autoscaled,
             nodes: agents.names,
             new_names: agents.free,
-            template: model.map(|model| template(model, &labels)),
+            template: reference_node.map(|reference_node| template(reference_node, &labels)),
             labels,
-            ..Group::new(GROUP, min_size, agents.max.into(), *defaults)
+            ..Group::new(NODE_GROUP, min_size, agents.max.into(), *defaults)
         }])
     }
 

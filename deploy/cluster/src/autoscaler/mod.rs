@@ -45,12 +45,12 @@ pub enum ProviderConfig {
 }
 
 pub(super) fn run(
-    running: &Arc<Running>,
+    context: &Arc<Running>,
     options: &Options,
     cancel: CancellationToken,
 ) -> BoxFuture<'static, ()> {
-    let client = running.client.for_controller(kontiki_autoscaler::CONTROLLER);
-    let enrollment = Arc::new(Tokens(Arc::clone(running)));
+    let client = context.client.for_controller(kontiki_autoscaler::CONTROLLER);
+    let enrollment = Arc::new(JoinTokens(Arc::clone(context)));
     let provider: Arc<dyn Provider> = match &options.provider {
         ProviderConfig::Local(socket) => {
             Arc::new(LocalProvider { socket: socket.clone(), tokens: enrollment })
@@ -62,7 +62,7 @@ pub(super) fn run(
             Arc::new(GrpcProvider::new(config.clone(), client.clone(), enrollment))
         }
     };
-    let identity = format!("{}_{}", running.server.name(), uuid::Uuid::new_v4());
+    let identity = format!("{}_{}", context.server.name(), uuid::Uuid::new_v4());
     kontiki_autoscaler::run(
         kontiki_autoscaler::Options { client, identity, provider, settings: options.settings },
         cancel,
@@ -70,9 +70,9 @@ pub(super) fn run(
 }
 
 /// Issues one-time tokens that are bound to a node's name.
-struct Tokens(Arc<Running>);
+struct JoinTokens(Arc<Running>);
 
-impl Tokens {
+impl JoinTokens {
     /// Deletes the tokens for a name, and all one-time tokens that have expired.
     async fn revoke(&self, node: &str) -> Result<()> {
         let client = &self.0.client;
@@ -90,8 +90,8 @@ impl Tokens {
 }
 
 #[async_trait]
-impl Enrollment for Tokens {
-    async fn invite(&self, node: &str, valid_for: Duration) -> Result<(String, String)> {
+impl Enrollment for JoinTokens {
+    async fn invite(&self, node: &str, ttl: Duration) -> Result<(String, String)> {
         let Running { client, server, .. } = &*self.0;
         anyhow::ensure!(self.0.ca_step.lock().is_none(), crate::ca_rotation::IN_PROGRESS);
         self.revoke(node).await?;
@@ -100,7 +100,7 @@ impl Enrollment for Tokens {
             client,
             &server.ca_certificate()?,
             Role::Agent,
-            Some(valid_for),
+            Some(ttl),
             Some(one_time),
         )
         .await?;

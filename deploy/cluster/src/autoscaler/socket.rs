@@ -8,12 +8,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::UnixStream,
 };
+
+use crate::protocol::Outcome;
 
 const MESSAGE_BYTES_MAX: u64 = 64 << 10;
 
@@ -48,6 +50,8 @@ pub struct Agents {
     /// The unused names that are available for new agents, in order.
     pub free: Vec<String>,
     /// The node from which a new agent copies its kubelet settings.
+    #[serde(rename = "model")]
+    #[deprecated(note = "model=>reference_node")]
     pub model: String,
 }
 
@@ -72,12 +76,10 @@ pub async fn call(socket: &Path, request: &Request) -> Result<Agents> {
         let mut stream = UnixStream::connect(address).await?;
         stream.write_all(&serde_json::to_vec(request)?).await?;
         stream.shutdown().await?;
-        anyhow::Ok(serde_json::from_slice::<Result<Agents, String>>(
-            &read_message(&mut stream).await?,
-        )?)
+        anyhow::Ok(serde_json::from_slice::<Outcome<Agents>>(&read_message(&mut stream).await?)?)
     };
     exchange
         .await
         .context("the local cluster's supervisor does not respond; `kontiki up` starts it")?
-        .map_err(|error| anyhow!(error))
+        .into_result()
 }

@@ -26,7 +26,7 @@ pub struct Manifest {
     pub settings: Settings,
     /// Addresses of the voting members.
     pub servers: Vec<IpAddr>,
-    /// See [`crate::protocol::Info::epoch`].
+    /// See [`crate::protocol::ClusterInfo::epoch`].
     pub epoch: u64,
     /// From [`crate::keys::export`].
     pub keys: String,

@@ -12,10 +12,10 @@ use kontiki_node::files::read_text;
 use kontiki_store::kv::Kv;
 
 use super::{
-    Kind, Name, Staging, Stored,
+    Kind, Name, StagingDir, Stored,
     archive::{self, Manifest},
     name::CLUSTER_DIGITS,
-    on_own_thread, secret,
+    run_on_dedicated_thread, secret,
 };
 use crate::{
     keys,
@@ -25,8 +25,8 @@ use crate::{
 };
 
 /// Must be shorter than the API request timeout.
-const LIST_DEADLINE: Duration = Duration::from_secs(20);
-const BACKUP_DEADLINE: Duration = Duration::from_hours(1);
+const LIST_TIMEOUT: Duration = Duration::from_secs(20);
+const BACKUP_TIMEOUT: Duration = Duration::from_hours(1);
 /// A snapshot is retried if the keys change while it is taken, which happens three times during a
 /// key rotation.
 const SNAPSHOT_ATTEMPTS_MAX: usize = 5;
@@ -66,32 +66,37 @@ impl Enrolled {
 }
 
 /// All backups in the server's location.
-pub async fn list(running: &Running) -> Result<Vec<Stored>> {
-    let location = &running.server.options.backups.location;
-    let owned = location.clone();
-    let listed =
-        tokio::time::timeout(LIST_DEADLINE, on_own_thread(async move || owned.list().await)).await;
-    listed.with_context(|| format!("list {location}"))?
+pub async fn list(context: &Running) -> Result<Vec<Stored>> {
+    let location = &context.server.options.backups.location;
+    let thread_location = location.clone();
+    let result = tokio::time::timeout(
+        LIST_TIMEOUT,
+        run_on_dedicated_thread(async move || thread_location.list().await),
+    )
+    .await;
+    result.with_context(|| format!("list {location}"))?
 }
 
 /// Takes and stores a backup. The caller must not take backups concurrently.
-pub async fn take(running: &Arc<Running>, name: Name) -> Result<Stored> {
-    let running = Arc::clone(running);
-    let main = tokio::runtime::Handle::current();
+#[deprecated(note = "take=>take_backup")]
+pub async fn take(context: &Arc<Running>, name: Name) -> Result<Stored> {
+    let context = Arc::clone(context);
+    let main_runtime = tokio::runtime::Handle::current();
     // Apply the timeout inside the backup thread, so that another backup cannot start while this
     // thread is blocked in a system call.
-    on_own_thread(async move || {
-        let taken =
-            tokio::time::timeout(BACKUP_DEADLINE, Box::pin(write(&running, &main, name))).await;
-        taken.context("the backup did not finish within an hour")?
+    run_on_dedicated_thread(async move || {
+        let result =
+            tokio::time::timeout(BACKUP_TIMEOUT, Box::pin(write(&context, &main_runtime, name)))
+                .await;
+        result.context("the backup did not finish within an hour")?
     })
     .await
 }
 
 /// Deletes backups from the server's location.
-pub async fn delete(running: &Running, names: Vec<Name>) -> Result<()> {
-    let location = running.server.options.backups.location.clone();
-    on_own_thread(async move || {
+pub async fn delete(context: &Running, names: Vec<Name>) -> Result<()> {
+    let location = context.server.options.backups.location.clone();
+    run_on_dedicated_thread(async move || {
         for name in &names {
             location.delete(name).await?;
         }
@@ -101,21 +106,21 @@ pub async fn delete(running: &Running, names: Vec<Name>) -> Result<()> {
 }
 
 async fn write(
-    running: &Arc<Running>,
-    main: &tokio::runtime::Handle,
+    context: &Arc<Running>,
+    main_runtime: &tokio::runtime::Handle,
     name: Name,
 ) -> Result<Stored> {
-    let server = &running.server;
-    let staging = Staging::create(server.options.directory().join("backup.tmp"))?;
+    let server = &context.server;
+    let staging = StagingDir::create(server.options.directory().join("backup.tmp"))?;
     let snapshot = staging.0.join("snapshot");
     let packed = staging.0.join("backup");
-    let keys = save_snapshot(running, main, &snapshot).await?;
+    let keys = save_snapshot(context, main_runtime, &snapshot).await?;
     // Read the secret after the keys, so that the secret from before a rotation of the CAs never
     // encrypts the new keys.
     server.generate_backup_secret()?;
     let secret = secret::read(&server.backup_secret_file())?;
     let state = server.state.get();
-    let revocations = running.api.server().revocations.borrow().clone();
+    let revocations = context.api.server().revocations.borrow().clone();
     let manifest = Manifest {
         time: name.time,
         settings: state.settings,
@@ -132,19 +137,19 @@ async fn write(
 
 /// Saves a snapshot, and returns the exported cluster keys, which can decrypt its Secrets.
 async fn save_snapshot(
-    running: &Arc<Running>,
-    main: &tokio::runtime::Handle,
+    context: &Arc<Running>,
+    main_runtime: &tokio::runtime::Handle,
     path: &Path,
 ) -> Result<String> {
-    let client = running.server.store_client();
+    let client = context.server.store_client();
     for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
         // A rotation adds the new key before any Secret uses it, and removes the old key only after
         // all Secrets are rewritten. So if the keys are unchanged from before the member catches up
         // until after the snapshot, they can decrypt every Secret in the snapshot.
-        let keys = keys_in_use(&running.server)?;
-        main.spawn(check_member(Arc::clone(running))).await??;
+        let keys = export_active_keys(&context.server)?;
+        main_runtime.spawn(check_member(Arc::clone(context))).await??;
         client.save(path).await.context("save a snapshot of the store")?;
-        if keys_in_use(&running.server)? == keys {
+        if export_active_keys(&context.server)? == keys {
             return Ok(String::from_utf8(keys)?);
         }
     }
@@ -153,21 +158,22 @@ async fn save_snapshot(
 
 /// Exports the cluster's keys, using the operator's ServiceAccount key and encryption configuration
 /// if flags override them.
-fn keys_in_use(server: &Enrolled) -> Result<Vec<u8>> {
+fn export_active_keys(server: &Enrolled) -> Result<Vec<u8>> {
     let _guard = server.lock_keys()?;
     let credentials = server.credentials();
-    let mut replaced = vec![(keys::SERVICE_ACCOUNT_KEY, credentials.service_account_key.as_path())];
-    replaced.extend(
-        credentials.encryption.as_ref().map(|(path, _)| (keys::ENCRYPTION, path.as_path())),
+    let mut overrides =
+        vec![(keys::SERVICE_ACCOUNT_KEY, credentials.service_account_key.as_path())];
+    overrides.extend(
+        credentials.encryption.as_ref().map(|config| (keys::ENCRYPTION, config.path.as_path())),
     );
-    keys::export_with(&server.options.pki(), &replaced)
+    keys::export_with(&server.options.pki(), &overrides)
 }
 
 /// Waits until this member has every acknowledged write, and checks that it can read Secrets.
 /// Otherwise retention would eventually replace good backups with stale or unreadable backups.
-async fn check_member(running: Arc<Running>) -> Result<()> {
-    running.store.read_index().await.context("the store has no quorum")?;
-    records::list::<NodeRecord>(&running.client)
+async fn check_member(context: Arc<Running>) -> Result<()> {
+    context.store.read_index().await.context("the store has no quorum")?;
+    records::list::<NodeRecord>(&context.client)
         .await
         .map(drop)
         .context("this server cannot read the cluster's Secrets")

@@ -121,8 +121,8 @@ impl<R: Read> Decryptor<R> {
             version == VERSION,
             "the backup is damaged, or was written by a newer version of Kontiki"
         );
-        let (checked, expected) = header.split_at(HEADER_BYTES - CHECKSUM_BYTES);
-        ensure!(checksum(checked) == expected, "the backup is damaged");
+        let (checksummed, expected) = header.split_at(HEADER_BYTES - CHECKSUM_BYTES);
+        ensure!(checksum(checksummed) == expected, "the backup is damaged");
         let (key, derived) = derive(secret, &rest[..SALT_BYTES])?;
         ensure!(
             derived == header,
@@ -140,8 +140,9 @@ impl<R: Read> Decryptor<R> {
             self.key.open_in_place(nonce(self.index, is_last), aead::Aad::empty(), &mut chunk);
         let length = opened.map_err(|_| io::Error::new(ErrorKind::InvalidData, failure))?.len();
         chunk.truncate(length);
-        (self.chunk, self.index, self.has_ended) =
-            (io::Cursor::new(chunk), self.index + 1, is_last);
+        self.chunk = io::Cursor::new(chunk);
+        self.index += 1;
+        self.has_ended = is_last;
         Ok(())
     }
 }
@@ -195,7 +196,7 @@ mod tests {
         let chunks: Vec<&[u8]> = sealed.chunks(SEALED_CHUNK_BYTES).collect();
         let mut flipped = sealed.clone();
         flipped[100] ^= 1;
-        let changed = [
+        let corrupted = [
             Vec::new(),
             flipped,
             sealed[..sealed.len() - 1].to_vec(),
@@ -204,7 +205,7 @@ mod tests {
             [chunks[1], chunks[0], chunks[2]].concat(),
             [&sealed[..], b"x"].concat(),
         ];
-        for (case, input) in changed.iter().enumerate() {
+        for (case, input) in corrupted.iter().enumerate() {
             assert!(decrypt(input).unwrap_err().to_string().contains("damaged"), "{case}");
         }
     }
@@ -217,10 +218,10 @@ mod tests {
         assert!(error(&sealed, b"another secret").starts_with("the secret is wrong"));
         assert!(error(&sealed[..HEADER_BYTES - 1], SECRET).contains("truncated"));
         assert!(error(b"", SECRET).contains("not a Kontiki backup"));
-        for at in MAGIC.len()..HEADER_BYTES {
+        for offset in MAGIC.len()..HEADER_BYTES {
             let mut damaged = sealed.clone();
-            damaged[at] ^= 1;
-            assert!(error(&damaged, SECRET).contains("damaged"), "{at}");
+            damaged[offset] ^= 1;
+            assert!(error(&damaged, SECRET).contains("damaged"), "{offset}");
         }
     }
 }

@@ -2,7 +2,7 @@
 //! complete.
 //!
 //! The operations on a directory block, so a server calls them [on their own
-//! thread](super::on_own_thread).
+//! thread](super::run_on_dedicated_thread).
 
 use std::{
     fmt,
@@ -30,6 +30,7 @@ pub enum Location {
 
 /// A backup in a location.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[deprecated(note = "Stored=>StoredBackup")]
 pub struct Stored {
     pub name: Name,
     /// File size.

@@ -53,7 +53,7 @@ impl Options {
 
 /// Runs `work` on a thread and a runtime of its own, where it may block. Unlike `spawn_blocking`,
 /// the thread does not delay the exit of the process.
-pub(super) async fn on_own_thread<T: Send + 'static>(
+pub(super) async fn run_on_dedicated_thread<T: Send + 'static>(
     work: impl AsyncFnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let (mut sender, receiver) = tokio::sync::oneshot::channel();
@@ -75,9 +75,9 @@ pub(super) async fn on_own_thread<T: Send + 'static>(
 
 /// A directory for temporary files. Any files left by a crash are deleted on creation, and the
 /// directory is removed on drop.
-struct Staging(PathBuf);
+struct StagingDir(PathBuf);
 
-impl Staging {
+impl StagingDir {
     fn create(path: PathBuf) -> Result<Self> {
         if path.exists() {
             std::fs::remove_dir_all(&path).with_context(|| format!("remove {}", path.display()))?;
@@ -87,7 +87,7 @@ impl Staging {
     }
 }
 
-impl Drop for Staging {
+impl Drop for StagingDir {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
             tracing::warn!(directory = %self.0.display(), %error, "cannot remove temporary files");

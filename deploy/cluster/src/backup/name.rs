@@ -46,8 +46,9 @@ impl Name {
             text.strip_prefix("kontiki-")?.strip_suffix(".backup")?.split_once('-')?;
         let (rest, kind) = rest.rsplit_once('-')?;
         let (server, time) = rest.rsplit_once('-')?;
-        let kind =
-            [Kind::Scheduled, Kind::Manual].into_iter().find(|known| known.as_str() == kind)?;
+        let kind = [Kind::Scheduled, Kind::Manual]
+            .into_iter()
+            .find(|candidate| candidate.as_str() == kind)?;
         let name = Self {
             time: time.parse().ok()?,
             cluster: cluster.to_owned(),
@@ -61,7 +62,7 @@ impl Name {
     }
 
     /// Whether both backups were taken by the same server of the same cluster.
-    pub(crate) fn has_owner_of(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_server(&self, other: &Self) -> bool {
         self.cluster == other.cluster && self.server == other.server
     }
 }

@@ -18,14 +18,13 @@ use kontiki_host::files::{SECRET, write_atomically};
 use kontiki_node::files::read_text;
 
 use super::{
-    Location, Staging,
+    Location, StagingDir,
     archive::{self, Manifest},
     secret,
 };
 use crate::{
-    admission,
     join_client::{self, ServerUrl},
-    keys, machine,
+    join_validation, keys, machine,
     marker::Marker,
     protocol,
     settings::Settings,
@@ -56,6 +55,7 @@ pub struct RestoreOptions {
 }
 
 /// A server that is ready to start.
+#[deprecated(note = "Restored=>RestoredServer")]
 pub struct Restored {
     /// When the backup was taken.
     pub time: Timestamp,
@@ -117,7 +117,7 @@ async fn restore_server(
         "{} is not empty; move it away first",
         store.display()
     );
-    let staging = Staging::create(directory.join(STAGING))?;
+    let staging = StagingDir::create(directory.join(STAGING))?;
     let [download, snapshot, pki] =
         ["download", "snapshot", "pki"].map(|name| staging.0.join(name));
 
@@ -127,7 +127,7 @@ async fn restore_server(
     let manifest = unpack.await.with_context(|| options.backup.to_string())?;
     // Do not check against the VIP here: the next server start may change the VIP, and validates it
     // then.
-    admission::check_addresses(
+    join_validation::check_addresses(
         &[address],
         &[],
         &Settings { vip: None, ..manifest.settings.clone() },
@@ -149,15 +149,16 @@ async fn restore_server(
     let url = protocol::url(address, manifest.settings.api_port);
     let vip = manifest.settings.vip;
     let mut state = State::new(name.clone(), vec![address], manifest.settings, Phase::Member);
-    (state.servers, state.epoch) = (vec![address], next_epoch(manifest.epoch, Timestamp::now()));
+    state.servers = vec![address];
+    state.epoch = next_epoch(manifest.epoch, Timestamp::now());
     StateFile::save(&directory, state)?;
     Ok(Restored { time: manifest.time, name, url, vip })
 }
 
 /// Derives the epoch from the clock. The backup's epoch plus one may be in use, if the cluster was
 /// reset or restored since.
-fn next_epoch(of_backup: u64, now: Timestamp) -> u64 {
-    u64::try_from(now.as_millisecond()).unwrap_or_default().max(of_backup.saturating_add(1))
+fn next_epoch(backup_epoch: u64, now: Timestamp) -> u64 {
+    u64::try_from(now.as_millisecond()).unwrap_or_default().max(backup_epoch.saturating_add(1))
 }
 
 /// Whether `directory` holds nothing but [`LEFTOVERS`] and `except`.
@@ -172,7 +173,7 @@ fn is_empty(directory: &Path, except: &Path) -> Result<bool> {
 /// Fails if a server of the backup's cluster responds: two clusters would then compete for its
 /// agents and its VIP.
 async fn check_stopped(manifest: &Manifest, ca: &str) -> Result<()> {
-    let tls = join_client::trusting(ca)?;
+    let tls = join_client::tls_config_with_ca(ca)?;
     let probe = async |address: IpAddr| {
         let url = ServerUrl::new(address, manifest.settings.api_port);
         tokio::time::timeout(PROBE_TIMEOUT, join_client::info(&url, &tls))
@@ -182,13 +183,13 @@ async fn check_stopped(manifest: &Manifest, ca: &str) -> Result<()> {
             .map(|_| address.to_string())
     };
     let addresses = manifest.servers.iter().copied().chain(manifest.settings.vip.map(IpAddr::V4));
-    let running: Vec<String> =
+    let running_servers: Vec<String> =
         futures::future::join_all(addresses.map(probe)).await.into_iter().flatten().collect();
     ensure!(
-        running.is_empty(),
+        running_servers.is_empty(),
         "servers of this cluster are running: {}. Stop them first, or to add this machine to \
          them, use `kontiki server --join`",
-        running.join(", ")
+        running_servers.join(", ")
     );
     Ok(())
 }
@@ -197,7 +198,7 @@ async fn check_stopped(manifest: &Manifest, ca: &str) -> Result<()> {
 /// above any revision that a client has seen.
 fn restore_store(snapshot: &Path, directory: &Path, name: &str, peer: SocketAddr) -> Result<()> {
     // Stage inside the directory, which may be a separate file system.
-    let staging = Staging::create(directory.join(STAGING))?;
+    let staging = StagingDir::create(directory.join(STAGING))?;
     kontiki_node::files::restrict(directory);
     let mut options = kontiki_store::Options::new(name, staging.0.clone(), peer, peer);
     options.initial_cluster = vec![(name.to_owned(), format!("https://{peer}"))];

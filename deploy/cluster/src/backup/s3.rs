@@ -115,7 +115,7 @@ impl Url {
                 "{variable} contains white space or a special character"
             );
         }
-        builder.build().map_err(describe)
+        builder.build().map_err(flatten_error)
     }
 
     fn child(&self, name: &str) -> Result<Key> {
@@ -124,8 +124,12 @@ impl Url {
 
     /// The name and the size of each object directly below the prefix.
     pub(super) async fn list(&self) -> Result<Vec<(String, u64)>> {
-        let objects =
-            self.client()?.list_with_delimiter(Some(&self.key)).await.map_err(describe)?.objects;
+        let objects = self
+            .client()?
+            .list_with_delimiter(Some(&self.key))
+            .await
+            .map_err(flatten_error)?
+            .objects;
         Ok(objects
             .into_iter()
             .filter_map(|object| Some((object.location.filename()?.to_owned(), object.size)))
@@ -134,7 +138,7 @@ impl Url {
 
     pub(super) async fn upload(&self, name: &str, path: &Path) -> Result<()> {
         let mut upload =
-            self.client()?.put_multipart(&self.child(name)?).await.map_err(describe)?;
+            self.client()?.put_multipart(&self.child(name)?).await.map_err(flatten_error)?;
         let uploaded = upload_parts(upload.as_mut(), path).await;
         if uploaded.is_err() {
             // Ignore a failed abort, so that the upload error is reported.
@@ -144,20 +148,20 @@ impl Url {
     }
 
     pub(super) async fn delete(&self, name: &str) -> Result<()> {
-        self.client()?.delete(&self.child(name)?).await.map_err(describe)
+        self.client()?.delete(&self.child(name)?).await.map_err(flatten_error)
     }
 
     pub(super) async fn download(&self, path: &Path) -> Result<()> {
-        const MISSING: &str = "there is no such object; `kontiki backup list --location \
+        const NOT_FOUND_MESSAGE: &str = "there is no such object; `kontiki backup list --location \
                                s3://BUCKET/PATH` shows the backups";
-        ensure!(!self.key.as_ref().is_empty(), MISSING);
+        ensure!(!self.key.as_ref().is_empty(), NOT_FOUND_MESSAGE);
         let mut body = match self.client()?.get(&self.key).await {
-            Err(object_store::Error::NotFound { .. }) => return Err(anyhow!(MISSING)),
-            response => response.map_err(describe)?.into_stream(),
+            Err(object_store::Error::NotFound { .. }) => return Err(anyhow!(NOT_FOUND_MESSAGE)),
+            response => response.map_err(flatten_error)?.into_stream(),
         };
         let context = || format!("write {}", path.display());
         let mut file = File::create(path).with_context(context)?;
-        while let Some(bytes) = body.try_next().await.map_err(describe)? {
+        while let Some(bytes) = body.try_next().await.map_err(flatten_error)? {
             file.write_all(&bytes).with_context(context)?;
         }
         Ok(())
@@ -167,16 +171,17 @@ impl Url {
 /// Applies the `AWS_*` variables. Uploads carry a checksum, which Object Lock requires, unless
 /// `AWS_CHECKSUM_ALGORITHM` is `none`.
 fn apply_environment(mut builder: AmazonS3Builder) -> AmazonS3Builder {
-    const CHECKSUM: &str = "AWS_CHECKSUM_ALGORITHM";
+    const CHECKSUM_VARIABLE: &str = "AWS_CHECKSUM_ALGORITHM";
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-    for (name, value) in variables.filter(|(name, _)| name.starts_with("AWS_") && name != CHECKSUM)
+    for (name, value) in
+        variables.filter(|(name, _)| name.starts_with("AWS_") && name != CHECKSUM_VARIABLE)
     {
         if let Ok(key) = name.to_ascii_lowercase().parse() {
             builder = builder.with_config(key, value);
         }
     }
-    match std::env::var(CHECKSUM).as_deref() {
+    match std::env::var(CHECKSUM_VARIABLE).as_deref() {
         Err(_) | Ok("") => builder.with_checksum_algorithm(Checksum::SHA256),
         // object_store rejects this value.
         Ok("none") => builder,
@@ -189,15 +194,15 @@ async fn upload_parts(upload: &mut dyn MultipartUpload, path: &Path) -> Result<(
     loop {
         let mut part = Vec::new();
         if (&file).take(PART_BYTES).read_to_end(&mut part)? == 0 {
-            return upload.complete().await.map(drop).map_err(describe);
+            return upload.complete().await.map(drop).map_err(flatten_error);
         }
-        upload.put_part(part.into()).await.map_err(describe)?;
+        upload.put_part(part.into()).await.map_err(flatten_error)?;
     }
 }
 
 /// Flattens an object_store error into one line. Its message already includes most of the error
 /// chain, but may omit the root cause, such as a refused connection.
-fn describe(error: object_store::Error) -> anyhow::Error {
+fn flatten_error(error: object_store::Error) -> anyhow::Error {
     let error = anyhow::Error::from(error);
     let mut text = error.to_string();
     let cause = error.root_cause().to_string();

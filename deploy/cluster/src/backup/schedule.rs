@@ -5,7 +5,7 @@
 //! restart neither delays a backup nor triggers an extra backup. In each function, `current` is the
 //! name that a scheduled backup of this server would get now.
 
-use std::{num::NonZeroUsize, time::Duration};
+use std::{num::NonZeroUsize, ops::RangeInclusive, time::Duration};
 
 use jiff::Timestamp;
 
@@ -13,20 +13,24 @@ use super::{Kind, Name, Stored};
 
 /// Minimum and maximum grace period before a due backup is overdue. The backup interval is clamped
 /// to this range.
-const GRACE: (Duration, Duration) = (Duration::from_mins(5), Duration::from_hours(1));
+const GRACE_PERIOD: RangeInclusive<Duration> = Duration::from_mins(5)..=Duration::from_hours(1);
 
 /// The server's backups, newest first. Excludes future timestamps, which occur after the clock is
 /// set back: they would suspend the schedule and make retention delete every new backup.
+#[deprecated(note = "own=>server_backups")]
 pub fn own<'a>(stored: &'a [Stored], current: &Name) -> Vec<&'a Stored> {
-    let mut own: Vec<_> = stored
+    let mut backups: Vec<_> = stored
         .iter()
-        .filter(|backup| backup.name.has_owner_of(current) && backup.name.time <= current.time)
+        .filter(|backup| backup.name.has_same_server(current) && backup.name.time <= current.time)
         .collect();
-    own.sort_by(|one, other| other.name.cmp(&one.name));
-    own
+    backups.sort_by(|left, right| right.name.cmp(&left.name));
+    backups
 }
 
-fn scheduled<'a>(stored: &'a [Stored], current: &Name) -> impl Iterator<Item = &'a Name> + use<'a> {
+fn scheduled_backups<'a>(
+    stored: &'a [Stored],
+    current: &Name,
+) -> impl Iterator<Item = &'a Name> + use<'a> {
     own(stored, current)
         .into_iter()
         .map(|backup| &backup.name)
@@ -38,16 +42,17 @@ fn age(time: Timestamp, now: Timestamp) -> Duration {
 }
 
 /// The time until the next scheduled backup; zero if it is due.
-pub fn until_due(stored: &[Stored], current: &Name, interval: Duration) -> Duration {
-    scheduled(stored, current)
+pub fn time_until_due(stored: &[Stored], current: &Name, interval: Duration) -> Duration {
+    scheduled_backups(stored, current)
         .next()
         .map_or(Duration::ZERO, |last| interval.saturating_sub(age(last.time, current.time)))
 }
 
 /// The scheduled backups in excess of `retention`. A backup gets its final name only when complete,
 /// so failed attempts never cause a good backup to be deleted.
+#[deprecated(note = "expired=>expired_backups")]
 pub fn expired(stored: &[Stored], current: &Name, retention: NonZeroUsize) -> Vec<Name> {
-    scheduled(stored, current).skip(retention.get()).cloned().collect()
+    scheduled_backups(stored, current).skip(retention.get()).cloned().collect()
 }
 
 /// Whether a backup is overdue at `now`. If there is no `last` backup, the first backup was due
@@ -58,9 +63,9 @@ pub fn is_overdue(
     interval: Duration,
     now: Timestamp,
 ) -> bool {
-    let late =
+    let lateness =
         last.map_or_else(|| age(started, now), |last| age(last, now).saturating_sub(interval));
-    late > interval.clamp(GRACE.0, GRACE.1)
+    lateness > interval.clamp(*GRACE_PERIOD.start(), *GRACE_PERIOD.end())
 }
 
 #[cfg(test)]
@@ -69,13 +74,13 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_hours(6);
 
-    fn at(hour: i64) -> Timestamp {
+    fn at_hour(hour: i64) -> Timestamp {
         Timestamp::from_second(1_800_000_000 + hour * 3600).unwrap()
     }
 
     fn name(hour: i64) -> Name {
         Name {
-            time: at(hour),
+            time: at_hour(hour),
             cluster: "aaaaaaaa".to_owned(),
             server: "s1".to_owned(),
             kind: Kind::Scheduled,
@@ -105,7 +110,7 @@ mod tests {
             [(&[][..], 0), (&[0, -6], 4), (&[-4], 0), (&[-99], 0), (&[99], 0), (&[99, 0], 4)]
         {
             assert_eq!(
-                until_due(&stored(hours), &name(2), INTERVAL),
+                time_until_due(&stored(hours), &name(2), INTERVAL),
                 Duration::from_hours(expected),
                 "{hours:?}"
             );
@@ -121,8 +126,8 @@ mod tests {
             (&[12, 18, 98, 99], 2, &[]),
         ];
         for (hours, retention, expected) in cases {
-            let found = expired(&stored(hours), &name(18), retention.try_into().unwrap());
-            assert_eq!(found, expected.iter().copied().map(name).collect::<Vec<_>>(), "{hours:?}");
+            let actual = expired(&stored(hours), &name(18), retention.try_into().unwrap());
+            assert_eq!(actual, expected.iter().copied().map(name).collect::<Vec<_>>(), "{hours:?}");
         }
     }
 
@@ -132,7 +137,7 @@ mod tests {
             [(Some(3), 0, false), (Some(2), 10, true), (None, 9, false), (None, 8, true)]
         {
             assert_eq!(
-                is_overdue(last.map(at), at(started), INTERVAL, at(10)),
+                is_overdue(last.map(at_hour), at_hour(started), INTERVAL, at_hour(10)),
                 expected,
                 "{last:?} {started}"
             );

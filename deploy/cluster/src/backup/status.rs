@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Stored;
+use crate::protocol::Outcome;
 
 /// A server's backup status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,7 +16,7 @@ pub struct Status {
     pub is_scheduled: bool,
     /// The newest backup, scheduled or manual.
     pub last: Option<Stored>,
-    /// The number of the latest [`Ticket`] that is not finished.
+    /// The sequence number of the latest [`Ticket`] that is not finished.
     pub pending: Option<u64>,
     /// The latest manual backup since the server started.
     pub finished: Option<Finished>,
@@ -28,17 +29,19 @@ pub struct Ticket {
     /// The server that takes the backup.
     pub server: String,
     /// Increases with each request, also across restarts.
-    pub number: u64,
+    #[serde(rename = "number")]
+    pub sequence: u64,
 }
 
 /// The outcome of a manual backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[deprecated(note = "Finished=>FinishedBackup")]
 pub struct Finished {
-    /// The backup began after the [`Ticket`] with this number, so it satisfies that ticket and all
-    /// earlier ones.
-    pub number: u64,
-    /// The backup, or the error message.
-    pub result: Result<Stored, String>,
+    /// The backup began after the [`Ticket`] with this sequence number, so it satisfies that ticket
+    /// and all earlier ones.
+    #[serde(rename = "number")]
+    pub sequence: u64,
+    pub result: Outcome<Stored>,
 }
 
 /// The backups in one server's location.
@@ -48,6 +51,5 @@ pub struct Listing {
     pub server: String,
     /// Directory or S3 URL of the backups.
     pub location: String,
-    /// The backups, or the error message.
-    pub result: Result<Vec<Stored>, String>,
+    pub result: Outcome<Vec<Stored>>,
 }

@@ -5,20 +5,24 @@ use std::{path::Path, time::Duration};
 
 use anyhow::Result;
 use bytes::Bytes;
+use kontiki_backoff::Exponential;
 use kontiki_client::Client;
 use kontiki_node::sleep_with_jitter;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::{Stage, files, record::Files};
+use super::{Stage, files, record::PemFiles};
 use crate::protocol;
 
-const BACKOFF_MIN: Duration = Duration::from_millis(500);
-const BACKOFF_MAX: Duration = Duration::from_secs(10);
+const BACKOFF: Exponential = Exponential::new(Duration::from_millis(500), Duration::from_secs(10));
 
-/// The [`protocol::Info::epoch`] and [`protocol::Info::ca_step`] that the agent saw last. A change
-/// only prompts a request, because they may come from a server that lags.
-pub type Hint = (u64, Option<String>);
+/// The [`protocol::ClusterInfo::epoch`] and [`protocol::ClusterInfo::ca_step`] that the agent saw
+/// last. A change only prompts a request, because they may come from a server that lags.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Hint {
+    pub epoch: u64,
+    pub ca_step: Option<String>,
+}
 
 /// A stage that an agent has yet to complete.
 #[derive(Serialize, Deserialize)]
@@ -40,14 +44,14 @@ pub async fn run<F>(
 ) where
     F: Future<Output = Result<()>>,
 {
-    let mut done = String::new();
-    let mut backoff = BACKOFF_MIN;
+    let mut completed_step = String::new();
+    let mut backoff = BACKOFF.start();
     loop {
-        let is_rotating = hint.borrow_and_update().1.is_some();
-        match sync(&client, directory, &done, &renew).await {
-            Ok(Some(step)) => done = step,
+        let is_rotating = hint.borrow_and_update().ca_step.is_some();
+        match sync(&client, directory, &completed_step, &renew).await {
+            Ok(Some(step)) => completed_step = step,
             Ok(None) => {
-                backoff = BACKOFF_MIN;
+                backoff.reset();
                 if hint.changed().await.is_err() {
                     return;
                 }
@@ -57,24 +61,23 @@ pub async fn run<F>(
                 if is_rotating {
                     tracing::warn!("cannot take part in the rotation of the CAs: {error:#}");
                 }
-                sleep_with_jitter(backoff).await;
-                backoff = BACKOFF_MAX.min(backoff * 2);
+                sleep_with_jitter(backoff.next_delay()).await;
             }
         }
     }
 }
 
-/// Acknowledges the step `done`. Completes and returns the next one, if there is one.
+/// Acknowledges the step `completed_step`. Completes and returns the next one, if there is one.
 async fn sync<F>(
     client: &Client,
     directory: &Path,
-    done: &str,
+    completed_step: &str,
     renew: &impl Fn() -> F,
 ) -> Result<Option<String>>
 where
     F: Future<Output = Result<()>>,
 {
-    let path = format!("{}?done={done}", protocol::CA_ROTATION_AGENT);
+    let path = format!("{}?done={completed_step}", protocol::CA_ROTATION_AGENT);
     let response = client.request(http::Method::POST, path, "", Bytes::new()).await?;
     let Some(Assignment { step, stage, ca }) =
         serde_json::from_slice::<Option<Assignment>>(&response)?
@@ -83,7 +86,7 @@ where
     };
     files::install(
         directory,
-        &files::plan_bundles(directory, stage, &Files::from([("ca.crt".to_owned(), ca)]))?,
+        &files::plan_bundles(directory, stage, &PemFiles::from([("ca.crt".to_owned(), ca)]))?,
     )?;
     if stage == Stage::Renewing {
         renew().await?;

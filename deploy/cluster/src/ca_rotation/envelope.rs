@@ -51,7 +51,7 @@ impl PrivateKey {
     }
 
     /// Derives the AES key from the secret shared with `peer`, and binds it to both public keys.
-    fn agree(&self, peer: &str, sender: &str, recipient: &str) -> Result<String> {
+    fn derive_shared_key(&self, peer: &str, sender: &str, recipient: &str) -> Result<String> {
         let shared = x25519(self.0, decode(peer).context("invalid X25519 public key")?);
         ensure!(shared != [0; 32], "the X25519 public key has a low order");
         let salt = format!("kontiki ca rotation v1 {sender} {recipient}");
@@ -63,14 +63,17 @@ impl Envelope {
     pub fn seal(recipient: &str, data: Vec<u8>) -> Result<Self> {
         let ephemeral = PrivateKey(rand::random());
         let sender = ephemeral.public_key();
-        let sealed = token::seal(&ephemeral.agree(recipient, &sender, recipient)?, data)?;
+        let sealed =
+            token::seal(&ephemeral.derive_shared_key(recipient, &sender, recipient)?, data)?;
         Ok(Self { recipient: recipient.to_owned(), sender, sealed })
     }
 
     pub fn open(&self, key: &PrivateKey) -> Result<Vec<u8>> {
-        let opened =
-            token::open(&key.agree(&self.sender, &self.sender, &self.recipient)?, &self.sealed)
-                .ok();
+        let opened = token::open(
+            &key.derive_shared_key(&self.sender, &self.sender, &self.recipient)?,
+            &self.sealed,
+        )
+        .ok();
         opened.with_context(|| format!("this server's {KEY_FILE} does not open the new keys"))
     }
 }

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use kontiki_host::files::{SECRET, remove_if_exists, write_atomically};
 use kontiki_node::files::{read, read_text};
 
-use super::{Stage, record::Files};
+use super::{Stage, record::PemFiles};
 use crate::{
     backup::secret,
     keys,
@@ -18,12 +18,12 @@ use crate::{
 /// How long a machine waits before it acknowledges a change. Its components reload a file within a
 /// second.
 pub(super) const RELOAD_DELAY: Duration = Duration::from_millis(1500);
-/// Holds the [`Changes`] while they are applied.
+/// Holds the [`FileChanges`] while they are applied.
 const JOURNAL: &str = "ca-rotation.journal";
 
 /// Paths relative to the state directory with their new contents, in the order of installation.
 /// `None` deletes the file.
-pub(super) type Changes = Vec<(String, Option<String>)>;
+pub(super) type FileChanges = Vec<(String, Option<String>)>;
 
 fn in_pki(name: &str, contents: String) -> (String, Option<String>) {
     (format!("pki/{name}"), Some(contents))
@@ -40,22 +40,22 @@ fn append(list: &str, entry: &str) -> String {
 }
 
 /// The pins of the current CA and of its predecessors.
-fn lineage(pki: &Path) -> Vec<String> {
+fn ca_pin_history(pki: &Path) -> Vec<String> {
     let former = read_text(&pki.join(keys::FORMER_PINS)).unwrap_or_default();
-    let current = read_text(&pki.join("ca.crt")).and_then(|ca| token::pin_of(&ca));
+    let current = read_text(&pki.join("ca.crt")).and_then(|ca| token::ca_pin(&ca));
     former.lines().map(str::to_owned).chain(current).collect()
 }
 
 /// Whether `token` pins a CA that this machine's cluster has, or had before a rotation.
 pub fn was_pinned(directory: &Path, token: &Token) -> bool {
-    lineage(&directory.join("pki")).contains(&token.pin())
+    ca_pin_history(&directory.join("pki")).contains(&token.pin())
 }
 
 /// Whether two `pki` directories belong to one cluster, whatever rotations separate them.
 #[must_use]
 pub fn is_same_cluster(pki: &Path, other: &Path) -> bool {
-    let pins = lineage(pki);
-    lineage(other).iter().any(|pin| pins.contains(pin))
+    let pins = ca_pin_history(pki);
+    ca_pin_history(other).iter().any(|pin| pins.contains(pin))
 }
 
 /// Installs the cluster's CA bundle in the state directory of an agent that does not trust the
@@ -71,11 +71,15 @@ pub fn repair_agent_trust(directory: &Path, bundle: &str) -> Result<()> {
 
 /// The changes to the bundles that `public` names. In a CA's bundle, the first certificate is the
 /// one that signs.
-pub(super) fn plan_bundles(directory: &Path, stage: Stage, public: &Files) -> Result<Changes> {
+pub(super) fn plan_bundles(
+    directory: &Path,
+    stage: Stage,
+    public: &PemFiles,
+) -> Result<FileChanges> {
     let pki = directory.join("pki");
-    let mut changes = Changes::new();
+    let mut changes = FileChanges::new();
     if stage == Stage::Trusting {
-        let pin = format!("{}\n", token::pin_of(&read_text(&pki.join("ca.crt"))?)?);
+        let pin = format!("{}\n", token::ca_pin(&read_text(&pki.join("ca.crt"))?)?);
         changes.push(in_pki(
             keys::FORMER_PINS,
             append(&read_or_empty(&pki.join(keys::FORMER_PINS))?, &pin),
@@ -89,7 +93,7 @@ pub(super) fn plan_bundles(directory: &Path, stage: Stage, public: &Files) -> Re
             let key = read_text(&pki.join(keys::SERVICE_ACCOUNT_KEY))?;
             bundle = append(
                 &bundle,
-                &rcgen::KeyPair::from_pem(&key).map_or(key, |pair| pair.public_key_pem()),
+                &rcgen::KeyPair::from_pem(&key).map_or(key, |kv| kv.public_key_pem()),
             );
         }
         let contents = match stage {
@@ -108,11 +112,11 @@ pub(super) fn plan_bundles(directory: &Path, stage: Stage, public: &Files) -> Re
 pub(super) fn plan_server(
     directory: &Path,
     stage: Stage,
-    public: &Files,
-    private: &Files,
-) -> Result<Changes> {
+    public: &PemFiles,
+    private: &PemFiles,
+) -> Result<FileChanges> {
     let pki = directory.join("pki");
-    let mut changes = Changes::new();
+    let mut changes = FileChanges::new();
     for extension in ["crt", "key"] {
         let name = format!("{}.{extension}", keys::SERVING_CA);
         if stage == Stage::Serving {
@@ -134,20 +138,20 @@ pub(super) fn plan_backup_secret(
     directory: &Path,
     ca_key: &str,
     now: Timestamp,
-) -> Result<Changes> {
+) -> Result<FileChanges> {
     let former = read_or_empty(&directory.join(secret::FILE))?;
     let new = secret::derive(ca_key.as_bytes());
     // A missing file is generated from the current `ca.key` when a backup needs it.
     if former.is_empty() || former == new {
-        return Ok(Changes::new());
+        return Ok(FileChanges::new());
     }
-    let kept = format!("{}-until-{}", secret::FILE, now.strftime("%Y%m%dT%H%M%SZ"));
-    Ok(vec![(kept, Some(former)), (secret::FILE.to_owned(), Some(new))])
+    let archived_name = format!("{}-until-{}", secret::FILE, now.strftime("%Y%m%dT%H%M%SZ"));
+    Ok(vec![(archived_name, Some(former)), (secret::FILE.to_owned(), Some(new))])
 }
 
 /// Applies `changes`. After an interruption, either none were applied or [`recover`] applies the
 /// rest.
-pub(super) fn install(directory: &Path, changes: &Changes) -> Result<()> {
+pub(super) fn install(directory: &Path, changes: &FileChanges) -> Result<()> {
     write_atomically(&directory.join(JOURNAL), &serde_json::to_vec(changes)?, SECRET)?;
     recover(directory)
 }
@@ -158,7 +162,7 @@ pub fn recover(directory: &Path) -> Result<()> {
     if !journal.exists() {
         return Ok(());
     }
-    let changes: Changes = serde_json::from_slice(&read(&journal)?)
+    let changes: FileChanges = serde_json::from_slice(&read(&journal)?)
         .with_context(|| format!("{} is damaged", journal.display()))?;
     for (name, contents) in changes {
         match contents {

@@ -93,5 +93,7 @@ pub struct CaRotation {
     /// Names of the machines that have not completed the stage.
     pub waiting_for: Vec<String>,
     /// The operator-supplied keys, which are not replaced, as `FLAG of SERVER`.
+    #[serde(rename = "kept")]
+    #[deprecated(note = "kept=>operator_keys")]
     pub kept: Vec<String>,
 }

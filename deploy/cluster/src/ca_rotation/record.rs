@@ -14,18 +14,18 @@ use super::{
 use crate::keys;
 
 /// PEM text by the name of its file in `pki`.
-pub type Files = BTreeMap<String, String>;
+pub type PemFiles = BTreeMap<String, String>;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Record {
     pub id: String,
     pub stage: Stage,
-    /// The [`crate::protocol::Info::epoch`] in which the rotation began.
+    /// The [`crate::protocol::ClusterInfo::epoch`] in which the rotation began.
     epoch: u64,
     /// See [`super::CaRotation::switched`].
     pub switched: Option<Timestamp>,
     /// The new CA certificates and the public ServiceAccount key.
-    pub public: Files,
+    pub public: PemFiles,
     /// The new private keys, by member ID.
     envelopes: BTreeMap<u64, Envelope>,
 }
@@ -34,24 +34,26 @@ pub struct Record {
 /// rotations.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Report {
+pub struct MachineReport {
     /// The last [`Record::step`] that the machine completed.
     pub step: String,
     /// The counterpart of a server's [`PrivateKey`].
     pub public_key: String,
     /// The flags with which the operator gave a server keys of their own.
+    #[serde(rename = "kept")]
+    #[deprecated(note = "kept=>operator_keys")]
     pub kept: Vec<String>,
 }
 
 impl Record {
-    pub fn begin(epoch: u64) -> Self {
+    pub fn new(epoch: u64) -> Self {
         let id = format!("{:08x}", rand::random::<u32>());
         Self {
             id,
             stage: Stage::Preparing,
             epoch,
             switched: None,
-            public: Files::new(),
+            public: PemFiles::new(),
             envelopes: BTreeMap::new(),
         }
     }
@@ -74,9 +76,9 @@ impl Record {
         has_node_ca: bool,
     ) -> Result<()> {
         let (key, public_key) = kontiki_pki::service_account_key()?;
-        let mut private = Files::from([(keys::SERVICE_ACCOUNT_KEY.to_owned(), key)]);
+        let mut private = PemFiles::from([(keys::SERVICE_ACCOUNT_KEY.to_owned(), key)]);
         self.public.insert(keys::SERVICE_ACCOUNT_PUBLIC.to_owned(), public_key);
-        for (name, common_name) in keys::AUTHORITIES {
+        for (name, common_name) in keys::CA_NAMES {
             // Some TLS libraries try only the first CA of a bundle that has the issuer's name.
             let ca = Authority::generate(&format!("{common_name}-{}", self.id))?;
             self.public.insert(format!("{name}.crt"), ca.certificate().to_owned());
@@ -93,7 +95,7 @@ impl Record {
         Ok(())
     }
 
-    pub fn private_keys(&self, member: u64, key: &PrivateKey) -> Result<Files> {
+    pub fn private_keys(&self, member: u64, key: &PrivateKey) -> Result<PemFiles> {
         let envelope =
             self.envelopes.get(&member).context("the new keys were not sealed for this server")?;
         Ok(serde_json::from_slice(&envelope.open(key)?)?)
@@ -124,11 +126,11 @@ pub struct Participant {
     pub name: String,
     /// A server's member ID; `None` for an agent.
     pub member: Option<u64>,
-    pub report: Option<Report>,
+    pub report: Option<MachineReport>,
 }
 
 /// Names of the machines that have yet to complete the record's stage.
-pub fn pending(record: &Record, machines: &[Participant]) -> Vec<String> {
+pub fn pending_machines(record: &Record, machines: &[Participant]) -> Vec<String> {
     let step = record.step();
     let is_pending = |machine: &&Participant| {
         let is_needed = if machine.member.is_some() {
@@ -143,16 +145,16 @@ pub fn pending(record: &Record, machines: &[Participant]) -> Vec<String> {
 
 /// Fails unless every machine has reported that it supports rotations.
 pub fn check_upgraded(machines: &[Participant]) -> Result<()> {
-    let older: Vec<&str> = machines
+    let outdated: Vec<&str> = machines
         .iter()
         .filter(|machine| machine.report.is_none())
         .map(|machine| &*machine.name)
         .collect();
     anyhow::ensure!(
-        older.is_empty(),
+        outdated.is_empty(),
         "these machines have not run a version of Kontiki that can rotate the CAs: {}; upgrade \
          and start them, or remove them",
-        older.join(", ")
+        outdated.join(", ")
     );
     Ok(())
 }

@@ -5,14 +5,14 @@ use kontiki_api::status::Status;
 use super::{
     CaRotation, IN_PROGRESS, Stage,
     agent::Assignment,
-    record::{self, Record, Report},
-    server::participants,
+    record::{self, MachineReport, Record},
+    server::list_participants,
     storage,
 };
 use crate::{
     encryption, machine,
     protocol::RotationStep,
-    routes::{denied, unavailable},
+    routes::{forbidden, unavailable},
     server::Running,
 };
 
@@ -21,26 +21,27 @@ fn conflict(reason: impl std::fmt::Display) -> Status {
 }
 
 /// Fails during a rotation, because a machine that joined then would miss the earlier stages.
-pub async fn check_can_join(running: &Running) -> Result<(), Status> {
-    let stored = storage::read(&running.store).await.map_err(unavailable)?;
+pub async fn check_can_join(context: &Running) -> Result<(), Status> {
+    let stored = storage::read(&context.store).await.map_err(unavailable)?;
     if stored.active().is_some() { Err(conflict(IN_PROGRESS)) } else { Ok(()) }
 }
 
-pub async fn status(running: &Running) -> Result<CaRotation, Status> {
-    let record = storage::read(&running.store).await.map_err(unavailable)?.record;
+pub async fn status(context: &Running) -> Result<CaRotation, Status> {
+    let record = storage::read(&context.store).await.map_err(unavailable)?.record;
     let record = record.ok_or_else(|| {
         conflict("no rotation of the CAs has begun; run `kontiki cert rotate-ca`")
     })?;
-    let machines = participants(running, record.stage.needs_agents()).await.map_err(unavailable)?;
-    let mut waiting_for = record::pending(&record, &machines);
+    let machines =
+        list_participants(context, record.stage.needs_agents()).await.map_err(unavailable)?;
+    let mut waiting_for = record::pending_machines(&record, &machines);
     if record.stage == Stage::Rekeying
-        && let Some(rotation) = encryption::status(running).await.map_err(unavailable)?
+        && let Some(rotation) = encryption::status(context).await.map_err(unavailable)?
     {
         waiting_for = rotation.waiting_for;
     }
-    let mut kept = Vec::new();
+    let mut operator_keys = Vec::new();
     for machine in machines {
-        kept.extend(
+        operator_keys.extend(
             machine
                 .report
                 .iter()
@@ -54,36 +55,36 @@ pub async fn status(running: &Running) -> Result<CaRotation, Status> {
         stage: record.stage,
         switched: record.switched,
         waiting_for,
-        kept,
+        kept: operator_keys,
     })
 }
 
 /// Starts a rotation unless one is in progress.
-pub async fn start(running: &Running) -> Result<CaRotation, Status> {
-    let stored = storage::read(&running.store).await.map_err(unavailable)?;
+pub async fn start(context: &Running) -> Result<CaRotation, Status> {
+    let stored = storage::read(&context.store).await.map_err(unavailable)?;
     if stored.active().is_none() {
-        record::check_upgraded(&participants(running, true).await.map_err(unavailable)?)
+        record::check_upgraded(&list_participants(context, true).await.map_err(unavailable)?)
             .map_err(conflict)?;
-        let keys = encryption::storage::read(&running.store).await.map_err(unavailable)?;
+        let keys = encryption::storage::read(&context.store).await.map_err(unavailable)?;
         if keys.record.as_ref().is_none_or(|record| record.step == RotationStep::Done) {
-            let record = Record::begin(running.server.state.get().epoch);
-            storage::begin(&running.store, stored.version, keys.version, &record)
+            let record = Record::new(context.server.state.get().epoch);
+            storage::begin(&context.store, stored.mod_revision, keys.mod_revision, &record)
                 .await
                 .map_err(unavailable)?;
         }
-        if storage::read(&running.store).await.map_err(unavailable)?.active().is_none() {
+        if storage::read(&context.store).await.map_err(unavailable)?.active().is_none() {
             return Err(conflict(
                 "a rotation of the encryption key is in progress; finish it with `kontiki secrets \
                  rotate-key`",
             ));
         }
     }
-    status(running).await
+    status(context).await
 }
 
 /// Allows the rotation `id` to drop the old CAs. Repeating the request has no effect.
-pub async fn confirm(running: &Running, id: &str) -> Result<CaRotation, Status> {
-    let stored = storage::read(&running.store).await.map_err(unavailable)?;
+pub async fn confirm(context: &Running, id: &str) -> Result<CaRotation, Status> {
+    let stored = storage::read(&context.store).await.map_err(unavailable)?;
     let record = stored
         .record
         .as_ref()
@@ -92,11 +93,11 @@ pub async fn confirm(running: &Running, id: &str) -> Result<CaRotation, Status> 
         conflict("the rotation is not ready to be confirmed; run `kontiki cert rotate-ca`")
     })?;
     if record.stage == Stage::Confirming {
-        storage::replace(&running.store, stored.version, &record.next(jiff::Timestamp::now()))
+        storage::replace(&context.store, stored.mod_revision, &record.next(jiff::Timestamp::now()))
             .await
             .map_err(unavailable)?;
     }
-    status(running).await
+    status(context).await
 }
 
 /// The node as which a user is authenticated.
@@ -105,26 +106,29 @@ pub fn node_name<'a>(user: &'a str, groups: &[String]) -> Result<&'a str, Status
     let name = user
         .strip_prefix("system:node:")
         .filter(|name| is_node && machine::check_name(name).is_ok());
-    name.ok_or_else(|| denied("only a node can acknowledge a stage of a rotation"))
+    name.ok_or_else(|| forbidden("only a node can acknowledge a stage of a rotation"))
 }
 
-/// Records that the agent `name` has completed the step `done`, and returns its next one, if any.
+/// Records that the agent `name` has completed the step `completed_step`, and returns its next one,
+/// if any.
 pub async fn acknowledge(
-    running: &Running,
+    context: &Running,
     name: &str,
-    done: &str,
+    completed_step: &str,
 ) -> Result<Option<Assignment>, Status> {
-    let store = &running.store;
+    let store = &context.store;
     let key = storage::agent_key(name);
     let stored = storage::read(store).await.map_err(unavailable)?;
-    let known = storage::report(store, &key).await.map_err(unavailable)?;
+    let stored_report = storage::report(store, &key).await.map_err(unavailable)?;
     let record = stored.active().filter(|record| record.stage.needs_agents());
-    let mut report: Report = known.clone().unwrap_or_default();
-    if record.is_some_and(|record| record.step() == done) {
-        done.clone_into(&mut report.step);
+    let mut report: MachineReport = stored_report.clone().unwrap_or_default();
+    if record.is_some_and(|record| record.step() == completed_step) {
+        completed_step.clone_into(&mut report.step);
     }
-    if known.as_ref() != Some(&report)
-        && !storage::acknowledge(store, stored.version, key, &report).await.map_err(unavailable)?
+    if stored_report.as_ref() != Some(&report)
+        && !storage::acknowledge(store, stored.mod_revision, key, &report)
+            .await
+            .map_err(unavailable)?
     {
         return Err(unavailable("the rotation has entered another stage"));
     }

@@ -20,8 +20,8 @@ use super::{
     Stage,
     envelope::{KEY_FILE, PrivateKey},
     files,
-    record::{self, Files, Participant, Record, Report},
-    storage::{self, Stored},
+    record::{self, MachineReport, Participant, PemFiles, Record},
+    storage::{self, RotationState},
 };
 use crate::{
     backup::secret,
@@ -42,45 +42,46 @@ const DEBOUNCE: Duration = Duration::from_millis(200);
 /// five seconds.
 const STALLED_AFTER: Duration = Duration::from_secs(15);
 /// How long an agent that has joined counts without a Node.
-const REGISTRATION: SignedDuration = SignedDuration::from_mins(2);
-const OWN_ENCRYPTION: &str = "the encryption configuration";
+const REGISTRATION_GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(2);
+const OPERATOR_ENCRYPTION_CONFIG: &str = "the encryption configuration";
 
 /// Never returns.
-pub async fn run(running: Arc<Running>) {
-    let mut version = 0;
-    let mut since = Instant::now();
+pub async fn run(context: Arc<Running>) {
+    let mut mod_revision = 0;
+    let mut stage_started_at = Instant::now();
     loop {
-        let (stored, waiting_for) = match Box::pin(sync(&running)).await {
+        let (stored, waiting_for) = match Box::pin(sync(&context)).await {
             Ok(synced) => synced,
             Err(error) => {
-                running.report(TASK, vec![format!("cannot {TASK}: {error:#}")]);
+                context.report(TASK, vec![format!("cannot {TASK}: {error:#}")]);
                 sleep_with_jitter(INTERVAL).await;
                 continue;
             }
         };
-        if stored.version != version {
-            (version, since) = (stored.version, Instant::now());
+        if stored.mod_revision != mod_revision {
+            mod_revision = stored.mod_revision;
+            stage_started_at = Instant::now();
         }
         let stage = stored.active().map(|record| record.stage);
         let mut problems = Vec::new();
-        if stage == Some(Stage::Confirming) && running.is_leader() {
+        if stage == Some(Stage::Confirming) && context.is_leader() {
             problems.push(
                 "the rotation of the CAs waits for a confirmation; run `kontiki cert rotate-ca`"
                     .to_owned(),
             );
-        } else if !waiting_for.is_empty() && since.elapsed() > STALLED_AFTER {
+        } else if !waiting_for.is_empty() && stage_started_at.elapsed() > STALLED_AFTER {
             let names = waiting_for.join(", ");
             problems.push(format!(
                 "the rotation of the CAs waits for {names}; start or remove a machine that is down"
             ));
         }
-        running.report(TASK, problems);
+        context.report(TASK, problems);
         let (prefix, interval) = if stage.is_some() {
             (storage::PREFIX, INTERVAL)
         } else {
             (storage::RECORD, IDLE_INTERVAL)
         };
-        let changed = encryption::storage::changed(&running.store, prefix, stored.revision);
+        let changed = encryption::storage::changed(&context.store, prefix, stored.revision);
         if tokio::time::timeout(interval, changed).await.is_ok() {
             sleep_with_jitter(DEBOUNCE).await;
         }
@@ -88,31 +89,31 @@ pub async fn run(running: Arc<Running>) {
 }
 
 /// Returns what was read and, on the leader, the machines that have not completed the stage.
-async fn sync(running: &Running) -> Result<(Stored, Vec<String>)> {
-    let store = &running.store;
-    let directory = running.server.options.directory();
+async fn sync(context: &Running) -> Result<(RotationState, Vec<String>)> {
+    let store = &context.store;
+    let directory = context.server.options.directory();
     let stored = storage::read(store).await?;
-    *running.ca_step.lock() = stored.active().map(Record::step);
+    *context.ca_step.lock() = stored.active().map(Record::step);
     let key = match stored.active().filter(|record| record.stage <= Stage::Switching) {
         Some(record) => Some(PrivateKey::read_or_generate(&directory, &record.id)?),
         None => remove_if_exists(&directory.join(KEY_FILE)).map(|()| None)?,
     };
-    let epoch = running.server.state.get().epoch;
+    let epoch = context.server.state.get().epoch;
     let public_key = key.as_ref().map(PrivateKey::public_key);
-    let members: Vec<u64> = routes::of_store(running).iter().map(|member| member.id).collect();
+    let members: Vec<u64> = routes::local_members(context).iter().map(|member| member.id).collect();
     if stored
         .active()
         .is_some_and(|record| record.is_outdated(epoch, &members, public_key.as_deref()))
     {
-        storage::replace(store, stored.version, &Record::begin(epoch)).await?;
+        storage::replace(store, stored.mod_revision, &Record::new(epoch)).await?;
         return Ok((stored, Vec::new()));
     }
 
     let report_key = storage::server_key(store.member_id());
-    let known = storage::report(store, &report_key).await?;
-    let step = known.as_ref().map(|report| report.step.clone()).unwrap_or_default();
+    let stored_report = storage::report(store, &report_key).await?;
+    let step = stored_report.as_ref().map(|report| report.step.clone()).unwrap_or_default();
     let mut report =
-        Report { step, public_key: public_key.unwrap_or_default(), kept: kept(running) };
+        MachineReport { step, public_key: public_key.unwrap_or_default(), kept: kept(context) };
     if let Some(record) = stored
         .active()
         .filter(|record| record.stage.needs_servers() && record.step() != report.step)
@@ -120,47 +121,53 @@ async fn sync(running: &Running) -> Result<(Stored, Vec<String>)> {
         if record.stage != Stage::Preparing {
             let private =
                 key.map(|key| record.private_keys(store.member_id(), &key)).transpose()?;
-            install(&running.server, record, &private.unwrap_or_default())?;
-            running.server.sign_certificates()?;
+            install(&context.server, record, &private.unwrap_or_default())?;
+            context.server.sign_certificates()?;
             tokio::time::sleep(files::RELOAD_DELAY).await;
         }
         report.step = record.step();
     }
-    if known.as_ref() != Some(&report) {
-        storage::acknowledge(store, stored.version, report_key, &report).await?;
+    if stored_report.as_ref() != Some(&report) {
+        storage::acknowledge(store, stored.mod_revision, report_key, &report).await?;
     }
     let waiting_for = match stored
         .active()
-        .filter(|record| record.stage != Stage::Confirming && running.is_leader())
+        .filter(|record| record.stage != Stage::Confirming && context.is_leader())
     {
-        Some(record) => advance(running, stored.version, record).await?,
+        Some(record) => advance(context, stored.mod_revision, record).await?,
         None => Vec::new(),
     };
     Ok((stored, waiting_for))
 }
 
-/// See [`Report::kept`].
-fn kept(running: &Running) -> Vec<String> {
-    let options = &running.server.options;
+/// See [`MachineReport::operator_keys`].
+#[deprecated(note = "kept=>operator_keys")]
+fn kept(context: &Running) -> Vec<String> {
+    let options = &context.server.options;
     let generated_key = options.pki().join(keys::SERVICE_ACCOUNT_KEY);
-    let own = [
+    let candidates = [
         ("--backup-secret-file", options.backups.secret_file.is_some()),
         (
             "--service-account-signing-key-file",
             options.service_account_key.as_ref().is_some_and(|path| *path != generated_key),
         ),
-        (OWN_ENCRYPTION, !encryption::can_rotate(running)),
+        (OPERATOR_ENCRYPTION_CONFIG, !encryption::can_rotate(context)),
     ];
-    own.into_iter().filter(|(_, is_own)| *is_own).map(|(flag, _)| flag.to_owned()).collect()
+    candidates
+        .into_iter()
+        .filter(|(_, is_supplied)| *is_supplied)
+        .map(|(flag, _)| flag.to_owned())
+        .collect()
 }
 
-fn install(server: &Enrolled, record: &Record, private: &Files) -> Result<()> {
+fn install(server: &Enrolled, record: &Record, private: &PemFiles) -> Result<()> {
     let _guard = server.lock_keys()?;
     let directory = server.options.directory();
     let mut changes = files::plan_server(&directory, record.stage, &record.public, private)?;
-    let is_own_secret = server.options.backups.secret_file == Some(directory.join(secret::FILE));
+    let is_operator_secret =
+        server.options.backups.secret_file == Some(directory.join(secret::FILE));
     if let Some(ca_key) =
-        private.get("ca.key").filter(|_| record.stage == Stage::Switching && !is_own_secret)
+        private.get("ca.key").filter(|_| record.stage == Stage::Switching && !is_operator_secret)
     {
         changes.extend(files::plan_backup_secret(&directory, ca_key, Timestamp::now())?);
     }
@@ -168,10 +175,13 @@ fn install(server: &Enrolled, record: &Record, private: &Files) -> Result<()> {
 }
 
 /// The members, learners included, and with `with_agents` the agents that joined with a token.
-pub(super) async fn participants(running: &Running, with_agents: bool) -> Result<Vec<Participant>> {
-    let mut reports = storage::reports(&running.store).await?;
+pub(super) async fn list_participants(
+    context: &Running,
+    with_agents: bool,
+) -> Result<Vec<Participant>> {
+    let mut reports = storage::read_reports(&context.store).await?;
     let mut machines = Vec::new();
-    for member in routes::of_store(running) {
+    for member in routes::local_members(context) {
         let name = if member.name.is_empty() { member.peer.ip().to_string() } else { member.name };
         machines.push(Participant {
             name,
@@ -180,11 +190,11 @@ pub(super) async fn participants(running: &Running, with_agents: bool) -> Result
         });
     }
     if with_agents {
-        let nodes = running.client.list::<Value>(NODES, "", &ListParams::default()).await?.items;
+        let nodes = context.client.list::<Value>(NODES, "", &ListParams::default()).await?.items;
         let names: BTreeSet<&str> = nodes.iter().map(meta::name).collect();
-        for agent in records::list::<NodeRecord>(&running.client).await? {
+        for agent in records::list::<NodeRecord>(&context.client).await? {
             let is_present = names.contains(agent.name.as_str())
-                || Timestamp::now().duration_since(agent.joined) < REGISTRATION;
+                || Timestamp::now().duration_since(agent.joined) < REGISTRATION_GRACE_PERIOD;
             if agent.role == Role::Agent && is_present {
                 let report = reports.remove(&storage::agent_key(&agent.name));
                 machines.push(Participant { name: agent.name, member: None, report });
@@ -195,11 +205,11 @@ pub(super) async fn participants(running: &Running, with_agents: bool) -> Result
 }
 
 /// Stores the next stage if this one is complete. Returns the machines that have not completed it.
-async fn advance(running: &Running, version: i64, record: &Record) -> Result<Vec<String>> {
-    let machines = participants(running, record.stage.needs_agents()).await?;
-    let waiting_for = record::pending(record, &machines);
+async fn advance(context: &Running, mod_revision: i64, record: &Record) -> Result<Vec<String>> {
+    let machines = list_participants(context, record.stage.needs_agents()).await?;
+    let waiting_for = record::pending_machines(record, &machines);
     if !waiting_for.is_empty()
-        || (record.stage == Stage::Rekeying && !rekey(running, &machines).await?)
+        || (record.stage == Stage::Rekeying && !rekey(context, &machines).await?)
     {
         return Ok(waiting_for);
     }
@@ -210,33 +220,34 @@ async fn advance(running: &Running, version: i64, record: &Record) -> Result<Vec
             .filter_map(|machine| Some((machine.member?, machine.report?.public_key)))
             .collect();
         let node_ca =
-            kontiki_node::files::read_text(&running.server.options.pki().join("node-ca.crt"))?;
-        next.generate_keys(&recipients, node_ca != running.server.ca_certificate()?)?;
+            kontiki_node::files::read_text(&context.server.options.pki().join("node-ca.crt"))?;
+        next.generate_keys(&recipients, node_ca != context.server.ca_certificate()?)?;
     }
     // Joins are refused throughout, and from here on no old credential can create another token.
     if record.stage == Stage::Dropping {
-        for token in records::list::<TokenRecord>(&running.client).await? {
-            records::delete::<TokenRecord>(&running.client, &token.id).await?;
+        for token in records::list::<TokenRecord>(&context.client).await? {
+            records::delete::<TokenRecord>(&context.client, &token.id).await?;
         }
     }
-    storage::replace(&running.store, version, &next).await?;
+    storage::replace(&context.store, mod_revision, &next).await?;
     Ok(Vec::new())
 }
 
 /// Rotates the encryption key, unless the operator manages it. Returns whether nothing remains to
 /// be done.
-async fn rekey(running: &Running, servers: &[Participant]) -> Result<bool> {
+async fn rekey(context: &Running, servers: &[Participant]) -> Result<bool> {
     if servers
         .iter()
         .filter_map(|server| server.report.as_ref())
-        .any(|report| report.kept.iter().any(|own| own == OWN_ENCRYPTION))
+        .any(|report| report.kept.iter().any(|supplied| supplied == OPERATOR_ENCRYPTION_CONFIG))
     {
         return Ok(true);
     }
-    // `storage::begin` deleted the previous record, so any record is sealed with the new `ca.key`.
-    let rotation = match encryption::status(running).await? {
+    // `storage::start_rotation` deleted the previous record, so any record is sealed with the new
+    // `ca.key`.
+    let rotation = match encryption::status(context).await? {
         Some(rotation) => rotation,
-        None => encryption::start(running).await??,
+        None => encryption::start(context).await??,
     };
     Ok(rotation.step == RotationStep::Done)
 }

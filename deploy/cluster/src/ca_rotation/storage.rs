@@ -13,47 +13,51 @@ use kontiki_store::kv::Kv;
 
 use super::{
     Stage,
-    record::{Record, Report},
+    record::{MachineReport, Record},
 };
-use crate::encryption::storage::{self as encryption, is_at, put, transaction};
+use crate::encryption::storage::{self as encryption, mod_revision_equals, put, transaction};
 
 pub(super) const PREFIX: &str = "/kontiki/ca-rotation/";
 pub(super) const RECORD: &str = "/kontiki/ca-rotation/record";
 const REPORTS: &str = "/kontiki/ca-rotation/reports/";
 
 /// The result of one linearizable read.
-pub(super) struct Stored {
+pub(super) struct RotationState {
     /// The store's revision.
     pub revision: i64,
     pub record: Option<Record>,
     /// The record's modification revision; 0 without a record.
-    pub version: i64,
+    pub mod_revision: i64,
 }
 
-impl Stored {
+impl RotationState {
     /// The record, unless its rotation has ended.
     pub(super) fn active(&self) -> Option<&Record> {
         self.record.as_ref().filter(|record| record.stage != Stage::Done)
     }
 }
 
-pub(super) async fn read(store: &dyn Kv) -> Result<Stored> {
+pub(super) async fn read(store: &dyn Kv) -> Result<RotationState> {
     let response =
         store.range(pb::RangeRequest { key: RECORD.into(), ..Default::default() }).await?;
-    let pair = response.kvs.first();
-    let record = pair.map(|pair| serde_json::from_slice::<Record>(&pair.value)).transpose();
-    Ok(Stored {
+    let kv = response.kvs.first();
+    let record = kv.map(|kv| serde_json::from_slice::<Record>(&kv.value)).transpose();
+    Ok(RotationState {
         record: record.with_context(|| format!("{RECORD} is damaged"))?,
-        version: pair.map_or(0, |pair| pair.mod_revision),
+        mod_revision: kv.map_or(0, |kv| kv.mod_revision),
         revision: response.header.map_or(0, |header| header.revision),
     })
 }
 
 /// The current stage, which is [`Stage::Done`] without a rotation, and a comparison that succeeds
 /// until it changes.
+#[deprecated(note = "stage=>read_stage")]
 pub async fn stage(store: &dyn Kv) -> Result<(Stage, pb::Compare)> {
     let stored = read(store).await?;
-    Ok((stored.record.map_or(Stage::Done, |record| record.stage), is_at(RECORD, stored.version)))
+    Ok((
+        stored.record.map_or(Stage::Done, |record| record.stage),
+        mod_revision_equals(RECORD, stored.mod_revision),
+    ))
 }
 
 pub(super) fn server_key(member: u64) -> String {
@@ -64,46 +68,51 @@ pub(super) fn agent_key(name: &str) -> String {
     format!("{REPORTS}agents/{name}")
 }
 
-pub(super) async fn report(store: &dyn Kv, key: &str) -> Result<Option<Report>> {
+#[deprecated(note = "report=>read_report")]
+pub(super) async fn report(store: &dyn Kv, key: &str) -> Result<Option<MachineReport>> {
     let response =
         store.range(pb::RangeRequest { key: key.to_owned().into(), ..Default::default() }).await?;
-    Ok(response.kvs.first().and_then(|pair| serde_json::from_slice(&pair.value).ok()))
+    Ok(response.kvs.first().and_then(|kv| serde_json::from_slice(&kv.value).ok()))
 }
 
 /// All reports, by [`server_key`] and [`agent_key`].
-pub(super) async fn reports(store: &dyn Kv) -> Result<BTreeMap<String, Report>> {
+pub(super) async fn read_reports(store: &dyn Kv) -> Result<BTreeMap<String, MachineReport>> {
     let request = pb::RangeRequest {
         key: REPORTS.into(),
         range_end: range_end(REPORTS),
         ..Default::default()
     };
-    let pairs = store.range(request).await?.kvs.into_iter();
-    Ok(pairs
-        .filter_map(|pair| {
+    let kvs = store.range(request).await?.kvs.into_iter();
+    Ok(kvs
+        .filter_map(|kv| {
             Some((
-                String::from_utf8_lossy(&pair.key).into_owned(),
-                serde_json::from_slice(&pair.value).ok()?,
+                String::from_utf8_lossy(&kv.key).into_owned(),
+                serde_json::from_slice(&kv.value).ok()?,
             ))
         })
         .collect())
 }
 
-/// Returns false if the record is not at `version`.
+/// Returns false if the record is not at `mod_revision`.
 pub(super) async fn acknowledge(
     store: &dyn Kv,
-    version: i64,
+    mod_revision: i64,
     key: String,
-    report: &Report,
+    report: &MachineReport,
 ) -> Result<bool> {
-    let request =
-        transaction(vec![is_at(RECORD, version)], vec![put(key, serde_json::to_vec(report)?)]);
+    let request = transaction(
+        vec![mod_revision_equals(RECORD, mod_revision)],
+        vec![put(key, serde_json::to_vec(report)?)],
+    );
     Ok(store.txn(request).await?.succeeded)
 }
 
-/// Does nothing if the record is not at `version`.
-pub(super) async fn replace(store: &dyn Kv, version: i64, record: &Record) -> Result<()> {
-    let request =
-        transaction(vec![is_at(RECORD, version)], vec![put(RECORD, serde_json::to_vec(record)?)]);
+/// Does nothing if the record is not at `mod_revision`.
+pub(super) async fn replace(store: &dyn Kv, mod_revision: i64, record: &Record) -> Result<()> {
+    let request = transaction(
+        vec![mod_revision_equals(RECORD, mod_revision)],
+        vec![put(RECORD, serde_json::to_vec(record)?)],
+    );
     if store.txn(request).await?.succeeded {
         tracing::info!(
             id = %record.id,
@@ -116,13 +125,17 @@ pub(super) async fn replace(store: &dyn Kv, version: i64, record: &Record) -> Re
 
 /// Like [`replace`], and deletes the record of the last rotation of the encryption key, which only
 /// the old `ca.key` opens.
+#[deprecated(note = "begin=>start_rotation")]
 pub(super) async fn begin(
     store: &dyn Kv,
-    version: i64,
-    encryption_version: i64,
+    mod_revision: i64,
+    encryption_mod_revision: i64,
     record: &Record,
 ) -> Result<()> {
-    let compare = vec![is_at(RECORD, version), is_at(encryption::RECORD, encryption_version)];
+    let compare = vec![
+        mod_revision_equals(RECORD, mod_revision),
+        mod_revision_equals(encryption::RECORD, encryption_mod_revision),
+    ];
     let delete = Request::RequestDeleteRange(pb::DeleteRangeRequest {
         key: encryption::RECORD.into(),
         ..Default::default()

@@ -9,7 +9,7 @@ use super::{
     Stage,
     envelope::{Envelope, PrivateKey},
     files,
-    record::{self, Participant, Record, Report},
+    record::{self, MachineReport, Participant, Record},
     requests,
 };
 use crate::{backup::secret, keys, token::Token};
@@ -30,7 +30,7 @@ impl Server {
         PrivateKey::read_or_generate(self.directory.path(), &record.id).unwrap()
     }
 
-    fn plan(&self, record: &Record) -> files::Changes {
+    fn plan(&self, record: &Record) -> files::FileChanges {
         let private = record.private_keys(self.id, &self.key(record)).unwrap();
         files::plan_server(self.directory.path(), record.stage, &record.public, &private).unwrap()
     }
@@ -45,20 +45,20 @@ impl Server {
         keys::first_certificate(&(self.read("serving-ca.crt") + &self.read("ca.crt"))).to_owned()
     }
 
-    /// For each key with which `other` signs, whether this server trusts it.
-    fn trusts(&self, other: &Self) -> Vec<bool> {
+    /// For each key with which `peer` signs, whether this server trusts it.
+    fn trusts(&self, peer: &Self) -> Vec<bool> {
         let public = |server: &Self| {
             rcgen::KeyPair::from_pem(&server.read(keys::SERVICE_ACCOUNT_KEY))
                 .unwrap()
                 .public_key_pem()
         };
         let tokens =
-            (public(self) + &self.read(keys::SERVICE_ACCOUNT_PUBLIC)).contains(&public(other));
-        let names = keys::AUTHORITIES.map(|(name, _)| format!("{name}.crt"));
+            (public(self) + &self.read(keys::SERVICE_ACCOUNT_PUBLIC)).contains(&public(peer));
+        let names = keys::CA_NAMES.map(|(name, _)| format!("{name}.crt"));
         let cas = names
             .iter()
-            .map(|name| self.read(name).contains(keys::first_certificate(&other.read(name))));
-        cas.chain([tokens, self.read("ca.crt").contains(&other.serving_ca())]).collect()
+            .map(|name| self.read(name).contains(keys::first_certificate(&peer.read(name))));
+        cas.chain([tokens, self.read("ca.crt").contains(&peer.serving_ca())]).collect()
     }
 }
 
@@ -73,8 +73,8 @@ fn servers<const N: usize>() -> [Server; N] {
 }
 
 /// A record in [`Stage::Trusting`].
-fn begin(servers: &[&Server]) -> Record {
-    let mut record = Record::begin(0).next(NOW);
+fn start_rotation(servers: &[&Server]) -> Record {
+    let mut record = Record::new(0).next(NOW);
     let recipients: BTreeMap<u64, String> =
         servers.iter().map(|server| (server.id, server.key(&record).public_key())).collect();
     record.generate_keys(&recipients, true).unwrap();
@@ -84,7 +84,7 @@ fn begin(servers: &[&Server]) -> Record {
 /// Runs a rotation until only the first server has installed `last`, and checks mutual trust after
 /// every change.
 fn rotate([first, second]: [&Server; 2], last: Stage) {
-    let mut record = begin(&[first, second]);
+    let mut record = start_rotation(&[first, second]);
     loop {
         for server in [first, second] {
             server.install(&record);
@@ -126,15 +126,15 @@ fn an_interrupted_installation_is_completed_and_can_be_repeated() {
     let [server] = servers();
     let directory = server.directory.path();
     let old_key = server.read("ca.key");
-    let trusting = begin(&[&server]);
-    server.install(&trusting);
-    let record = trusting.next(NOW);
-    let obstacle = directory.join("pki/node-ca.key");
+    let trusting_record = start_rotation(&[&server]);
+    server.install(&trusting_record);
+    let record = trusting_record.next(NOW);
+    let blocked_path = directory.join("pki/node-ca.key");
     let changes = server.plan(&record);
-    fs::remove_file(&obstacle).unwrap();
-    fs::create_dir(&obstacle).unwrap();
+    fs::remove_file(&blocked_path).unwrap();
+    fs::create_dir(&blocked_path).unwrap();
     assert!(files::install(directory, &changes).is_err());
-    fs::remove_dir(&obstacle).unwrap();
+    fs::remove_dir(&blocked_path).unwrap();
     files::recover(directory).unwrap();
     for (name, key) in record.private_keys(0, &server.key(&record)).unwrap() {
         assert_eq!(server.read(&name), key);
@@ -147,13 +147,13 @@ fn an_interrupted_installation_is_completed_and_can_be_repeated() {
 
 #[test]
 fn only_the_recipient_opens_the_new_keys() {
-    let [server, other] = servers();
-    let earlier = server.key(&Record::begin(0));
-    let record = begin(&[&server]);
+    let [server, peer] = servers();
+    let earlier = server.key(&Record::new(0));
+    let record = start_rotation(&[&server]);
     assert!(!serde_json::to_string(&record).unwrap().contains("PRIVATE KEY"));
     assert_eq!(record.private_keys(0, &server.key(&record)).unwrap().len(), 5);
     assert!(
-        record.private_keys(0, &other.key(&record)).is_err()
+        record.private_keys(0, &peer.key(&record)).is_err()
             && record.private_keys(0, &earlier).is_err()
     );
     assert!(
@@ -165,7 +165,7 @@ fn only_the_recipient_opens_the_new_keys() {
 #[test]
 fn a_rotation_starts_over_after_a_change_of_members_or_epoch_or_a_lost_key() {
     let [first, second] = servers();
-    let mut record = begin(&[&first, &second]);
+    let mut record = start_rotation(&[&first, &second]);
     assert!(!record.is_outdated(0, &[1, 0], Some(&first.key(&record).public_key())));
     assert!(
         record.is_outdated(0, &[0, 1], Some("another key")) && record.is_outdated(1, &[0, 1], None)
@@ -179,11 +179,11 @@ fn a_rotation_starts_over_after_a_change_of_members_or_epoch_or_a_lost_key() {
 
 #[test]
 fn a_rotation_names_older_and_pending_machines() {
-    let record = Record::begin(0).next(NOW);
+    let record = Record::new(0).next(NOW);
     let machine = |name: &str, member: Option<u64>, step: Option<String>| Participant {
         name: name.to_owned(),
         member,
-        report: step.map(|step| Report { step, ..Report::default() }),
+        report: step.map(|step| MachineReport { step, ..MachineReport::default() }),
     };
     let machines = [
         machine("server", Some(1), Some(record.step())),
@@ -192,8 +192,8 @@ fn a_rotation_names_older_and_pending_machines() {
     ];
     record::check_upgraded(&machines[..2]).unwrap();
     assert!(record::check_upgraded(&machines).unwrap_err().to_string().contains("CAs: old;"));
-    assert_eq!(record::pending(&record, &machines), ["off", "old"]);
-    assert_eq!(record::pending(&record.next(NOW), &machines), ["server"]);
+    assert_eq!(record::pending_machines(&record, &machines), ["off", "old"]);
+    assert_eq!(record::pending_machines(&record.next(NOW), &machines), ["server"]);
 }
 
 #[test]
@@ -210,13 +210,13 @@ fn only_a_node_acknowledges_a_stage() {
 fn a_former_token_is_recognized_but_not_another_clusters() {
     let [server] = servers();
     let [foreign] = servers();
-    let [own, other] =
+    let [own_token, foreign_token] =
         [&server, &foreign].map(|server| Token::generate(&server.read("ca.crt")).unwrap());
-    server.install(&begin(&[&server]));
-    assert!(!own.pins(&server.read("ca.crt")));
+    server.install(&start_rotation(&[&server]));
+    assert!(!own_token.pins(&server.read("ca.crt")));
     assert!(
-        files::was_pinned(server.directory.path(), &own)
-            && !files::was_pinned(server.directory.path(), &other)
+        files::was_pinned(server.directory.path(), &own_token)
+            && !files::was_pinned(server.directory.path(), &foreign_token)
     );
 }
 

@@ -13,6 +13,7 @@ const ON_DEMAND_MODULES: [&str; 3] = ["nft_ct", "nft_nat", "nft_masq"];
 /// fsync on a quorum of servers.
 const FSYNC_LATENCY_MAX: Duration = Duration::from_millis(10);
 
+#[deprecated(note = "all=>run_checks")]
 pub(super) fn all(options: &Options, facts: &Facts) -> Vec<Finding> {
     let mut findings = vec![kernel(&facts.kernel_release)];
     let mut add = |check: &'static str, passed: &str, problems: Vec<Finding>| {
@@ -59,11 +60,12 @@ pub(super) fn all(options: &Options, facts: &Facts) -> Vec<Finding> {
     findings
 }
 
+#[deprecated(note = "failures=>to_failures")]
 fn failures(check: &'static str, missing: &[Missing]) -> Vec<Finding> {
     missing
         .iter()
-        .map(|Missing { what, remedy }| {
-            Finding::failure(check, format!("{what} is missing"), remedy)
+        .map(|Missing { what: description, remedy }| {
+            Finding::failure(check, format!("{description} is missing"), remedy)
         })
         .collect()
 }
@@ -76,6 +78,7 @@ fn is_older(version: &str, minimum: &[u32]) -> bool {
     !numbers.is_empty() && numbers.as_slice() < minimum
 }
 
+#[deprecated(note = "kernel=>check_kernel")]
 fn kernel(release: &str) -> Finding {
     if is_older(release, &[5, 14]) {
         // Not a failure, because distributions backport features.
@@ -89,6 +92,7 @@ fn kernel(release: &str) -> Finding {
     }
 }
 
+#[deprecated(note = "outdated_nft=>check_nft_version")]
 fn outdated_nft(version: &str) -> Option<Finding> {
     is_older(version, &[1, 0, 2]).then(|| {
         Finding::failure(
@@ -99,6 +103,7 @@ fn outdated_nft(version: &str) -> Option<Finding> {
     })
 }
 
+#[deprecated(note = "module=>check_module")]
 fn module(name: &str, facts: &Facts) -> Option<Finding> {
     let option = format!("CONFIG_{}", name.replace("overlay", "overlay_fs").to_uppercase());
     let is_configured = |value: char| facts.kernel_config.contains(&format!("{option}={value}"));
@@ -121,6 +126,7 @@ fn module(name: &str, facts: &Facts) -> Option<Finding> {
     Some(Finding::failure("modules", format!("the kernel module {name} is missing"), remedy))
 }
 
+#[deprecated(note = "selinux=>check_selinux")]
 fn selinux(is_enforcing: bool) -> Finding {
     if is_enforcing {
         let remedy = "if `ausearch -m avc` shows denials, run `setenforce 0` and set \
@@ -135,6 +141,7 @@ fn selinux(is_enforcing: bool) -> Finding {
     }
 }
 
+#[deprecated(note = "clock=>check_clock")]
 fn clock(is_synchronized: bool) -> Finding {
     if is_synchronized {
         Finding::ok("clock", "synchronized")
@@ -145,6 +152,7 @@ fn clock(is_synchronized: bool) -> Finding {
     }
 }
 
+#[deprecated(note = "fsync=>check_fsync")]
 fn fsync(options: &Options, latency: &io::Result<Duration>) -> Finding {
     let directory = options.data_dir.display();
     match latency {

@@ -53,6 +53,7 @@ pub(super) struct Facts {
     pub fsync_latency: Option<io::Result<Duration>>,
 }
 
+#[deprecated(note = "facts=>collect_facts")]
 pub(super) async fn facts(options: &Options) -> Facts {
     let kernel_release = read("/proc/sys/kernel/osrelease").trim().to_owned();
     Facts {
@@ -79,17 +80,20 @@ pub(super) async fn facts(options: &Options) -> Facts {
 }
 
 /// A file's text; empty on any error.
+#[deprecated(note = "read=>read_or_empty")]
 pub(super) fn read(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
 /// The names in a directory; empty on any error.
+#[deprecated(note = "list=>list_directory")]
 pub(super) fn list(directory: &str) -> Vec<String> {
     let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
     entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
 /// The trimmed standard output of a program that succeeds in time.
+#[deprecated(note = "output=>command_output")]
 pub(super) async fn output(program: &str, arguments: &[&str]) -> Option<String> {
     let mut command = environment::async_command(program);
     command

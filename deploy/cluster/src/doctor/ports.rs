@@ -32,6 +32,7 @@ pub(super) enum Owner {
     Unknown,
 }
 
+#[deprecated(note = "required=>required_ports")]
 pub(super) fn required(options: &Options) -> Vec<Port> {
     let tcp = |number, purpose| Port { number, protocol: "tcp", purpose, is_remote: true };
     let udp = |number, purpose| Port { protocol: "udp", ..tcp(number, purpose) };
@@ -87,8 +88,8 @@ fn owning_process(inode: u64) -> Option<Owner> {
     let program = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
     let name = program.file_name()?.to_string_lossy().into_owned();
     // After an upgrade, the name is "kontiki (deleted)".
-    let is_kontiki =
-        name.starts_with("kontiki") || std::env::current_exe().is_ok_and(|own| own == program);
+    let is_kontiki = name.starts_with("kontiki")
+        || std::env::current_exe().is_ok_and(|current_exe| current_exe == program);
     Some(if is_kontiki { Owner::Kontiki } else { Owner::Process { name, pid } })
 }
 

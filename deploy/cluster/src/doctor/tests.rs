@@ -50,8 +50,8 @@ fn problems(facts: &Facts) -> Vec<Finding> {
 
 #[test]
 fn machine_with_minimum_requirements_has_no_problems() {
-    let found = problems(&healthy());
-    assert!(found.is_empty(), "{found:?}");
+    let findings = problems(&healthy());
+    assert!(findings.is_empty(), "{findings:?}");
 }
 
 #[test]
@@ -94,9 +94,9 @@ fn each_problem_is_reported_once_with_its_remedy() {
             "--store-dir",
         ),
     ] {
-        let found = problems(&facts);
-        assert_eq!(found.len(), 1, "{remedy}: {found:?}");
-        assert_eq!(found[0].severity, severity, "{found:?}");
-        assert!(found[0].remedy.as_ref().unwrap().contains(remedy), "{found:?}");
+        let findings = problems(&facts);
+        assert_eq!(findings.len(), 1, "{remedy}: {findings:?}");
+        assert_eq!(findings[0].severity, severity, "{findings:?}");
+        assert!(findings[0].remedy.as_ref().unwrap().contains(remedy), "{findings:?}");
     }
 }

@@ -18,17 +18,17 @@ use tokio::sync::{mpsc, watch};
 use super::{keyring, storage};
 
 /// The store key whose existence fences the encryption key `name`.
-pub(super) fn marker(name: &str) -> String {
+pub(super) fn fence_key(name: &str) -> String {
     format!("/kontiki/encryption/fenced/{name}")
 }
 
 /// Wraps the store for an API server. Only transactions are checked, because the API server writes
 /// all objects in transactions.
-pub fn around(store: impl Kv) -> Arc<dyn Kv> {
-    Arc::new(Fenced(store))
+pub fn wrap_store(store: impl Kv) -> Arc<dyn Kv> {
+    Arc::new(FencedStore(store))
 }
 
-struct Fenced<S>(S);
+struct FencedStore<S>(S);
 
 fn encryption_key(request: &pb::TxnRequest) -> Option<&str> {
     request.success.iter().find_map(|operation| match &operation.request {
@@ -38,16 +38,18 @@ fn encryption_key(request: &pb::TxnRequest) -> Option<&str> {
 }
 
 /// Commits `request` with `commit`, unless its encryption key is fenced.
-async fn unless_fenced<F>(
+async fn commit_unless_fenced<F>(
     request: pb::TxnRequest,
     commit: impl FnOnce(pb::TxnRequest) -> F,
 ) -> Result<pb::TxnResponse, Error>
 where
     F: Future<Output = Result<pb::TxnResponse, Error>>,
 {
-    let Some(marker) = encryption_key(&request).map(marker) else { return commit(request).await };
+    let Some(fence_key) = encryption_key(&request).map(fence_key) else {
+        return commit(request).await;
+    };
     let outer = commit(storage::transaction(
-        vec![storage::is_at(marker, 0)],
+        vec![storage::mod_revision_equals(fence_key, 0)],
         vec![Request::RequestTxn(request)],
     ))
     .await?;
@@ -62,13 +64,13 @@ where
 }
 
 #[async_trait]
-impl<S: Kv> Kv for Fenced<S> {
+impl<S: Kv> Kv for FencedStore<S> {
     async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        unless_fenced(request, |request| self.0.txn(request)).await
+        commit_unless_fenced(request, |request| self.0.txn(request)).await
     }
 
     async fn txn_over_quota(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        unless_fenced(request, |request| self.0.txn_over_quota(request)).await
+        commit_unless_fenced(request, |request| self.0.txn_over_quota(request)).await
     }
 
     async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
@@ -156,10 +158,10 @@ mod tests {
 
     #[tokio::test]
     async fn only_writes_with_a_fenced_key_fail() {
-        let store = around(MemoryStore::new());
+        let store = wrap_store(MemoryStore::new());
         let create = |key: &'static str, value: &'static str| {
             store.txn(storage::transaction(
-                vec![storage::is_at(key, 0)],
+                vec![storage::mod_revision_equals(key, 0)],
                 vec![storage::put(key, value)],
             ))
         };
@@ -168,7 +170,7 @@ mod tests {
         assert!(!create("a", "k8s:enc:aesgcm:v1:old:data").await.unwrap().succeeded);
 
         store
-            .put(pb::PutRequest { key: marker("old").into(), ..Default::default() })
+            .put(pb::PutRequest { key: fence_key("old").into(), ..Default::default() })
             .await
             .unwrap();
         assert_eq!(

@@ -81,8 +81,9 @@ pub fn write(path: &Path, keys: &[Key]) -> Result<()> {
 /// Returns the cluster's keys followed by any other local keys that no rotation has retired,
 /// because stored data may still be encrypted with them.
 pub fn merge(cluster: &[Key], local: &[Key], retired: &[String]) -> Vec<Key> {
-    let unknown = local.iter().filter(|key| !cluster.contains(key) && !retired.contains(&key.name));
-    cluster.iter().chain(unknown).cloned().collect()
+    let local_only =
+        local.iter().filter(|key| !cluster.contains(key) && !retired.contains(&key.name));
+    cluster.iter().chain(local_only).cloned().collect()
 }
 
 #[cfg(test)]

@@ -20,10 +20,11 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use jiff::Timestamp;
 use kontiki_apiserver::handlers::health;
+use kontiki_node::api_server::EncryptionConfigFile;
 use kontiki_node::{files::read_text, sleep_with_jitter};
 use kontiki_store::kv::Kv;
 
-use self::{keyring::Key, record::Record, storage::Stored};
+use self::{keyring::Key, record::Record, storage::RotationState};
 use crate::{
     ca_rotation::{self, Stage},
     keys,
@@ -36,21 +37,22 @@ const TASK: &str = "sync the encryption keys";
 const INTERVAL: Duration = Duration::from_secs(2);
 /// How long a starting server waits for the record before it opens its API with the keys that it
 /// has.
-const START_DEADLINE: Duration = Duration::from_secs(5);
+const START_TIMEOUT: Duration = Duration::from_secs(5);
 
+#[deprecated(note = "file=>config_path")]
 fn file(server: &Enrolled) -> PathBuf {
     server.options.pki().join(keys::ENCRYPTION)
 }
 
 /// Whether the API server uses the cluster-managed `encryption.yaml`, with automatic reload
 /// enabled.
-pub(super) fn is_managed(server: &Enrolled, configuration: Option<&(PathBuf, bool)>) -> bool {
-    configuration.is_some_and(|(path, reloads)| *reloads && *path == file(server))
+pub(super) fn is_managed(server: &Enrolled, configuration: Option<&EncryptionConfigFile>) -> bool {
+    configuration.is_some_and(|config| config.automatic_reload && config.path == file(server))
 }
 
 /// False if the operator has replaced or edited the encryption configuration.
-pub(super) fn can_rotate(running: &Running) -> bool {
-    running.manages_encryption && keyring::read(&file(&running.server)).is_ok()
+pub(super) fn can_rotate(context: &Running) -> bool {
+    context.manages_encryption && keyring::read(&file(&context.server)).is_ok()
 }
 
 fn sealing_key(server: &Enrolled) -> Result<String> {
@@ -70,59 +72,66 @@ fn write_file(server: &Enrolled, record: &Record) -> Result<()> {
 /// ignored, because [`run`] retries the update and reports them.
 pub(super) async fn catch_up(server: &Enrolled, store: &kontiki_store::Handle) {
     if store.leadership().borrow().leader_id.is_some()
-        && let Ok(Ok(Stored { record: Some(record), .. })) =
-            tokio::time::timeout(START_DEADLINE, storage::read(store)).await
+        && let Ok(Ok(RotationState { record: Some(record), .. })) =
+            tokio::time::timeout(START_TIMEOUT, storage::read(store)).await
     {
         drop(write_file(server, &record));
     }
 }
 
 /// Runs this server's sync loop for key rotations. Never returns.
-pub(super) async fn run(running: Arc<Running>) {
+pub(super) async fn run(context: Arc<Running>) {
     let mut is_stalled = false;
     loop {
-        match sync(&running).await {
-            Ok((revision, waiting_for)) => {
-                let waits = is_stalled && !waiting_for.is_empty();
-                let problem = waits.then(|| {
+        match sync(&context).await {
+            Ok(SyncResult { revision, waiting_for }) => {
+                let is_blocked = is_stalled && !waiting_for.is_empty();
+                let problem = is_blocked.then(|| {
                     format!(
                         "the rotation of the encryption key waits for {}",
                         waiting_for.join(", ")
                     )
                 });
-                running.report(TASK, problem.into_iter().collect());
+                context.report(TASK, problem.into_iter().collect());
                 is_stalled = tokio::time::timeout(
                     INTERVAL,
-                    storage::changed(&running.store, storage::PREFIX, revision),
+                    storage::changed(&context.store, storage::PREFIX, revision),
                 )
                 .await
                 .is_err();
             }
             Err(error) => {
-                running.report(TASK, vec![format!("cannot {TASK}: {error:#}")]);
+                context.report(TASK, vec![format!("cannot {TASK}: {error:#}")]);
                 sleep_with_jitter(INTERVAL).await;
             }
         }
     }
 }
 
-/// Performs one sync. Returns the store revision that was read and, on the leader, the servers that
-/// have not acknowledged the current step.
-async fn sync(running: &Running) -> Result<(i64, Vec<String>)> {
-    let store = &running.store;
-    let stored = storage::read(&running.store).await?;
-    let Some(record) = &stored.record else { return Ok((stored.revision, Vec::new())) };
+struct SyncResult {
+    /// The store revision that was read.
+    revision: i64,
+    /// On the leader, the servers that have not acknowledged the current step.
+    waiting_for: Vec<String>,
+}
+
+async fn sync(context: &Running) -> Result<SyncResult> {
+    let store = &context.store;
+    let stored = storage::read(&context.store).await?;
+    let Some(record) = &stored.record else {
+        return Ok(SyncResult { revision: stored.revision, waiting_for: Vec::new() });
+    };
     // Between rotations, do nothing if the operator has replaced or edited the encryption
     // configuration.
-    if record.step == RotationStep::Done && !can_rotate(running) {
-        return Ok((stored.revision, Vec::new()));
+    if record.step == RotationStep::Done && !can_rotate(context) {
+        return Ok(SyncResult { revision: stored.revision, waiting_for: Vec::new() });
     }
-    ensure!(running.manages_encryption, "this server has its own --encryption-provider-config");
-    let api = running.api.server();
+    ensure!(context.manages_encryption, "this server has its own --encryption-provider-config");
+    let api = context.api.server();
     // Wait for the watch cache to catch up, because it needs keys that this step may remove to
     // decrypt earlier changes.
-    api.storage.wait_for(stored.version).await.map_err(|status| anyhow!(status.message))?;
-    write_file(&running.server, record)?;
+    api.storage.wait_for(stored.mod_revision).await.map_err(|status| anyhow!(status.message))?;
+    write_file(&context.server, record)?;
     api.storage
         .encryption
         .reload()
@@ -132,23 +141,23 @@ async fn sync(running: &Running) -> Result<(i64, Vec<String>)> {
 
     let mut waiting_for = Vec::new();
     if record.step.needs_acknowledgements() && !stored.acknowledged.contains(&store.member_id()) {
-        storage::acknowledge(store, stored.version, store.member_id()).await?;
-    } else if record.step != RotationStep::Done && running.is_leader() {
-        waiting_for = pending_servers(running, &stored);
+        storage::acknowledge(store, stored.mod_revision, store.member_id()).await?;
+    } else if record.step != RotationStep::Done && context.is_leader() {
+        waiting_for = pending_servers(context, &stored);
         if waiting_for.is_empty() {
-            advance(running, stored.version, record).await?;
+            advance(context, stored.mod_revision, record).await?;
         }
     }
-    Ok((stored.revision, waiting_for))
+    Ok(SyncResult { revision: stored.revision, waiting_for })
 }
 
 /// The voters that have not acknowledged the current step. The member list is read after the
 /// record, so any server that is not yet a voter is promoted after this step was stored, and
 /// installs the step's keys before its API starts.
-fn pending_servers(running: &Running, stored: &Stored) -> Vec<String> {
+fn pending_servers(context: &Running, stored: &RotationState) -> Vec<String> {
     let is_needed =
         stored.record.as_ref().is_some_and(|record| record.step.needs_acknowledgements());
-    let mut members = running.store.members();
+    let mut members = context.store.members();
     members.retain(|member| {
         is_needed && !member.is_learner && !stored.acknowledged.contains(&member.id)
     });
@@ -157,14 +166,14 @@ fn pending_servers(running: &Running, stored: &Stored) -> Vec<String> {
     names
 }
 
-async fn advance(running: &Running, version: i64, record: &Record) -> Result<()> {
+async fn advance(context: &Running, mod_revision: i64, record: &Record) -> Result<()> {
     if record.step == RotationStep::Rewriting
-        && !rewrite::secrets(running, version, &record.key).await?
+        && !rewrite::secrets(context, mod_revision, &record.key).await?
     {
         return Ok(());
     }
-    let (next, fenced) = record.next(&sealing_key(&running.server)?)?;
-    if storage::replace(&running.store, version, &next, &fenced).await? {
+    let (next, fenced) = record.next(&sealing_key(&context.server)?)?;
+    if storage::replace(&context.store, mod_revision, &next, &fenced).await? {
         tracing::info!(
             key = %next.key,
             step = ?next.step,
@@ -176,49 +185,49 @@ async fn advance(running: &Running, version: i64, record: &Record) -> Result<()>
 
 /// Returns the local keys that a new rotation replaces. Fails if this server cannot decrypt the
 /// stored Secrets, because all servers will adopt these keys.
-fn keys_to_replace(running: &Running) -> Result<Vec<Key>> {
+fn keys_to_replace(context: &Running) -> Result<Vec<Key>> {
     ensure!(
-        running.manages_encryption,
+        context.manages_encryption,
         "the cluster has its own --encryption-provider-config; rotate the key by editing that \
          file on every server or, in a local cluster of an older release, by editing \
          pki/encryption.yaml and running `kontiki up`"
     );
-    let local = keyring::read(&file(&running.server))?;
+    let local = keyring::read(&file(&context.server))?;
     ensure!(
         !local.is_empty(),
         "{} is missing on {}",
-        file(&running.server).display(),
-        running.server.name()
+        file(&context.server).display(),
+        context.server.name()
     );
-    match decryption_problem(running) {
-        Some(problem) => bail!("server {}: {problem}", running.server.name()),
+    match decryption_problem(context) {
+        Some(problem) => bail!("server {}: {problem}", context.server.name()),
         None => Ok(local),
     }
 }
 
 /// Starts a rotation, unless one is in progress. The inner error means that the request is
 /// rejected. The outer error is transient and may be retried.
-pub(super) async fn start(running: &Running) -> Result<Result<KeyRotation>> {
-    let stored = storage::read(&running.store).await?;
+pub(super) async fn start(context: &Running) -> Result<Result<KeyRotation>> {
+    let stored = storage::read(&context.store).await?;
     // The servers have different sealing keys while a rotation of the CAs replaces `ca.key`.
-    let (stage, same_stage) = ca_rotation::storage::stage(&running.store).await?;
+    let (stage, stage_unchanged) = ca_rotation::storage::stage(&context.store).await?;
     if stage < Stage::Rekeying {
         return Ok(Err(anyhow!(ca_rotation::IN_PROGRESS)));
     }
     let mut is_new = false;
     if stored.record.as_ref().is_none_or(|record| record.step == RotationStep::Done) {
-        running
+        context
             .api
             .server()
             .storage
             .wait_for(stored.revision)
             .await
             .map_err(|status| anyhow!(status.message))?;
-        let local = match keys_to_replace(running) {
+        let local = match keys_to_replace(context) {
             Ok(local) => local,
-            Err(refusal) => return Ok(Err(refusal)),
+            Err(rejection) => return Ok(Err(rejection)),
         };
-        let sealing_key = sealing_key(&running.server)?;
+        let sealing_key = sealing_key(&context.server)?;
         let record = Record::begin(
             stored.record.as_ref(),
             &local,
@@ -228,18 +237,20 @@ pub(super) async fn start(running: &Running) -> Result<Result<KeyRotation>> {
         )?;
         // If two requests race, the second loses this compare-and-swap and returns the rotation
         // that the first started.
-        is_new = storage::begin(&running.store, stored.version, same_stage, &record).await?;
+        is_new =
+            storage::begin(&context.store, stored.mod_revision, stage_unchanged, &record).await?;
     }
-    let rotation = status(running).await?.context("the rotation's record has disappeared")?;
+    let rotation = status(context).await?.context("the rotation's record has disappeared")?;
     Ok(Ok(KeyRotation { is_new, ..rotation }))
 }
 
 /// The latest rotation, if there was one.
-pub(super) async fn status(running: &Running) -> Result<Option<KeyRotation>> {
-    let stored = storage::read(&running.store).await?;
-    let waiting_for = pending_servers(running, &stored);
+pub(super) async fn status(context: &Running) -> Result<Option<KeyRotation>> {
+    let stored = storage::read(&context.store).await?;
+    let waiting_for = pending_servers(context, &stored);
     let Some(Record { key, step, started, .. }) = stored.record else { return Ok(None) };
-    let obstacle = if step == RotationStep::Rewriting { decryption_problem(running) } else { None };
+    let blocking_error =
+        if step == RotationStep::Rewriting { decryption_problem(context) } else { None };
     Ok(Some(KeyRotation {
         key,
         step,
@@ -247,13 +258,13 @@ pub(super) async fn status(running: &Running) -> Result<Option<KeyRotation>> {
         is_new: false,
         waiting_for,
         progress: stored.progress,
-        obstacle,
+        obstacle: blocking_error,
     }))
 }
 
 /// Describes the Secrets that this server cannot decrypt, with a remedy.
-pub(super) fn decryption_problem(running: &Running) -> Option<String> {
-    let unreadable = health::unreadable_secrets(running.api.server())?;
+pub(super) fn decryption_problem(context: &Running) -> Option<String> {
+    let unreadable = health::unreadable_secrets(context.api.server())?;
     let remedy = if unreadable.is_majority {
         "restore this server's encryption configuration from another server or a backup"
     } else {

@@ -40,6 +40,7 @@ impl RotationStep {
 impl Record {
     /// Creates the record for the first step of a rotation to `new`. `previous` is the last
     /// finished rotation, and `local` holds this server's current keys.
+    #[deprecated(note = "begin=>new")]
     pub fn begin(
         previous: Option<&Self>,
         local: &[Key],
@@ -80,12 +81,16 @@ impl Record {
         let mut fenced = Vec::new();
         match self.step {
             RotationStep::Adding => {
-                (next.step, next.sealed_keys) =
-                    (RotationStep::Switching, seal(&[new, old].concat(), sealing_key)?);
+                next.step = RotationStep::Switching;
+                next.sealed_keys = seal(&[new, old].concat(), sealing_key)?;
             }
-            RotationStep::Switching => (next.step, fenced) = (RotationStep::Rewriting, old_names),
+            RotationStep::Switching => {
+                next.step = RotationStep::Rewriting;
+                fenced = old_names;
+            }
             RotationStep::Rewriting => {
-                (next.step, next.sealed_keys) = (RotationStep::Removing, seal(&new, sealing_key)?);
+                next.step = RotationStep::Removing;
+                next.sealed_keys = seal(&new, sealing_key)?;
                 next.retired.extend(old_names);
             }
             RotationStep::Removing | RotationStep::Done => next.step = RotationStep::Done,
@@ -113,14 +118,20 @@ mod tests {
             Record::begin(None, &file, new.clone(), &sealing_key, Timestamp::UNIX_EPOCH).unwrap();
         let mut fenced = Vec::new();
         while record.step != RotationStep::Done {
-            let ahead = keyring::merge(&record.keys(&sealing_key).unwrap(), &file, &record.retired);
-            assert!(file.contains(&ahead[0]) && ahead.contains(&file[0]), "{:?}", record.step);
-            assert_eq!(ahead.contains(&old), record.step <= RotationStep::Rewriting);
+            let next_file =
+                keyring::merge(&record.keys(&sealing_key).unwrap(), &file, &record.retired);
+            assert!(
+                file.contains(&next_file[0]) && next_file.contains(&file[0]),
+                "{:?}",
+                record.step
+            );
+            assert_eq!(next_file.contains(&old), record.step <= RotationStep::Rewriting);
             assert_eq!(fenced.contains(&old.name), record.step >= RotationStep::Rewriting);
-            assert!(ahead == file || record.step.needs_acknowledgements());
+            assert!(next_file == file || record.step.needs_acknowledgements());
             let (next, names) = record.next(&sealing_key).unwrap();
             fenced.extend(names);
-            (file, record) = (ahead, next);
+            file = next_file;
+            record = next;
         }
         assert!(file == [new]);
     }

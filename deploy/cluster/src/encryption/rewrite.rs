@@ -15,29 +15,30 @@ use super::{keyring, storage};
 use crate::server::Running;
 
 /// Secrets per batch. The batch is small because a single Secret may be larger than a megabyte.
-const PAGE: i64 = 32;
+const PAGE_SIZE: i64 = 32;
 
 /// Encrypts every Secret with the key `name`. Returns false if the record has changed since
-/// `version`, and fails if a Secret cannot be decrypted.
-pub async fn secrets(running: &Running, version: i64, name: &str) -> Result<bool> {
-    let store = &running.store;
-    let encryption = &running.api.server().storage.encryption;
+/// `mod_revision`, and fails if a Secret cannot be decrypted.
+#[deprecated(note = "secrets=>reencrypt_secrets")]
+pub async fn secrets(context: &Running, mod_revision: i64, name: &str) -> Result<bool> {
+    let store = &context.store;
+    let encryption = &context.api.server().storage.encryption;
     let resource = registry::of(&SECRETS).context("Secrets are not registered")?;
     let mut start = Bytes::from(resource.prefix.clone());
-    let mut checked = 0;
+    let mut processed = 0;
     loop {
         let request = pb::RangeRequest {
             key: start,
             range_end: range_end(&resource.prefix),
-            limit: PAGE,
+            limit: PAGE_SIZE,
             ..Default::default()
         };
         let page = store.range(request).await?;
         let mut writes = Vec::new();
-        for pair in page.kvs.iter().filter(|pair| keyring::key_name(&pair.value) != Some(name)) {
-            let key = String::from_utf8_lossy(&pair.key);
+        for kv in page.kvs.iter().filter(|kv| keyring::key_name(&kv.value) != Some(name)) {
+            let key = String::from_utf8_lossy(&kv.key);
             let sealed = encryption
-                .open(resource, &key, &pair.value)
+                .open(resource, &key, &kv.value)
                 .and_then(|opened| encryption.seal(resource, &key, opened.value));
             let sealed =
                 sealed.map_err(anyhow::Error::msg).with_context(|| format!("re-encrypt {key}"))?;
@@ -45,10 +46,10 @@ pub async fn secrets(running: &Running, version: i64, name: &str) -> Result<bool
                 keyring::key_name(&sealed) == Some(name),
                 "this server does not encrypt with {name}"
             );
-            let unchanged = storage::is_at(pair.key.clone(), pair.mod_revision);
+            let unchanged = storage::mod_revision_equals(kv.key.clone(), kv.mod_revision);
             let write =
-                storage::transaction(vec![unchanged], vec![storage::put(pair.key.clone(), sealed)]);
-            writes.push(storage::commit(store, version, vec![Request::RequestTxn(write)]));
+                storage::transaction(vec![unchanged], vec![storage::put(kv.key.clone(), sealed)]);
+            writes.push(storage::commit(store, mod_revision, vec![Request::RequestTxn(write)]));
         }
         let is_current =
             futures::future::try_join_all(writes).await?.into_iter().all(|committed| committed);
@@ -56,9 +57,9 @@ pub async fn secrets(running: &Running, version: i64, name: &str) -> Result<bool
             return Ok(is_current);
         };
         start = [&last.key[..], b"\0"].concat().into();
-        let total = checked + page.count.unsigned_abs();
-        checked += page.kvs.len() as u64;
-        if !storage::commit(store, version, vec![storage::progress(checked, total)]).await? {
+        let total = processed + page.count.unsigned_abs();
+        processed += page.kvs.len() as u64;
+        if !storage::commit(store, mod_revision, vec![storage::progress(processed, total)]).await? {
             return Ok(false);
         }
     }

@@ -21,19 +21,19 @@ const PROGRESS: &str = "/kontiki/encryption/rotation/step/progress";
 
 /// The result of one linearizable read.
 #[derive(Default)]
-pub struct Stored {
+pub struct RotationState {
     /// The store's revision.
     pub revision: i64,
     pub record: Option<Record>,
     /// The record's modification revision; 0 without a record.
-    pub version: i64,
+    pub mod_revision: i64,
     /// IDs of the members that have installed the step's keys.
     pub acknowledged: Vec<u64>,
     /// See [`crate::protocol::KeyRotation::progress`].
     pub progress: Option<(u64, u64)>,
 }
 
-pub async fn read(store: &dyn Kv) -> Result<Stored> {
+pub async fn read(store: &dyn Kv) -> Result<RotationState> {
     let response = store
         .range(pb::RangeRequest {
             key: PREFIX.into(),
@@ -41,20 +41,20 @@ pub async fn read(store: &dyn Kv) -> Result<Stored> {
             ..Default::default()
         })
         .await?;
-    let mut stored = Stored {
+    let mut stored = RotationState {
         revision: response.header.map_or(0, |header| header.revision),
-        ..Stored::default()
+        ..RotationState::default()
     };
-    for pair in response.kvs {
-        match &*String::from_utf8_lossy(&pair.key) {
+    for kv in response.kvs {
+        match &*String::from_utf8_lossy(&kv.key) {
             RECORD => {
                 stored.record = Some(
-                    serde_json::from_slice(&pair.value)
+                    serde_json::from_slice(&kv.value)
                         .with_context(|| format!("{RECORD} is damaged"))?,
                 );
-                stored.version = pair.mod_revision;
+                stored.mod_revision = kv.mod_revision;
             }
-            PROGRESS => stored.progress = serde_json::from_slice(&pair.value).ok(),
+            PROGRESS => stored.progress = serde_json::from_slice(&kv.value).ok(),
             key => stored
                 .acknowledged
                 .extend(key.strip_prefix(STEP_PREFIX).and_then(|id| id.parse::<u64>().ok())),
@@ -65,6 +65,7 @@ pub async fn read(store: &dyn Kv) -> Result<Stored> {
 
 /// Waits until any entry below `prefix` changes after `revision`. Never completes if the watch
 /// fails.
+#[deprecated(note = "changed=>wait_for_change")]
 pub async fn changed(store: &dyn Kv, prefix: &'static str, revision: i64) {
     let request = pb::WatchCreateRequest {
         key: prefix.into(),
@@ -82,33 +83,36 @@ pub async fn changed(store: &dyn Kv, prefix: &'static str, revision: i64) {
     std::future::pending::<()>().await;
 }
 
-pub async fn acknowledge(store: &dyn Kv, version: i64, member: u64) -> Result<()> {
-    commit(store, version, vec![put(format!("{STEP_PREFIX}{member}"), "")]).await.map(drop)
+pub async fn acknowledge(store: &dyn Kv, mod_revision: i64, member: u64) -> Result<()> {
+    commit(store, mod_revision, vec![put(format!("{STEP_PREFIX}{member}"), "")]).await.map(drop)
 }
 
-pub fn progress(checked: u64, total: u64) -> Request {
-    put(PROGRESS, serde_json::json!([checked, total]).to_string())
+#[deprecated(note = "progress=>put_progress")]
+pub fn progress(processed: u64, total: u64) -> Request {
+    put(PROGRESS, serde_json::json!([processed, total]).to_string())
 }
 
-/// Stores a rotation's first step. Returns false if the record is not at `version` or `condition`
-/// fails.
+/// Stores a rotation's first step. Returns false if the record is not at `mod_revision` or
+/// `condition` fails.
+#[deprecated(note = "begin=>start_rotation")]
 pub async fn begin(
     store: &dyn Kv,
-    version: i64,
+    mod_revision: i64,
     condition: pb::Compare,
     record: &Record,
 ) -> Result<bool> {
     let request = transaction(
-        vec![is_at(RECORD, version), condition],
+        vec![mod_revision_equals(RECORD, mod_revision), condition],
         vec![put(RECORD, serde_json::to_vec(record)?)],
     );
     Ok(store.txn(request).await?.succeeded)
 }
 
-/// Stores the next step and fences the named keys. Returns false if the record is not at `version`.
+/// Stores the next step and fences the named keys. Returns false if the record is not at
+/// `mod_revision`.
 pub async fn replace(
     store: &dyn Kv,
-    version: i64,
+    mod_revision: i64,
     record: &Record,
     fenced: &[String],
 ) -> Result<bool> {
@@ -119,13 +123,16 @@ pub async fn replace(
     };
     let mut requests =
         vec![put(RECORD, serde_json::to_vec(record)?), Request::RequestDeleteRange(step)];
-    requests.extend(fenced.iter().map(|name| put(fence::marker(name), "")));
-    commit(store, version, requests).await
+    requests.extend(fenced.iter().map(|name| put(fence::fence_key(name), "")));
+    commit(store, mod_revision, requests).await
 }
 
-/// Applies `requests` if the record is at `version`. Returns whether they were applied.
-pub async fn commit(store: &dyn Kv, version: i64, requests: Vec<Request>) -> Result<bool> {
-    Ok(store.txn(transaction(vec![is_at(RECORD, version)], requests)).await?.succeeded)
+/// Applies `requests` if the record is at `mod_revision`. Returns whether they were applied.
+pub async fn commit(store: &dyn Kv, mod_revision: i64, requests: Vec<Request>) -> Result<bool> {
+    Ok(store
+        .txn(transaction(vec![mod_revision_equals(RECORD, mod_revision)], requests))
+        .await?
+        .succeeded)
 }
 
 pub fn transaction(compare: Vec<pb::Compare>, requests: Vec<Request>) -> pb::TxnRequest {
@@ -136,7 +143,7 @@ pub fn transaction(compare: Vec<pb::Compare>, requests: Vec<Request>) -> pb::Txn
 
 /// A comparison that succeeds if `key` was last modified at `revision`. A `revision` of 0 requires
 /// that the key does not exist.
-pub fn is_at(key: impl Into<Bytes>, revision: i64) -> pb::Compare {
+pub fn mod_revision_equals(key: impl Into<Bytes>, revision: i64) -> pb::Compare {
     pb::Compare {
         result: pb::compare::CompareResult::Equal as i32,
         target: pb::compare::CompareTarget::Mod as i32,

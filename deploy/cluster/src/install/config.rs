@@ -27,11 +27,11 @@ pub(super) fn path(role: Role) -> PathBuf {
 }
 
 pub(super) fn render(role: Role, settings: &Settings) -> Result<String> {
-    let typed = |text: &str| match serde_json::from_str::<Value>(text) {
+    let to_scalar = |text: &str| match serde_json::from_str::<Value>(text) {
         Ok(value) if (value.is_boolean() || value.is_u64()) && text.trim() == text => value,
         _ => Value::from(text),
     };
-    let map: BTreeMap<_, _> = settings.iter().map(|(name, text)| (name, typed(text))).collect();
+    let map: BTreeMap<_, _> = settings.iter().map(|(name, text)| (name, to_scalar(text))).collect();
     let header = format!(
         "# The flags of `kontiki {role}`. Apply a change with `systemctl restart kontiki-{role}`."
     );
@@ -154,14 +154,14 @@ mod tests {
     fn settings_round_trip_through_yaml() {
         let values =
             ["true", "6443", "007", "1e3", "0.10", "no", "null", "", " 1", "a: b\n# c", "\"x\""];
-        let all: Settings = values
+        let original: Settings = values
             .iter()
             .enumerate()
             .map(|(index, value)| (format!("f{index}"), (*value).to_owned()))
             .collect();
-        let text = render(Role::Server, &all).unwrap();
+        let text = render(Role::Server, &original).unwrap();
         assert!(text.contains("f0: true\nf1: 6443\n"), "{text}");
-        assert_eq!(parse(text.as_bytes()).unwrap(), all);
+        assert_eq!(parse(text.as_bytes()).unwrap(), original);
     }
 
     #[test]

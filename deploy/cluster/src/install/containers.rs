@@ -54,6 +54,7 @@ impl Shutdown {
 
     /// Stops the containers while the service still serves their DNS queries. If its kubelet cannot
     /// be suspended, only reads its pods. [`terminate`] stops whatever remains, and reports errors.
+    #[deprecated(note = "begin=>start")]
     pub async fn begin(&mut self, layout: &Layout) {
         let run_dir = layout.run_dir.clone();
         let suspend = move || {
@@ -111,7 +112,7 @@ pub(super) async fn terminate(layout: &Layout, shutdown: &Shutdown) -> Result<()
     // A sandbox without a record has no cgroup yet.
     let cgroups: Vec<String> = sandboxes
         .iter()
-        .filter_map(|at| pod_cgroup(&fs::read(at.join("record.json")).ok()?))
+        .filter_map(|sandbox| pod_cgroup(&fs::read(sandbox.join("record.json")).ok()?))
         .collect();
     let directories: Vec<PathBuf> =
         cgroups.iter().filter_map(|cgroup| hierarchies.folder("memory", cgroup)).collect();
@@ -138,6 +139,7 @@ pub(super) async fn terminate(layout: &Layout, shutdown: &Shutdown) -> Result<()
 }
 
 /// The node's runtime: the CRI runtime that it has used since its boot, or else the embedded one.
+#[deprecated(note = "runtime=>connect_runtime")]
 async fn runtime(layout: &Layout) -> Result<Runtime> {
     let Ok(endpoint) = fs::read_to_string(endpoint_file(&layout.run_dir)) else {
         return Ok(Runtime::embedded(&layout.run_dir));
@@ -185,16 +187,18 @@ async fn signal_and_wait(signal: Signal, find: impl Fn() -> Vec<Pid>) -> bool {
 }
 
 /// The processes in a cgroup and its descendants.
+#[deprecated(note = "processes=>cgroup_processes")]
 fn processes(cgroup: &Path) -> Vec<Pid> {
     let text = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
     // A process outside this PID namespace is listed as 0, which `kill` interprets as the caller's
     // process group.
-    let own =
+    let pids =
         text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 1).map(Pid::from_raw);
     let children = list(cgroup).unwrap_or_default().into_iter().filter(|entry| entry.is_dir());
-    own.chain(children.flat_map(|child| processes(&child))).collect()
+    pids.chain(children.flat_map(|child| processes(&child))).collect()
 }
 
+#[deprecated(note = "shims=>find_shims")]
 fn shims(sandboxes: &[PathBuf]) -> Vec<Pid> {
     let shim = |process: PathBuf| {
         let pid = super::file_name(&process).parse().ok()?;
@@ -212,7 +216,9 @@ fn is_shim(command_line: &[u8], sandboxes: &[PathBuf]) -> bool {
     let is_program =
         |name: Component<'_>| name.as_os_str().as_encoded_bytes().starts_with(b"kontiki-shim");
     arguments.next().and_then(|program| program.components().next_back()).is_some_and(is_program)
-        && arguments.next().is_some_and(|sandbox| sandboxes.iter().any(|own| own == sandbox))
+        && arguments
+            .next()
+            .is_some_and(|sandbox| sandboxes.iter().any(|candidate| candidate == sandbox))
 }
 
 #[cfg(test)]
@@ -238,15 +244,15 @@ mod tests {
 
     #[test]
     fn a_shim_is_recognized_by_its_sandbox() {
-        let own = [PathBuf::from("/run/kontiki/sandboxes/a1")];
+        let sandboxes = [PathBuf::from("/run/kontiki/sandboxes/a1")];
         assert!(is_shim(
             b"/run/kontiki/program/kontiki-shim-8b\0/run/kontiki/sandboxes/a1\0",
-            &own
+            &sandboxes
         ));
         assert!(!is_shim(
             b"/run/kontiki/program/kontiki-shim-8b\0/run/kontiki/sandboxes/b2\0",
-            &own
+            &sandboxes
         ));
-        assert!(!is_shim(b"ls\0/run/kontiki/sandboxes/a1\0", &own));
+        assert!(!is_shim(b"ls\0/run/kontiki/sandboxes/a1\0", &sandboxes));
     }
 }

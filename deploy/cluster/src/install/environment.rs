@@ -31,7 +31,7 @@ pub(super) fn render(
     settings: &Settings,
     environment: impl Iterator<Item = (String, String)>,
 ) -> Option<String> {
-    let is_read = |name: &str| {
+    let is_used = |name: &str| {
         VARIABLES.contains(&name)
             || PROXY_VARIABLES.iter().any(|proxy| proxy.eq_ignore_ascii_case(name))
             || (uses_s3(settings) && name.starts_with("AWS_"))
@@ -41,7 +41,7 @@ pub(super) fn render(
         ['\\', '"', '`', '$'].iter().fold(value, |text, c| text.replace(*c, &format!("\\{c}")))
     };
     let lines = environment
-        .filter(|(name, _)| is_read(name))
+        .filter(|(name, _)| is_used(name))
         .map(|(name, value)| format!("{name}=\"{}\"\n", quote(value)));
     Some(lines.collect::<String>()).filter(|text| !text.is_empty())
 }

@@ -27,7 +27,7 @@ pub(super) fn render(layout: &Layout) -> String {
     let configured = [Some(layout.state_dir()), store, volumes].into_iter().flatten();
     let directories: BTreeSet<PathBuf> =
         configured.flat_map(|path| [resolve_links(&path), path]).collect();
-    let lines: String = directories.iter().filter_map(|path| requirement(path)).collect();
+    let lines: String = directories.iter().filter_map(|path| requires_mounts_line(path)).collect();
     format!(
         "{} `kontiki install` and the service replace this file.\n[Unit]\n{lines}",
         unit::MARKER
@@ -43,7 +43,7 @@ fn resolve_links(path: &Path) -> PathBuf {
 }
 
 /// The line for a path, or for its closest ancestor that a unit file can express.
-fn requirement(path: &Path) -> Option<String> {
+fn requires_mounts_line(path: &Path) -> Option<String> {
     let text =
         path.ancestors().filter_map(Path::to_str).find(|text| !text.contains(char::is_control))?;
     let escaped = text.replace('\\', r"\\").replace('"', "\\\"").replace('%', "%%");

@@ -17,15 +17,15 @@ fn mount_points() -> Result<Vec<PathBuf>> {
 }
 
 /// The mount points at or below one of `roots` that are not below another such mount point.
-fn outermost(mount_points: &[PathBuf], roots: &[PathBuf]) -> Vec<PathBuf> {
-    let mut found: Vec<PathBuf> = mount_points
+fn outermost_mounts(mount_points: &[PathBuf], roots: &[PathBuf]) -> Vec<PathBuf> {
+    let mut selected: Vec<PathBuf> = mount_points
         .iter()
         .filter(|point| roots.iter().any(|root| point.starts_with(root)))
         .cloned()
         .collect();
-    found.sort();
-    found.dedup_by(|inner, outer| inner.starts_with(outer));
-    found
+    selected.sort();
+    selected.dedup_by(|inner, outer| inner.starts_with(outer));
+    selected
 }
 
 /// Resolves paths to their form in the mount table. A symbolic link in the last component is not
@@ -45,13 +45,13 @@ pub(super) fn is_mount_point(path: &Path) -> Result<bool> {
 /// Unmounts the containers' file systems, the pods' volumes and the kubelet's directory.
 pub(super) fn unmount_node(layout: &Layout) -> Result<()> {
     let kubelet = layout.agent_dir().join("kubelet");
-    let conventional = Path::new(root_dir::DEFAULT_PATH);
-    let identity =
+    let default_path = Path::new(root_dir::DEFAULT_PATH);
+    let file_id =
         |path: &Path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
-    let is_bound = identity(&kubelet).is_some_and(|own| identity(conventional) == Some(own))
-        && kubelet.canonicalize().ok() != conventional.canonicalize().ok();
+    let is_bound = file_id(&kubelet).is_some_and(|id| file_id(default_path) == Some(id))
+        && kubelet.canonicalize().ok() != default_path.canonicalize().ok();
     if is_bound {
-        detach(conventional)?;
+        detach(default_path)?;
     }
     // Do not unmount everything below the kubelet's directory: the operator may have mounted a disk
     // there for local volumes.
@@ -67,11 +67,11 @@ pub(super) fn unmount_node(layout: &Layout) -> Result<()> {
     // mount.
     for _ in 0..points.len() {
         points.retain(|point| !roots.contains(point));
-        let found = outermost(&points, &roots);
-        if found.is_empty() {
+        let selected = outermost_mounts(&points, &roots);
+        if selected.is_empty() {
             break;
         }
-        found.iter().try_for_each(|point| detach(point))?;
+        selected.iter().try_for_each(|point| detach(point))?;
         points = mount_points()?;
     }
     Ok(())
@@ -89,7 +89,7 @@ fn detach(point: &Path) -> Result<()> {
 /// Deletes files and directory trees in order. Deletes nothing if one of them contains a mount
 /// point.
 pub(super) fn remove_all(paths: &[PathBuf]) -> Result<()> {
-    if let Some(point) = outermost(&mount_points()?, &resolve(paths)).first() {
+    if let Some(point) = outermost_mounts(&mount_points()?, &resolve(paths)).first() {
         bail!(
             "{} is a mount point, whose files may belong to others; unmount it and run this \
              command again",
@@ -122,7 +122,7 @@ mod tests {
             "/data/pods-of-others",
         ];
         assert_eq!(
-            outermost(&points.map(PathBuf::from), &["/data/pods".into()]),
+            outermost_mounts(&points.map(PathBuf::from), &["/data/pods".into()]),
             ["/data/pods/x y", "/data/pods/x y-2"].map(PathBuf::from)
         );
     }

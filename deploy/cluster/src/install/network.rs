@@ -18,13 +18,13 @@ const TABLES: [&str; 4] = ["kontiki", "kontiki-policies", "kontiki-host-ports", 
 const IPTABLES_COMMENT: &str = " --comment kontiki-pods ";
 /// Number of cleanup passes. A deletion can fail if the kernel removes the object concurrently, for
 /// example a link of a deleted network namespace.
-const ATTEMPTS: usize = 3;
+const CLEANUP_ATTEMPTS: usize = 3;
 
 /// A program and its arguments.
 type Command = Vec<String>;
 
 /// Identifiers of the node's network objects that have no fixed name.
-pub(super) struct Owned {
+pub(super) struct NetworkResources {
     pub links: Vec<String>,
     pub pod_cidrs: Vec<Cidr>,
     pub cluster_dns: Option<Ipv4Addr>,
@@ -87,16 +87,16 @@ impl<'de> Visitor<'de> for Route {
     }
 }
 
-pub(super) async fn remove(owned: &Owned) -> Result<()> {
+pub(super) async fn remove(resources: &NetworkResources) -> Result<()> {
     let mut error = None;
-    for _ in 0..ATTEMPTS {
-        let commands = plan(owned).await?;
+    for _ in 0..CLEANUP_ATTEMPTS {
+        let commands = plan(resources).await?;
         if commands.is_empty() {
             return Ok(());
         }
-        for words in &commands {
-            let arguments: Vec<&str> = words[1..].iter().map(String::as_str).collect();
-            error = command::run(&words[0], &arguments).await.err().or(error);
+        for argv in &commands {
+            let arguments: Vec<&str> = argv[1..].iter().map(String::as_str).collect();
+            error = command::run(&argv[0], &arguments).await.err().or(error);
         }
     }
     match error {
@@ -105,9 +105,9 @@ pub(super) async fn remove(owned: &Owned) -> Result<()> {
     }
 }
 
-async fn plan(owned: &Owned) -> Result<Vec<Command>> {
+async fn plan(resources: &NetworkResources) -> Result<Vec<Command>> {
     let mut commands = table_commands(&command::run("nft", &["list", "tables"]).await?);
-    for cidr in &owned.pod_cidrs {
+    for cidr in &resources.pod_cidrs {
         let (family, iptables) =
             if cidr.is_v6() { ("-6", "ip6tables") } else { ("-4", "iptables") };
         commands.extend(route_commands(&ip(&[family, "route"]).await?, *cidr));
@@ -117,7 +117,7 @@ async fn plan(owned: &Owned) -> Result<Vec<Command>> {
             &command::run(iptables, &["-w", "-S"]).await.unwrap_or_default(),
         ));
     }
-    commands.extend(link_commands(&ip(&["address"]).await?, owned));
+    commands.extend(link_commands(&ip(&["address"]).await?, resources));
     Ok(commands)
 }
 
@@ -127,14 +127,18 @@ async fn ip<T: serde::de::DeserializeOwned>(arguments: &[&str]) -> Result<Vec<T>
         .with_context(|| format!("parse the output of ip -json {}", arguments.join(" ")))
 }
 
-fn words(line: &str) -> Command {
+fn split_command(line: &str) -> Command {
     line.split_whitespace().map(str::to_owned).collect()
 }
 
 fn table_commands(listing: &str) -> Vec<Command> {
-    let is_own =
+    let is_kontiki_table =
         |line: &&str| line.splitn(3, ' ').nth(2).is_some_and(|name| TABLES.contains(&name));
-    listing.lines().filter(is_own).map(|line| words(&format!("nft delete {line}"))).collect()
+    listing
+        .lines()
+        .filter(is_kontiki_table)
+        .map(|line| split_command(&format!("nft delete {line}")))
+        .collect()
 }
 
 fn rule_commands(program: &str, listing: &str) -> Vec<Command> {
@@ -142,7 +146,7 @@ fn rule_commands(program: &str, listing: &str) -> Vec<Command> {
         .lines()
         .filter_map(|line| line.strip_prefix("-A "))
         .filter(|rule| rule.contains(IPTABLES_COMMENT));
-    rules.map(|rule| words(&format!("{program} -w -D {rule}"))).collect()
+    rules.map(|rule| split_command(&format!("{program} -w -D {rule}"))).collect()
 }
 
 /// The commands that delete the routes to other nodes' pods and the `unreachable` route for the
@@ -160,25 +164,25 @@ fn route_commands(routes: &[Route], pods: Cidr) -> Vec<Command> {
                 .then(|| format!("ip route delete unreachable {destination} proto static")),
         }
     };
-    routes.iter().filter_map(command).map(|line| words(&line)).collect()
+    routes.iter().filter_map(command).map(|line| split_command(&line)).collect()
 }
 
 /// The commands that delete the node's links and addresses. A stopped node leaves the cluster DNS
 /// address behind, and a killed node may also leave the VIP.
-fn link_commands(links: &[Link], owned: &Owned) -> Vec<Command> {
+fn link_commands(links: &[Link], resources: &NetworkResources) -> Vec<Command> {
     let mut commands = Vec::new();
     for Link { ifname, addr_info } in links {
-        if owned.links.contains(ifname) {
-            commands.push(words(&format!("ip link delete {ifname}")));
+        if resources.links.contains(ifname) {
+            commands.push(split_command(&format!("ip link delete {ifname}")));
             continue;
         }
         for address in addr_info.iter().filter(|address| address.prefixlen == 32) {
             let Ok(local) = address.local.parse::<Ipv4Addr>() else { continue };
             if address.label == PROBE_LABEL
-                || (owned.cluster_dns == Some(local) && ifname == "lo")
-                || (owned.vip == Some(local) && address.dynamic)
+                || (resources.cluster_dns == Some(local) && ifname == "lo")
+                || (resources.vip == Some(local) && address.dynamic)
             {
-                commands.push(words(&format!("ip address delete {local}/32 dev {ifname}")));
+                commands.push(split_command(&format!("ip address delete {local}/32 dev {ifname}")));
             }
         }
     }
@@ -192,7 +196,7 @@ mod tests {
     use super::*;
 
     fn lines(commands: &[Command]) -> Vec<String> {
-        commands.iter().map(|words| words.join(" ")).collect()
+        commands.iter().map(|argv| argv.join(" ")).collect()
     }
 
     #[test]
@@ -211,9 +215,13 @@ mod tests {
             lines(&table_commands(tables)),
             ["nft delete table ip6 kontiki", "nft delete table inet kontiki-pods"]
         );
-        let own = "FORWARD -s 10.244.0.0/16 -m comment --comment kontiki-pods -j ACCEPT";
-        let rules = format!("-P FORWARD DROP\n-A FORWARD -s 10.244.0.0/16 -j ACCEPT\n-A {own}\n");
-        assert_eq!(lines(&rule_commands("iptables", &rules)), [format!("iptables -w -D {own}")]);
+        let kontiki_rule = "FORWARD -s 10.244.0.0/16 -m comment --comment kontiki-pods -j ACCEPT";
+        let rules =
+            format!("-P FORWARD DROP\n-A FORWARD -s 10.244.0.0/16 -j ACCEPT\n-A {kontiki_rule}\n");
+        assert_eq!(
+            lines(&rule_commands("iptables", &rules)),
+            [format!("iptables -w -D {kontiki_rule}")]
+        );
     }
 
     #[test]
@@ -256,10 +264,14 @@ mod tests {
         .unwrap();
         let cluster_dns = "10.96.0.10".parse().ok();
         let vip = "192.0.2.10".parse().ok();
-        let owned =
-            Owned { links: vec!["veth0123".to_owned()], pod_cidrs: Vec::new(), cluster_dns, vip };
+        let resources = NetworkResources {
+            links: vec!["veth0123".to_owned()],
+            pod_cidrs: Vec::new(),
+            cluster_dns,
+            vip,
+        };
         assert_eq!(
-            lines(&link_commands(&links, &owned)),
+            lines(&link_commands(&links, &resources)),
             [
                 "ip address delete 10.96.0.10/32 dev lo",
                 "ip address delete 192.0.2.10/32 dev eth0",

@@ -41,10 +41,10 @@ pub(super) fn run(layout: &Layout) -> Result<Vec<PathBuf>> {
     if layout.is_node {
         let logs =
             pod_logs(list(&layout.log_dir)?, &list(&layout.agent_dir().join("kubelet/pods"))?);
-        let is_own = |link: &PathBuf| {
+        let is_pod_log_link = |link: &PathBuf| {
             fs::read_link(link).is_ok_and(|log| logs.iter().any(|pod| log.starts_with(pod)))
         };
-        paths.extend(list(&links_dir)?.into_iter().filter(is_own));
+        paths.extend(list(&links_dir)?.into_iter().filter(is_pod_log_link));
         paths.extend(logs);
         paths.extend(AGENT_ENTRIES.map(|name| layout.agent_dir().join(name)));
         directories.push(layout.agent_dir());

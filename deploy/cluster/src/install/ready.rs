@@ -19,13 +19,13 @@ use super::{
     unit::{self, Phase},
 };
 use crate::{
-    agent::CERTIFICATE,
+    agent::KUBELET_CERTIFICATE,
     certificates,
     protocol::{self, Role},
     state::State,
 };
 
-const DEADLINE: Duration = Duration::from_secs(300);
+const READY_TIMEOUT: Duration = Duration::from_secs(300);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
@@ -47,7 +47,7 @@ pub(super) async fn wait(
 ) -> Result<Outcome> {
     let role = layout.role;
     let start = Instant::now();
-    let mut reported = Instant::now();
+    let mut last_progress_at = Instant::now();
     loop {
         let reason = match service::status(role).await?.phase {
             Phase::Exited => {
@@ -66,17 +66,17 @@ pub(super) async fn wait(
                 }
             }
         };
-        if start.elapsed() > DEADLINE {
-            let (unit, cause) =
-                (unit::name(role), unit::failure_cause(&service::log(role, started).await));
+        if start.elapsed() > READY_TIMEOUT {
+            let unit = unit::name(role);
+            let cause = unit::failure_cause(&service::log(role, started).await);
             bail!(
-                "{unit} is installed and keeps running, but is not ready after {DEADLINE:?}: \
+                "{unit} is installed and keeps running, but is not ready after {READY_TIMEOUT:?}: \
                  {reason}; {cause}"
             );
         }
-        if reported.elapsed() > PROGRESS_INTERVAL {
+        if last_progress_at.elapsed() > PROGRESS_INTERVAL {
             progress(&format!("Waiting: {reason}. To see the log: journalctl -fu kontiki-{role}"));
-            reported = Instant::now();
+            last_progress_at = Instant::now();
         }
         tokio::time::sleep(POLL_INTERVAL.mul_f64(rand::random_range(0.75..1.25))).await;
     }
@@ -95,7 +95,7 @@ async fn probe(layout: &Layout, join_url: Option<&str>, progress: Progress) -> R
             join_url.map(str::to_owned).into_iter().chain(state.other_servers()).collect()
         }
     };
-    let identity = files::reloading_certificate(&certificates::paths(&pki, CERTIFICATE))?;
+    let identity = files::reloading_certificate(&certificates::paths(&pki, KUBELET_CERTIFICATE))?;
     let config = HttpsConfig {
         servers,
         authority_pem: files::read_text(&pki.join("ca.crt"))?,

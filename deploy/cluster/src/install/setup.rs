@@ -21,10 +21,11 @@ use super::{
 };
 use crate::{join_client::Join, operator::Cluster, protocol::Role, state::State, token::Token};
 
-const EXECUTABLE: u32 = 0o755;
+const EXECUTABLE_MODE: u32 = 0o755;
 const TOKEN_TTL: Duration = Duration::from_hours(24);
 
 /// A service that is ready.
+#[deprecated(note = "Installed=>InstalledService")]
 pub struct Installed {
     /// The machine's name in the cluster.
     pub name: String,
@@ -47,14 +48,14 @@ pub struct NewCluster {
 }
 
 /// A file with its contents before and after the installation. `None` means that it does not exist.
-struct Change {
+struct FileChange {
     path: PathBuf,
     mode: u32,
     old: Option<Vec<u8>>,
     new: Option<Vec<u8>>,
 }
 
-impl Change {
+impl FileChange {
     fn new(path: PathBuf, mode: u32, new: Option<Vec<u8>>) -> Result<Self> {
         Ok(Self { old: read_optional(&path)?, path, mode, new })
     }
@@ -77,8 +78,8 @@ pub async fn install(
 ) -> Result<Installed> {
     super::check_host()?;
     let layout = Layout::new(role, &settings);
-    let before = service::status(role).await?;
-    check_conflicts(&layout, before).await?;
+    let previous_status = service::status(role).await?;
+    check_conflicts(&layout, previous_status).await?;
     if layout.is_node {
         preflight::check()?;
     }
@@ -111,8 +112,8 @@ pub async fn install(
         Err(error) => format!("{error:#}"),
     };
     let failure = format!("the {role} did not start: {cause}");
-    match revert(role, &changes, before).await {
-        Ok(()) if before.is_installed() => {
+    match revert(role, &changes, previous_status).await {
+        Ok(()) if previous_status.is_installed() => {
             bail!("{failure}\nIts previous configuration was restored.")
         }
         Ok(()) => bail!("{failure}\nThe service was removed again."),
@@ -141,7 +142,7 @@ async fn check_conflicts(layout: &Layout, status: Status) -> Result<()> {
     Ok(())
 }
 
-fn plan(role: Role, settings: &Settings) -> Result<Vec<Change>> {
+fn plan(role: Role, settings: &Settings) -> Result<Vec<FileChange>> {
     let executable = std::env::current_exe().context("find this program")?;
     let program = unit::program(&executable);
     let text = unit::render(role, program).into_bytes();
@@ -150,10 +151,10 @@ fn plan(role: Role, settings: &Settings) -> Result<Vec<Change>> {
     let is_packaged =
         unit::packaged_paths(role).iter().find_map(|path| std::fs::read(path).ok()).as_ref()
             == Some(&text);
-    let copy = (program == Path::new(unit::PRIVATE_PROGRAM))
+    let binary_copy = (program == Path::new(unit::PRIVATE_PROGRAM))
         .then(|| files::read(&executable))
         .transpose()?;
-    let mut config = Change::new(
+    let mut config = FileChange::new(
         config::path(role),
         SECRET,
         Some(config::render(role, settings)?.into_bytes()),
@@ -164,7 +165,7 @@ fn plan(role: Role, settings: &Settings) -> Result<Vec<Change>> {
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
     let variables = environment::render(settings, variables).map(String::into_bytes);
-    let mut environment = Change::new(environment::path(role), SECRET, variables)?;
+    let mut environment = FileChange::new(environment::path(role), SECRET, variables)?;
     // sudo drops most variables, so keep the existing file if none are set.
     environment.new = environment.new.or_else(|| environment.old.clone());
     let previous =
@@ -182,9 +183,9 @@ fn plan(role: Role, settings: &Settings) -> Result<Vec<Change>> {
     Ok(vec![
         config,
         environment,
-        Change::new(unit::PRIVATE_PROGRAM.into(), EXECUTABLE, copy)?,
-        Change::new(unit::path(role), PUBLIC, (!is_packaged).then_some(text))?,
-        Change::new(
+        FileChange::new(unit::PRIVATE_PROGRAM.into(), EXECUTABLE_MODE, binary_copy)?,
+        FileChange::new(unit::path(role), PUBLIC, (!is_packaged).then_some(text))?,
+        FileChange::new(
             mount_dependency::path(role),
             PUBLIC,
             Some(mount_dependency::render(&Layout::new(role, settings)).into()),
@@ -193,7 +194,7 @@ fn plan(role: Role, settings: &Settings) -> Result<Vec<Change>> {
 }
 
 /// Writes the files and restarts the service. Returns the time of the start.
-async fn apply(role: Role, changes: &[Change], progress: Progress) -> Result<Timestamp> {
+async fn apply(role: Role, changes: &[FileChange], progress: Progress) -> Result<Timestamp> {
     changes.iter().try_for_each(|change| change.write(change.new.as_deref()))?;
     progress(&format!("Wrote {}. Starting {}...", config::path(role).display(), unit::name(role)));
     service::set_enabled(role, true).await?;
@@ -204,14 +205,14 @@ async fn apply(role: Role, changes: &[Change], progress: Progress) -> Result<Tim
     Ok(started)
 }
 
-async fn revert(role: Role, changes: &[Change], before: Status) -> Result<()> {
+async fn revert(role: Role, changes: &[FileChange], previous_status: Status) -> Result<()> {
     service::stop(role).await?;
-    service::set_enabled(role, before.is_enabled).await?;
+    service::set_enabled(role, previous_status.is_enabled).await?;
     changes.iter().try_for_each(|change| change.write(change.old.as_deref()))?;
     Path::new(unit::PRIVATE_PROGRAM).parent().into_iter().for_each(super::remove_if_empty);
     mount_dependency::path(role).parent().into_iter().for_each(super::remove_if_empty);
     service::reload_units().await?;
-    if before.is_active { service::start(role).await } else { Ok(()) }
+    if previous_status.is_active { service::start(role).await } else { Ok(()) }
 }
 
 /// Creates new join tokens, because the server does not log its initial ones to the journal.

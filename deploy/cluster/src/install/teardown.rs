@@ -25,17 +25,20 @@ use super::{
     config::{self, Layout},
     containers::{self, Shutdown},
     file_name, list, mount_dependency, mounts,
-    network::{self, Owned},
+    network::{self, NetworkResources},
     purge, read_optional, remove_if_empty, service, unit,
 };
 use crate::{marker::Marker, operator, protocol::Role, state::State};
 
 /// A service that was removed.
+#[deprecated(note = "Uninstalled=>UninstalledService")]
 pub struct Uninstalled {
     pub role: Role,
     /// The machine's name, if the cluster has other servers and therefore still lists this machine.
+    #[deprecated(note = "listed_as=>registered_name")]
     pub listed_as: Option<String>,
     /// Files and directories that were not deleted.
+    #[deprecated(note = "kept=>retained_paths")]
     pub kept: Vec<PathBuf>,
 }
 
@@ -88,8 +91,11 @@ async fn remove(
     let networks = Path::new(cni::CONF_DIR);
     // A directory that is already empty belongs to another program.
     if layout.is_node && !list(networks)?.is_empty() {
-        if let Some(kept) = cni::withdraw(networks)? {
-            progress(&format!("Keeping the modified CNI configuration as {}", kept.display()));
+        if let Some(retained_paths) = cni::withdraw(networks)? {
+            progress(&format!(
+                "Keeping the modified CNI configuration as {}",
+                retained_paths.display()
+            ));
         }
         networks.ancestors().take(2).for_each(remove_if_empty);
     }
@@ -98,7 +104,7 @@ async fn remove(
         update_marker(layout, state.is_some(), purge, progress)?;
         remove_kubeconfig(layout)?;
     }
-    let kept = if purge {
+    let retained_paths = if purge {
         for volume in
             list(&layout.agent_dir().join("kubelet").join(kontiki_kubelet::LOCAL_VOLUMES))?
         {
@@ -111,11 +117,12 @@ async fn remove(
             .flatten()
             .collect()
     };
-    let listed_as = state.filter(|state| !state.other_servers().is_empty()).map(|state| state.name);
+    let registered_name =
+        state.filter(|state| !state.other_servers().is_empty()).map(|state| state.name);
     Ok(Uninstalled {
         role: layout.role,
-        listed_as,
-        kept: kept.into_iter().filter(|path| path.exists()).collect(),
+        listed_as: registered_name,
+        kept: retained_paths.into_iter().filter(|path| path.exists()).collect(),
     })
 }
 
@@ -167,7 +174,7 @@ async fn remove_node(
     let sandboxes = containers::sandbox_root(layout);
     let veths = list(&sandboxes)?.into_iter().map(|sandbox| host_interface(file_name(&sandbox)));
     let settings = state.map(|state| &state.settings);
-    let owned = Owned {
+    let resources = NetworkResources {
         links: veths
             .chain(Mode::TUNNELS.into_iter().filter_map(Mode::interface).map(str::to_owned))
             .collect(),
@@ -180,7 +187,7 @@ async fn remove_node(
         vip: settings.and_then(|settings| settings.vip),
     };
     kontiki_proxy::dns::release_sockets(&layout.run_dir).await;
-    network::remove(&owned).await?;
+    network::remove(&resources).await?;
     mounts::unmount_node(layout)?;
     let mut files = list(&layout.run_dir)?;
     files.retain(|file| file_name(file).starts_with("kontiki-shim"));
@@ -233,7 +240,8 @@ fn update_marker(layout: &Layout, has_state: bool, purge: bool, progress: Progre
 fn remove_kubeconfig(layout: &Layout) -> Result<()> {
     let files = read_optional(&layout.kubeconfig)?
         .zip(read_optional(&layout.state_dir().join("pki/ca.crt"))?);
-    if files.is_some_and(|(kubeconfig, ca)| is_only_for(&String::from_utf8_lossy(&kubeconfig), &ca))
+    if files
+        .is_some_and(|(kubeconfig, ca)| uses_only_ca(&String::from_utf8_lossy(&kubeconfig), &ca))
     {
         remove_if_exists(&layout.kubeconfig)?;
     }
@@ -241,16 +249,16 @@ fn remove_kubeconfig(layout: &Layout) -> Result<()> {
 }
 
 /// Whether a kubeconfig has at least one cluster and all its clusters use `ca`.
-fn is_only_for(kubeconfig: &str, ca: &[u8]) -> bool {
+fn uses_only_ca(kubeconfig: &str, ca: &[u8]) -> bool {
     let Ok(kubeconfig) = serde_norway::from_str::<serde_json::Value>(kubeconfig) else {
         return false;
     };
-    let is_own = |entry: &serde_json::Value| {
+    let has_ca = |entry: &serde_json::Value| {
         entry["cluster"]["certificate-authority-data"] == BASE64_STANDARD.encode(ca)
     };
     kubeconfig["clusters"]
         .as_array()
-        .is_some_and(|clusters| !clusters.is_empty() && clusters.iter().all(is_own))
+        .is_some_and(|clusters| !clusters.is_empty() && clusters.iter().all(has_ca))
 }
 
 #[cfg(test)]
@@ -259,11 +267,11 @@ mod tests {
 
     #[test]
     fn kubeconfig_with_another_cluster_is_not_deleted() {
-        let own = "clusters:\n- cluster: {certificate-authority-data: Y2E=}\n";
-        assert!(is_only_for(own, b"ca"));
+        let kubeconfig = "clusters:\n- cluster: {certificate-authority-data: Y2E=}\n";
+        assert!(uses_only_ca(kubeconfig, b"ca"));
         assert!(
-            !is_only_for(own, b"other")
-                && !is_only_for(&format!("{own}- cluster: {{server: x}}\n"), b"ca")
+            !uses_only_ca(kubeconfig, b"other")
+                && !uses_only_ca(&format!("{kubeconfig}- cluster: {{server: x}}\n"), b"ca")
         );
     }
 }

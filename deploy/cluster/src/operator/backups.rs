@@ -14,10 +14,10 @@ use crate::{
 };
 
 /// How long the server's backup status may be unavailable before the command gives up.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const STATUS_UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The requested backup may have to wait for a running scheduled backup, and each backup may take
 /// up to an hour.
-const BACKUP_DEADLINE: Duration = Duration::from_hours(2);
+const BACKUP_TIMEOUT: Duration = Duration::from_hours(2);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Cluster {
@@ -37,33 +37,33 @@ impl Cluster {
     /// and the elapsed time.
     pub async fn create_backup(
         &self,
-        on: Option<&str>,
+        server_name: Option<&str>,
         on_progress: impl Fn(&str, Duration),
     ) -> Result<(Stored, Status)> {
         self.info().await?;
-        on.map(machine::check_name).transpose()?;
-        let query = on.map(|name| format!("?server={name}")).unwrap_or_default();
+        server_name.map(machine::check_name).transpose()?;
+        let query = server_name.map(|name| format!("?server={name}")).unwrap_or_default();
         let response = self
             .client
             .request(Method::POST, format!("{}{query}", protocol::BACKUPS), "", Bytes::new())
             .await?;
-        let Ticket { server, number } = serde_json::from_slice(&response)?;
+        let Ticket { server, sequence } = serde_json::from_slice(&response)?;
         ensure!(
-            on.is_none_or(|name| name == server),
+            server_name.is_none_or(|name| name == server),
             "{server} is too old for --on, and takes the backup itself"
         );
         let start = Instant::now();
-        let mut seen = start;
-        let mut reported = start;
-        while start.elapsed() < BACKUP_DEADLINE {
+        let mut last_response_at = start;
+        let mut last_progress_at = start;
+        while start.elapsed() < BACKUP_TIMEOUT {
             tokio::time::sleep(POLL_INTERVAL).await;
             match self.backup_status(&server).await {
                 Ok(status) => {
                     if let Some(finished) =
-                        status.finished.clone().filter(|finished| finished.number >= number)
+                        status.finished.clone().filter(|finished| finished.sequence >= sequence)
                     {
                         return Ok((
-                            finished.result.map_err(|error| {
+                            finished.result.into_result().map_err(|error| {
                                 anyhow!("the backup on {server} failed: {error}")
                             })?,
                             status,
@@ -73,16 +73,16 @@ impl Cluster {
                         status.pending.is_some(),
                         "{server} restarted during the backup; run the command again"
                     );
-                    seen = Instant::now();
+                    last_response_at = Instant::now();
                 }
-                Err(error) if seen.elapsed() > SILENCE_MAX => {
+                Err(error) if last_response_at.elapsed() > STATUS_UNAVAILABLE_TIMEOUT => {
                     return Err(error.context("the backup's outcome is unknown"));
                 }
                 Err(_) => {}
             }
-            if reported.elapsed() > PROGRESS_INTERVAL {
+            if last_progress_at.elapsed() > PROGRESS_INTERVAL {
                 on_progress(&server, start.elapsed());
-                reported = Instant::now();
+                last_progress_at = Instant::now();
             }
         }
         bail!("the backup on {server} has not finished; read that server's log")

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::{
     ADMIN_KUBECONFIG, Cluster, NodeRecord, POLL_INTERVAL,
     kubeconfigs::users_of_old_cas,
-    secrets::{CONTINUES, POLL_DEADLINE},
+    secrets::{POLL_TIMEOUT, RESUME_HINT},
 };
 use crate::{
     ca_rotation::{CaRotation, IN_PROGRESS, Stage},
@@ -83,44 +83,49 @@ impl Cluster {
 
     /// Waits until the rotation needs a confirmation or has ended. `timeout` and `on_poll` are as
     /// for [`Self::rotate_key`].
+    #[deprecated(note = "follow_ca_rotation=>wait_for_ca_rotation")]
     pub async fn follow_ca_rotation(
         &self,
         mut rotation: CaRotation,
         timeout: Duration,
         mut on_poll: impl FnMut(&CaRotation, Duration) -> Result<()>,
     ) -> Result<CaRotation> {
-        let mut changed = Instant::now();
+        let mut changed_at = Instant::now();
         loop {
-            on_poll(&rotation, changed.elapsed())?;
+            on_poll(&rotation, changed_at.elapsed())?;
             if matches!(rotation.stage, Stage::Confirming | Stage::Done) {
                 return Ok(rotation);
             }
             sleep_with_jitter(POLL_INTERVAL * 2).await;
             let client = self.reconnect()?;
-            match tokio::time::timeout(POLL_DEADLINE, request(&client, Method::GET, ""))
+            match tokio::time::timeout(POLL_TIMEOUT, request(&client, Method::GET, ""))
                 .await
                 .context("timed out")
                 .flatten()
             {
-                Ok(read) if read != rotation => (rotation, changed) = (read, Instant::now()),
-                _ if changed.elapsed() < timeout => {}
+                Ok(latest) if latest != rotation => {
+                    rotation = latest;
+                    changed_at = Instant::now();
+                }
+                _ if changed_at.elapsed() < timeout => {}
                 Ok(_) if rotation.waiting_for.is_empty() => {
-                    bail!("no progress in {timeout:?}; see `kontiki status`. {CONTINUES}")
+                    bail!("no progress in {timeout:?}; see `kontiki status`. {RESUME_HINT}")
                 }
                 Ok(_) => bail!(
                     "the rotation waits for {}: start or remove a machine that is down; see \
-                     `kontiki status`. {CONTINUES}",
+                     `kontiki status`. {RESUME_HINT}",
                     rotation.waiting_for.join(", ")
                 ),
                 Err(error) => {
-                    bail!("cannot follow the rotation at {}: {error:#}. {CONTINUES}", self.url)
+                    bail!("cannot follow the rotation at {}: {error:#}. {RESUME_HINT}", self.url)
                 }
             }
         }
     }
 
-    /// The kind and name of everything that may hold a credential from before `switched`.
-    pub async fn older_credentials(&self, switched: Timestamp) -> Result<Vec<[String; 2]>> {
+    /// The kind and name of everything that may hold a credential from before `switched_at`.
+    #[deprecated(note = "older_credentials=>credentials_issued_before")]
+    pub async fn older_credentials(&self, switched_at: Timestamp) -> Result<Vec<[String; 2]>> {
         let client = self.reconnect()?;
         let tokens = ListParams {
             field_selector: "type=kubernetes.io/service-account-token".to_owned(),
@@ -132,15 +137,15 @@ impl Cluster {
             meta::text(object, "creationTimestamp")
                 .parse::<Timestamp>()
                 .ok()
-                .is_none_or(|created| created <= switched)
+                .is_none_or(|created| created <= switched_at)
         };
-        let mut found = Vec::new();
+        let mut credentials = Vec::new();
         for (kind, objects) in [
             ("pod", pods),
             ("token Secret", client.list::<Value>(SECRETS, "", &tokens).await?.items),
         ] {
             for object in objects.iter().filter(is_older) {
-                found.push([
+                credentials.push([
                     kind.to_owned(),
                     format!("{}/{}", meta::namespace(object), meta::name(object)),
                 ]);
@@ -149,20 +154,20 @@ impl Cluster {
         let info = serde_json::from_slice(
             &client.request(Method::GET, protocol::INFO.to_owned(), "", Bytes::new()).await?,
         )?;
-        found.extend(
+        credentials.extend(
             users_of_old_cas(&client, &info)
                 .await?
                 .into_iter()
                 .map(|user| ["kubeconfig".to_owned(), user]),
         );
         // A node that did not join with a token takes no part in the rotation.
-        let joined = records::list::<NodeRecord>(&client).await?;
+        let node_records = records::list::<NodeRecord>(&client).await?;
         for node in client.list::<Value>(NODES, "", &ListParams::default()).await?.items {
-            if joined.iter().all(|record| record.name != meta::name(&node)) {
-                found.push(["node".to_owned(), meta::name(&node).to_owned()]);
+            if node_records.iter().all(|record| record.name != meta::name(&node)) {
+                credentials.push(["node".to_owned(), meta::name(&node).to_owned()]);
             }
         }
-        Ok(found)
+        Ok(credentials)
     }
 }
 

@@ -75,6 +75,7 @@ impl Cluster {
     }
 
     /// Creates a client for the given server URLs with the kubeconfig's credentials.
+    #[deprecated(note = "client_of=>client_for")]
     pub fn client_of(&self, servers: Vec<String>) -> Result<Client> {
         self.credentials.client(servers)
     }
@@ -91,7 +92,7 @@ fn known_servers(kubeconfig: &[u8], url: &str) -> Option<Vec<String>> {
     let extension = entry["cluster"]["extensions"]
         .as_array()?
         .iter()
-        .find(|one| one["name"] == SERVERS_EXTENSION)?;
+        .find(|extension| extension["name"] == SERVERS_EXTENSION)?;
     serde_json::from_value(extension["extension"]["urls"].clone()).ok()
 }
 

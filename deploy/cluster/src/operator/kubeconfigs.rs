@@ -31,7 +31,7 @@ struct KubeconfigRecord {
 
 impl KubeconfigRecord {
     /// The position of the certificate's issuer in a bundle of CAs.
-    fn issuer(&self, bundle: &str) -> Option<usize> {
+    fn issuer_index(&self, bundle: &str) -> Option<usize> {
         let (_, pem) = x509_parser::pem::parse_x509_pem(self.certificate.as_bytes()).ok()?;
         let certificate = pem.parse_x509().ok()?;
         let mut cas =
@@ -85,9 +85,9 @@ impl Cluster {
         };
         records::put(&self.client, &record, None).await?;
         // `not_before` is by the cluster's clock. The next call repeats a failed cleanup.
-        for old in records::list::<KubeconfigRecord>(&self.client).await.unwrap_or_default() {
-            if old.expires < not_before {
-                drop(records::delete::<KubeconfigRecord>(&self.client, &old.id).await);
+        for existing in records::list::<KubeconfigRecord>(&self.client).await.unwrap_or_default() {
+            if existing.expires < not_before {
+                drop(records::delete::<KubeconfigRecord>(&self.client, &existing.id).await);
             }
         }
         Ok(())
@@ -97,7 +97,7 @@ impl Cluster {
     /// and the revoked users.
     pub async fn kubeconfigs(&self) -> Result<Vec<Kubeconfig>> {
         let info = self.info().await?;
-        list(&self.client, info.time, |record| record.issuer(&info.ca).is_some()).await
+        list(&self.client, info.time, |record| record.issuer_index(&info.ca).is_some()).await
     }
 
     /// Revokes all certificates that were issued to `user` until now.
@@ -129,7 +129,7 @@ async fn list(
         .await?
         .into_iter()
         .map(|record| record.revocation);
-    Ok(listing(
+    Ok(build_rows(
         records::list(client).await?.into_iter().filter(filter).collect(),
         revocations.collect(),
         now,
@@ -139,7 +139,7 @@ async fn list(
 /// The users with a working kubeconfig from one of the CAs that a rotation is about to remove.
 pub(super) async fn users_of_old_cas(client: &Client, info: &Info) -> Result<BTreeSet<String>> {
     let rows = list(client, info.time, |record| {
-        record.issuer(&info.ca).is_some_and(|position| position > 0)
+        record.issuer_index(&info.ca).is_some_and(|position| position > 0)
     })
     .await?;
     Ok(rows
@@ -149,7 +149,7 @@ pub(super) async fn users_of_old_cas(client: &Client, info: &Info) -> Result<BTr
         .collect())
 }
 
-fn listing(
+fn build_rows(
     issued: Vec<KubeconfigRecord>,
     revocations: Vec<Revocation>,
     now: Timestamp,
@@ -166,8 +166,8 @@ fn listing(
     {
         let revoked = revocations
             .iter()
-            .find(|one| one.user == user && not_before <= one.cutoff)
-            .map(|one| one.cutoff);
+            .find(|revocation| revocation.user == user && not_before <= revocation.cutoff)
+            .map(|revocation| revocation.cutoff);
         rows.push(Kubeconfig { user, groups, expires: Some(expires), revoked });
     }
     for Revocation { user, cutoff } in revocations {

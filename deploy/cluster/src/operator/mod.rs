@@ -22,13 +22,16 @@ use kontiki_client::{Client, ListParams};
 use serde_json::Value;
 use tokio::time::Instant;
 
-pub use self::connection::{ADMIN_KUBECONFIG, Cluster, find_kubeconfig};
 pub(super) use self::connection::{is_admin_kubeconfig, kubeconfig_text};
+pub use self::{
+    connection::{ADMIN_KUBECONFIG, Cluster, find_kubeconfig},
+    users::IssuedKubeconfig,
+};
 pub use super::records::{NodeRecord, OneTime, TokenRecord};
 use crate::{
     machine,
     protocol::{self, Info, Member, Role},
-    records::{self, Rotation},
+    records::{self, RotationRequest},
     token::{self, Token},
 };
 
@@ -124,27 +127,28 @@ impl Cluster {
     /// Removes a member, given by name or hexadecimal ID, and its Node. Fails if the cluster would
     /// lose quorum. Returns the volumes on its disk, which become unavailable to their PVCs. Can be
     /// repeated.
-    pub async fn remove_member(&self, wanted: &str) -> Result<Vec<NodeVolume>> {
-        ensure!(!wanted.trim().is_empty(), "the member's name is empty");
+    pub async fn remove_member(&self, name_or_id: &str) -> Result<Vec<NodeVolume>> {
+        ensure!(!name_or_id.trim().is_empty(), "the member's name is empty");
         let members = self.members().await?;
-        let member = members.iter().find(|member| member.matches(wanted));
+        let member = members.iter().find(|member| member.matches(name_or_id));
         // Prefer a different server: one of version 0.3.0 or earlier cannot complete its own
         // removal.
         let others =
-            members.iter().filter(|other| !other.matches(wanted) && other.status.is_some());
+            members.iter().filter(|other| !other.matches(name_or_id) && other.status.is_some());
         let client = self
             .client_of(others.map(|other| other.url.clone()).chain([self.url.clone()]).collect())?;
-        let unknown =
-            || format!("the cluster has no member {wanted}; `kontiki member list` shows them");
-        ensure!(member.is_some() || machine::check_name(wanted).is_ok(), unknown());
-        let volumes = match member.map_or(wanted, |member| &member.name) {
+        let no_such_member =
+            || format!("the cluster has no member {name_or_id}; `kontiki member list` shows them");
+        ensure!(member.is_some() || machine::check_name(name_or_id).is_ok(), no_such_member());
+        let volumes = match member.map_or(name_or_id, |member| &member.name) {
             "" => Vec::new(),
             name => kontiki_autoscaler::volumes::on_node(&client, name)
                 .await
                 .context("cannot check the member's volumes; see `kontiki status`")?,
         };
         // With the ID, a retry cannot remove a server that has taken the name meanwhile.
-        let target = member.map_or_else(|| wanted.to_owned(), |member| format!("{:x}", member.id));
+        let target =
+            member.map_or_else(|| name_or_id.to_owned(), |member| format!("{:x}", member.id));
         let deadline = Instant::now() + REMOVAL_RETRY_PERIOD;
         loop {
             match client
@@ -157,14 +161,14 @@ impl Cluster {
                 .await
             {
                 Ok(_) => return Ok(volumes),
-                Err(error) if error.is_not_found() => bail!(unknown()),
+                Err(error) if error.is_not_found() => bail!(no_such_member()),
                 Err(error) if error.status().is_some_and(|status| status.code < 500) => {
                     return Err(error.into());
                 }
                 Err(error) if Instant::now() >= deadline => {
                     bail!(
                         "{error}; the removal may be under way: run `kontiki member remove \
-                         {wanted}` again to confirm it"
+                         {name_or_id}` again to confirm it"
                     )
                 }
                 Err(_) => kontiki_node::sleep_with_jitter(POLL_INTERVAL).await,
@@ -199,9 +203,9 @@ impl Cluster {
     ) -> Result<Vec<String>> {
         let mut pending: Vec<String> =
             self.certificates().await?.into_iter().map(|record| record.name).collect();
-        let rotation = Rotation { id: hex::encode(rand::random::<[u8; 8]>()) };
+        let rotation = RotationRequest { id: hex::encode(rand::random::<[u8; 8]>()) };
         let previous =
-            records::get::<Rotation>(&self.client, records::Record::key(&rotation)).await?;
+            records::get::<RotationRequest>(&self.client, records::Record::key(&rotation)).await?;
         records::put(
             &self.client,
             &rotation,

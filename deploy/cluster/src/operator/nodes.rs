@@ -74,19 +74,19 @@ pub fn known_servers(state_directory: &Path) -> Result<Vec<IpAddr>> {
 }
 
 pub(crate) async fn release_name(client: &Client, name: &str) -> Result<()> {
-    let gone = |result: Result<(), Error>| {
+    let ignore_not_found = |result: Result<(), Error>| {
         result.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
     };
-    gone(client.delete(NODES, "", name, &DeleteOptions::default()).await)?;
+    ignore_not_found(client.delete(NODES, "", name, &DeleteOptions::default()).await)?;
     // Delete the node's pods immediately. The pod garbage collector takes about a minute, during
     // which a new node with the same name would run them.
     let on_node =
         ListParams { field_selector: format!("spec.nodeName={name}"), ..ListParams::default() };
-    let at_once = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
+    let immediate = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
     for pod in client.list::<Value>(PODS, "", &on_node).await?.items {
         let [namespace, name] =
             ["namespace", "name"].map(|field| pod["metadata"][field].as_str().unwrap_or_default());
-        gone(client.delete(PODS, namespace, name, &at_once).await)?;
+        ignore_not_found(client.delete(PODS, namespace, name, &immediate).await)?;
     }
     expulsion::release(client, name).await
 }

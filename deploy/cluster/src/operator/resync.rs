@@ -15,7 +15,7 @@ use crate::protocol::{self, Member};
 
 /// Must be longer than the time that a server waits for the other members' statuses.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-const COPY_DEADLINE: Duration = Duration::from_mins(10);
+const COPY_TIMEOUT: Duration = Duration::from_mins(10);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Cluster {
@@ -23,49 +23,53 @@ impl Cluster {
     /// again. `report` receives lines of progress and the result.
     pub async fn resync_member(
         &self,
-        wanted: &str,
+        name_or_id: &str,
         report: impl Fn(&str) -> Result<()>,
     ) -> Result<()> {
-        ensure!(!wanted.trim().is_empty(), "the member's name is empty");
-        let (client, listed) = self.any_server().await?;
-        let old = listed
+        ensure!(!name_or_id.trim().is_empty(), "the member's name is empty");
+        let (client, member_list) = self.connect_to_any_server().await?;
+        let old_member = member_list
             .iter()
-            .find(|member| member.name == wanted || format!("{:x}", member.id) == wanted);
-        let old = old.with_context(|| {
-            format!("the cluster has no member {wanted}; `kontiki member list` shows them")
+            .find(|member| member.name == name_or_id || format!("{:x}", member.id) == name_or_id);
+        let old_member = old_member.with_context(|| {
+            format!("the cluster has no member {name_or_id}; `kontiki member list` shows them")
         })?;
         client
             .request(
                 Method::POST,
-                format!("{}?member={:x}", protocol::RESYNC, old.id),
+                format!("{}?member={:x}", protocol::RESYNC, old_member.id),
                 "",
                 Bytes::new(),
             )
             .await?;
 
         let start = Instant::now();
-        let mut reported = start;
+        let mut last_progress_at = start;
         loop {
             // The list may be unavailable during an election.
-            let listed = list(&client).await.unwrap_or_default();
-            let new = listed.iter().find(|member| member.peer == old.peer && member.id != old.id);
-            if new.is_some_and(|new| matches!(members::state(new), "leader" | "follower")) {
-                report(&format!("{wanted} has copied the cluster's state and serves again"))?;
+            let member_list = list(&client).await.unwrap_or_default();
+            let new_member = member_list
+                .iter()
+                .find(|member| member.peer == old_member.peer && member.id != old_member.id);
+            if new_member.is_some_and(|new_member| {
+                matches!(members::state(new_member), "leader" | "follower")
+            }) {
+                report(&format!("{name_or_id} has copied the cluster's state and serves again"))?;
                 return report(
                     "its previous data is kept in its store's directory, below diverged-TIME",
                 );
             }
             ensure!(
-                start.elapsed() < COPY_DEADLINE,
-                "{wanted} has not rejoined after {COPY_DEADLINE:?}, and keeps trying; see its log \
-                 and `kontiki status`"
+                start.elapsed() < COPY_TIMEOUT,
+                "{name_or_id} has not rejoined after {COPY_TIMEOUT:?}, and keeps trying; see its \
+                 log and `kontiki status`"
             );
-            if reported.elapsed() > PROGRESS_INTERVAL {
+            if last_progress_at.elapsed() > PROGRESS_INTERVAL {
                 report(&format!(
-                    "{wanted} is {}",
-                    if new.is_some() { "copying the state" } else { "rejoining" }
+                    "{name_or_id} is {}",
+                    if new_member.is_some() { "copying the state" } else { "rejoining" }
                 ))?;
-                reported = Instant::now();
+                last_progress_at = Instant::now();
             }
             sleep_with_jitter(POLL_INTERVAL).await;
         }
@@ -73,12 +77,12 @@ impl Cluster {
 
     /// The first server that responds, and its member list. The kubeconfig's own address may be the
     /// quarantined server's.
-    async fn any_server(&self) -> Result<(Client, Vec<Member>)> {
+    async fn connect_to_any_server(&self) -> Result<(Client, Vec<Member>)> {
         let mut first_error = None;
         for url in std::iter::once(&self.url).chain(&self.known_servers) {
             let client = self.client_of(vec![url.clone()])?;
             match list(&client).await {
-                Ok(listed) => return Ok((client, listed)),
+                Ok(member_list) => return Ok((client, member_list)),
                 Err(error) => {
                     first_error.get_or_insert(error.context(format!("list the members at {url}")))
                 }

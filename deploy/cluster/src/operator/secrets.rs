@@ -13,8 +13,8 @@ use super::{Cluster, POLL_INTERVAL};
 use crate::protocol::{self, KeyRotation, RotationStep};
 
 /// Timeout of one poll. A server that has lost power does not close its connections.
-pub(super) const POLL_DEADLINE: Duration = Duration::from_secs(5);
-pub(super) const CONTINUES: &str =
+pub(super) const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const RESUME_HINT: &str =
     "The servers continue the rotation when they can; run this command again to follow it";
 
 impl Cluster {
@@ -27,33 +27,36 @@ impl Cluster {
         mut on_poll: impl FnMut(&KeyRotation, Duration) -> Result<()>,
     ) -> Result<String> {
         let mut rotation = self.start_key_rotation().await?;
-        let mut changed = Instant::now();
+        let mut changed_at = Instant::now();
         loop {
-            on_poll(&rotation, changed.elapsed())?;
+            on_poll(&rotation, changed_at.elapsed())?;
             if rotation.step == RotationStep::Done {
                 return Ok(rotation.key);
             }
-            if let Some(obstacle) = &rotation.obstacle {
-                bail!("the old key stays, because the server {obstacle}. {CONTINUES}");
+            if let Some(blocking_error) = &rotation.obstacle {
+                bail!("the old key stays, because the server {blocking_error}. {RESUME_HINT}");
             }
             sleep_with_jitter(POLL_INTERVAL / 2).await;
-            match tokio::time::timeout(POLL_DEADLINE, self.key_rotation())
+            match tokio::time::timeout(POLL_TIMEOUT, self.key_rotation())
                 .await
                 .context("timed out")
                 .flatten()
             {
-                Ok(read) if read != rotation => (rotation, changed) = (read, Instant::now()),
-                _ if changed.elapsed() < timeout => {}
+                Ok(latest) if latest != rotation => {
+                    rotation = latest;
+                    changed_at = Instant::now();
+                }
+                _ if changed_at.elapsed() < timeout => {}
                 Ok(_) if rotation.waiting_for.is_empty() => {
-                    bail!("no progress in {timeout:?}; see `kontiki status`. {CONTINUES}")
+                    bail!("no progress in {timeout:?}; see `kontiki status`. {RESUME_HINT}")
                 }
                 Ok(_) => bail!(
                     "the rotation waits for {}: start or remove a server that is down; see \
-                     `kontiki status`. {CONTINUES}",
+                     `kontiki status`. {RESUME_HINT}",
                     rotation.waiting_for.join(", ")
                 ),
                 Err(error) => {
-                    bail!("cannot follow the rotation at {}: {error:#}. {CONTINUES}", self.url)
+                    bail!("cannot follow the rotation at {}: {error:#}. {RESUME_HINT}", self.url)
                 }
             }
         }

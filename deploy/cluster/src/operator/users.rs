@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::{Engine, prelude::BASE64_STANDARD};
-use kontiki_api::resources::CERTIFICATE_SIGNING_REQUESTS as REQUESTS;
+use kontiki_api::resources::CERTIFICATE_SIGNING_REQUESTS;
 use kontiki_client::Patch;
 use kontiki_pki::Pair;
 use rcgen::{KeyPair, PublicKeyData, SigningKey};
@@ -17,20 +17,25 @@ use crate::server::CERTIFICATE_LIFETIME_MAX;
 
 /// The minimum `expirationSeconds` of a CertificateSigningRequest.
 const TTL_MIN: Duration = Duration::from_mins(10);
-const SIGNING_DEADLINE: Duration = Duration::from_secs(60);
+const SIGNING_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A new kubeconfig.
+pub struct IssuedKubeconfig {
+    pub text: String,
+    /// The result of recording it for [`Cluster::kubeconfigs`], which needs more rights than
+    /// issuing it.
+    pub record_result: Result<()>,
+}
 
 impl Cluster {
     /// A kubeconfig with a new client certificate. The user has only the rights that RBAC gives to
     /// that name and those groups.
-    ///
-    /// Also returns the result of recording it for [`Self::kubeconfigs`], which needs more rights
-    /// than issuing it.
     pub async fn create_kubeconfig(
         &self,
         user: &str,
         groups: &[String],
         ttl: Duration,
-    ) -> Result<(String, Result<()>)> {
+    ) -> Result<IssuedKubeconfig> {
         ensure!(
             (TTL_MIN..=CERTIFICATE_LIFETIME_MAX).contains(&ttl),
             "--ttl must be from 10m to 8760h"
@@ -54,17 +59,19 @@ impl Cluster {
             "metadata": metadata,
             "spec": spec,
         });
-        let created: Value = self.client.create(REQUESTS, "", &request).await?;
+        let created: Value = self.client.create(CERTIFICATE_SIGNING_REQUESTS, "", &request).await?;
         let name = created["metadata"]["name"].as_str().unwrap_or_default();
         let approved =
             json!({ "type": "Approved", "status": "True", "reason": "KontikiKubeconfigCreate" });
         let approval = Patch::Merge(json!({ "status": { "conditions": [approved] } }));
-        self.client.patch::<Value>(REQUESTS, "", name, Some("approval"), approval).await?;
-        let signed = tokio::time::timeout(SIGNING_DEADLINE, self.wait_for_certificate(name)).await;
+        self.client
+            .patch::<Value>(CERTIFICATE_SIGNING_REQUESTS, "", name, Some("approval"), approval)
+            .await?;
+        let signed = tokio::time::timeout(SIGNING_TIMEOUT, self.wait_for_certificate(name)).await;
         let certificate = signed.with_context(|| {
             format!("the cluster did not sign the CertificateSigningRequest {name}")
         })??;
-        let recorded = self.record_kubeconfig(user, groups, &certificate).await;
+        let record_result = self.record_kubeconfig(user, groups, &certificate).await;
         kubeconfig_text(
             user,
             &self.url,
@@ -72,12 +79,14 @@ impl Cluster {
             &self.credentials.config.authority_pem,
             &Pair { certificate, key: key.serialize_pem() },
         )
-        .map(|text| (text, recorded))
+        .map(|text| IssuedKubeconfig { text, record_result: record_result })
     }
 
     async fn wait_for_certificate(&self, name: &str) -> Result<String> {
         loop {
-            let status = self.client.get::<Value>(REQUESTS, "", name).await?["status"].take();
+            let status =
+                self.client.get::<Value>(CERTIFICATE_SIGNING_REQUESTS, "", name).await?["status"]
+                    .take();
             if let Some(certificate) = status["certificate"].as_str() {
                 return Ok(String::from_utf8(BASE64_STANDARD.decode(certificate)?)?);
             }

@@ -1,4 +1,4 @@
-//! Serves the cluster's [`Info`], which every agent follows with a long poll.
+//! Serves the cluster's [`ClusterInfo`], which every agent watches with a long poll.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 
-use super::{Routes, of_store};
+use super::{Routes, local_members};
 use crate::{
     protocol::{self, Info},
     server::Running,
@@ -20,24 +20,24 @@ use crate::{
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The information that is in memory: all but the CA certificate.
-fn without_ca(running: &Running) -> Info {
-    let voters = of_store(running).into_iter().filter(|member| !member.is_learner);
+fn info_without_ca(context: &Running) -> Info {
+    let voters = local_members(context).into_iter().filter(|member| !member.is_learner);
     let servers: Vec<_> = voters.map(|member| member.peer.ip()).collect();
-    let epoch = running.server.state.get().epoch;
-    let rotation = running.rotation.lock().clone();
-    let ca_step = running.ca_step.lock().clone();
+    let epoch = context.server.state.get().epoch;
+    let rotation = context.rotation.lock().clone();
+    let ca_step = context.ca_step.lock().clone();
     let digest =
         hex::encode(Sha256::digest(json!([epoch, servers, rotation, ca_step]).to_string()));
     Info { ca: String::new(), time: Timestamp::now(), epoch, servers, rotation, ca_step, digest }
 }
 
-/// Publishes [`Info::digest`] until the server shuts down.
-pub(super) fn watch_digest(running: Arc<Running>) -> watch::Receiver<String> {
+/// Publishes [`ClusterInfo::digest`] until the server shuts down.
+pub(super) fn watch_digest(context: Arc<Running>) -> watch::Receiver<String> {
     let (sender, receiver) = watch::channel(String::new());
-    let shutdown = running.api.server().shutdown.clone();
+    let shutdown = context.api.server().shutdown.clone();
     tokio::spawn(shutdown.run_until_cancelled_owned(async move {
         while !sender.is_closed() {
-            let digest = without_ca(&running).digest;
+            let digest = info_without_ca(&context).digest;
             if *sender.borrow() != digest {
                 sender.send_replace(digest);
             }
@@ -49,26 +49,26 @@ pub(super) fn watch_digest(running: Arc<Running>) -> watch::Receiver<String> {
 
 impl Routes {
     pub(super) fn info(&self) -> Result<Info> {
-        Ok(Info { ca: self.running.server.ca_certificate()?, ..without_ca(&self.running) })
+        Ok(Info { ca: self.context.server.ca_certificate()?, ..info_without_ca(&self.context) })
     }
 
     /// Holds the poll of a node that has the current information. The route is public, so other
     /// clients are never held.
-    pub(super) fn await_info(&self, call: &Call) -> Option<BoxFuture<'static, ()>> {
-        let known = call.info.parameter("known");
+    pub(super) fn long_poll_info(&self, call: &Call) -> Option<BoxFuture<'static, ()>> {
+        let known_digest = call.info.parameter("known");
         if call.info.path != protocol::INFO
             || call.info.method != http::Method::GET
-            || known.is_empty()
+            || known_digest.is_empty()
         {
             return None;
         }
         let mut digest = self.info_digest.clone();
         if node_name(&call.user).is_none()
             || self.is_from_expelled_node(call)
-            || *digest.borrow_and_update() != known
+            || *digest.borrow_and_update() != known_digest
         {
             return None;
         }
-        self.hold_until(async move { digest.changed().await })
+        self.long_poll_until(async move { digest.changed().await })
     }
 }

@@ -12,21 +12,21 @@ const TIMEOUT: Duration = Duration::from_secs(25);
 impl Routes {
     /// A future that completes when the client should poll again. `None` on a server without a
     /// leader, which may miss changes.
-    pub(super) fn hold_until(
+    pub(super) fn long_poll_until(
         &self,
         changed: impl Future + Send + 'static,
     ) -> Option<BoxFuture<'static, ()>> {
-        let api = self.running.api.server();
-        let mut cut_off = api.storage.cut_off.clone();
+        let api = self.context.api.server();
+        let mut leaderless = api.storage.cut_off.clone();
         let shutdown = api.shutdown.clone();
-        if *cut_off.borrow() {
+        if *leaderless.borrow() {
             return None;
         }
         let timeout = TIMEOUT.mul_f64(rand::random_range(0.8..1.0));
         Some(Box::pin(async move {
             tokio::select! {
                 _ = changed => {}
-                _ = cut_off.wait_for(|cut_off| *cut_off) => {}
+                _ = leaderless.wait_for(|leaderless| *leaderless) => {}
                 () = shutdown.cancelled() => {}
                 () = tokio::time::sleep(timeout) => {}
             }

@@ -25,7 +25,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use tokio::sync::watch;
 
-pub(super) use self::members::of_store;
+pub(super) use self::members::local_members;
 use self::rate_limit::RateLimit;
 use crate::{
     ca_rotation::requests as ca_rotation,
@@ -42,39 +42,39 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const PUBLIC_PATHS: [&str; 3] = [protocol::INFO, protocol::JOIN, protocol::RENEW];
 
 pub(super) struct Routes {
-    running: Arc<Running>,
-    failures: Mutex<RateLimit>,
+    context: Arc<Running>,
+    rate_limit: Mutex<RateLimit>,
     info_digest: watch::Receiver<String>,
 }
 
 impl Routes {
-    pub(super) fn new(running: Arc<Running>) -> Self {
+    pub(super) fn new(context: Arc<Running>) -> Self {
         Self {
-            info_digest: info::watch_digest(Arc::clone(&running)),
-            running,
-            failures: Mutex::default(),
+            info_digest: info::watch_digest(Arc::clone(&context)),
+            context,
+            rate_limit: Mutex::default(),
         }
     }
 
     /// Reads the node CA for each use, because a rotation replaces it.
     fn node_ca(&self) -> Result<Authority> {
-        let _guard = self.running.server.lock_keys()?;
-        Authority::read(&self.running.server.options.pki(), keys::NODE_CA)
+        let _guard = self.context.server.lock_keys()?;
+        Authority::read(&self.context.server.options.pki(), keys::NODE_CA)
     }
 
     async fn status(&self) -> ServerStatus {
-        let leadership = *self.running.store.leadership().borrow();
+        let leadership = *self.context.store.leadership().borrow();
         let mut problems: Vec<String> =
-            self.running.problems.lock().values().flatten().cloned().collect();
-        problems.extend(encryption::decryption_problem(&self.running));
-        problems.extend(tasks::backups::unreported_problem(&self.running));
-        let alarms = self.running.store.alarm(AlarmRequest::default()).await.unwrap_or_default();
+            self.context.problems.lock().values().flatten().cloned().collect();
+        problems.extend(encryption::decryption_problem(&self.context));
+        problems.extend(tasks::backups::unreported_problem(&self.context));
+        let alarms = self.context.store.alarm(AlarmRequest::default()).await.unwrap_or_default();
         if alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Nospace) {
             // Omit `database space exceeded` errors, which are only symptoms. The member that
             // raised the alarm reports the cause.
             problems.retain(|problem| !problem.contains("database space exceeded"));
         }
-        for alarm in alarms.iter().filter(|alarm| alarm.member_id == self.running.store.member_id())
+        for alarm in alarms.iter().filter(|alarm| alarm.member_id == self.context.store.member_id())
         {
             problems.push(match alarm.alarm() {
                 AlarmType::Nospace => "the store is out of space and refuses writes; free some \
@@ -82,12 +82,12 @@ impl Routes {
                     .to_owned(),
                 _ => format!(
                     "its store is corrupt; run `kontiki member remove {}`, and join it again",
-                    self.running.server.name()
+                    self.context.server.name()
                 ),
             });
         }
-        let options = &self.running.server.options;
-        let divergence = self.running.store.divergence();
+        let options = &self.context.server.options;
+        let divergence = self.context.store.divergence();
         ServerStatus {
             diverged: divergence.diverged,
             disputed: divergence.disputed,
@@ -97,15 +97,15 @@ impl Routes {
             enforces_revocations: true,
             leader: leadership.leader_id,
             term: Some(leadership.term),
-            revision: self.running.store.revision(),
-            backups: Some(self.running.backups.status()),
+            revision: self.context.store.revision(),
+            backups: Some(self.context.backups.status()),
             problems,
         }
     }
 
     fn is_from_expelled_node(&self, call: &Call) -> bool {
         kontiki_apiserver::auth::user::node_name(&call.user)
-            .is_some_and(|node| self.running.api.server().storage.is_expelled(node))
+            .is_some_and(|node| self.context.api.server().storage.is_expelled(node))
     }
 
     async fn route(&self, call: &Call) -> Result<Value, Status> {
@@ -119,35 +119,33 @@ impl Routes {
             }
             ("GET", protocol::INFO, _) => encode(self.info().map_err(unavailable)?),
             ("POST", protocol::JOIN, _) => {
-                encode(self.rate_limited(call, self.join(from_header(call)?)).await?)
+                encode(self.with_rate_limit(call, self.join(decode_request_header(call)?)).await?)
             }
             ("POST", protocol::RENEW, _) => {
-                encode(self.rate_limited(call, self.renew(from_header(call)?)).await?)
+                encode(self.with_rate_limit(call, self.renew(decode_request_header(call)?)).await?)
             }
             ("GET", protocol::STATUS, _) => encode(self.status().await),
             ("GET", protocol::KEY_ROTATION, _) => {
-                let rotation = encryption::status(&self.running).await.map_err(unavailable)?;
+                let rotation = encryption::status(&self.context).await.map_err(unavailable)?;
                 encode(rotation.ok_or_else(|| {
                     Status::failure(404, "NotFound", "the encryption key was never rotated")
                 })?)
             }
             ("POST", protocol::KEY_ROTATION, _) => {
-                let started = encryption::start(&self.running).await.map_err(unavailable)?;
-                encode(
-                    started.map_err(|refusal| {
-                        Status::failure(409, "Conflict", format!("{refusal:#}"))
-                    })?,
-                )
+                let started = encryption::start(&self.context).await.map_err(unavailable)?;
+                encode(started.map_err(|rejection| {
+                    Status::failure(409, "Conflict", format!("{rejection:#}"))
+                })?)
             }
-            ("GET", protocol::CA_ROTATION, _) => encode(ca_rotation::status(&self.running).await?),
+            ("GET", protocol::CA_ROTATION, _) => encode(ca_rotation::status(&self.context).await?),
             ("POST", protocol::CA_ROTATION, _) => match call.info.parameter("confirm") {
-                "" => encode(ca_rotation::start(&self.running).await?),
-                id => encode(ca_rotation::confirm(&self.running, id).await?),
+                "" => encode(ca_rotation::start(&self.context).await?),
+                id => encode(ca_rotation::confirm(&self.context, id).await?),
             },
             ("POST", protocol::CA_ROTATION_AGENT, _) => {
                 let name = ca_rotation::node_name(&call.user.name, &call.user.groups)?;
                 encode(
-                    ca_rotation::acknowledge(&self.running, name, call.info.parameter("done"))
+                    ca_rotation::acknowledge(&self.context, name, call.info.parameter("done"))
                         .await?,
                 )
             }
@@ -173,13 +171,13 @@ impl Routes {
 
     /// Runs `attempt` under the rate limit of the client's address. Only attempts that are denied
     /// with 403 count towards the limit.
-    async fn rate_limited<T>(
+    async fn with_rate_limit<T>(
         &self,
         call: &Call,
         attempt: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let Some(peer) = call.peer else { return attempt.await };
-        if !self.failures.lock().take(peer, std::time::Instant::now()) {
+        if !self.rate_limit.lock().try_acquire(peer, std::time::Instant::now()) {
             return Err(Status::too_many_requests(
                 &format!("too many failed attempts from {peer}"),
                 5,
@@ -190,7 +188,7 @@ impl Routes {
             Err(status) if status.code == 403 => {
                 tracing::warn!(%peer, path = %call.info.path, "denied: {}", status.message)
             }
-            _ => self.failures.lock().refund(peer),
+            _ => self.rate_limit.lock().refund(peer),
         }
         result
     }
@@ -202,7 +200,7 @@ impl ExtraRoutes for Routes {
     }
 
     fn long_poll(&self, call: &Call) -> Option<BoxFuture<'static, ()>> {
-        self.await_revocation(call).or_else(|| self.await_info(call))
+        self.long_poll_revocations(call).or_else(|| self.long_poll_info(call))
     }
 
     fn respond<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Result<Value, Status>> {
@@ -218,7 +216,7 @@ pub(super) async fn is_listening(address: SocketAddr) -> bool {
     )
 }
 
-fn from_header<T: DeserializeOwned>(call: &Call) -> Result<T, Status> {
+fn decode_request_header<T: DeserializeOwned>(call: &Call) -> Result<T, Status> {
     let json = call
         .headers
         .get(protocol::REQUEST_HEADER)
@@ -241,7 +239,7 @@ fn encode(response: impl Serialize) -> Result<Value, Status> {
 }
 
 /// A denial, which the client does not retry.
-pub(super) fn denied(reason: impl std::fmt::Display) -> Status {
+pub(super) fn forbidden(reason: impl std::fmt::Display) -> Status {
     Status::failure(403, "Forbidden", format!("{reason:#}"))
 }
 

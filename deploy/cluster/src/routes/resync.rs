@@ -3,20 +3,21 @@
 use kontiki_api::status::Status;
 use kontiki_store::kv::Kv;
 
-use super::{Routes, of_store, unavailable};
+use super::{Routes, local_members, unavailable};
 use crate::protocol::Member;
 
 impl Routes {
     /// Makes the quarantined member with this hexadecimal ID set its data aside and join again.
     pub(super) async fn resync_member(&self, id: &str) -> Result<Member, Status> {
-        let store = &self.running.store;
+        let store = &self.context.store;
         // Without a quorum the member would give up its data and could not join.
         store
             .read_index()
             .await
             .map_err(|error| unavailable(format!("the store has no quorum: {error}")))?;
-        let member =
-            of_store(&self.running).into_iter().find(|member| format!("{:x}", member.id) == id);
+        let member = local_members(&self.context)
+            .into_iter()
+            .find(|member| format!("{:x}", member.id) == id);
         let member = member.ok_or_else(|| {
             Status::failure(404, "NotFound", format!("the cluster has no member {id}"))
         })?;

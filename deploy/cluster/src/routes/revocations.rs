@@ -25,33 +25,33 @@ use crate::{
 impl Routes {
     /// For a long poll whose client has this server's list, a future that completes when the client
     /// should poll again.
-    pub(super) fn await_revocation(&self, call: &Call) -> Option<BoxFuture<'static, ()>> {
+    pub(super) fn long_poll_revocations(&self, call: &Call) -> Option<BoxFuture<'static, ()>> {
         if call.info.path != PATH || call.info.method != http::Method::GET {
             return None;
         }
-        let mut list = self.running.api.server().revocations.subscribe();
+        let mut list = self.context.api.server().revocations.subscribe();
         if list.borrow().digest() != call.info.parameter("known") {
             return None;
         }
-        self.hold_until(async move { list.changed().await })
+        self.long_poll_until(async move { list.changed().await })
     }
 
     /// A linearizable read, so that a kubelet never replaces its list with an older one.
     pub(super) async fn revocations(&self) -> Result<Revocations, Status> {
-        tasks::revocations::catch_up(&self.running).await.map_err(unavailable)?;
-        Ok(self.running.api.server().revocations.borrow().clone())
+        tasks::revocations::catch_up(&self.context).await.map_err(unavailable)?;
+        Ok(self.context.api.server().revocations.borrow().clone())
     }
 
     /// Does all slow work before the write, because a caller that revokes itself is disconnected
     /// soon after it.
     pub(super) async fn revoke(&self, request: RevokeRequest) -> Result<Revoked, Status> {
-        let client = &self.running.client;
+        let client = &self.context.client;
         let user = request.user.as_str();
         revocation::check_user(user).map_err(|error| Status::bad_request(error.to_string()))?;
         let members = self.list_members(false).await?;
-        let joined = records::list::<NodeRecord>(client).await.map_err(unavailable)?;
+        let joined_nodes = records::list::<NodeRecord>(client).await.map_err(unavailable)?;
         if let Some(reason) =
-            refusal(user, &members, joined.iter().map(|record| record.name.as_str()))
+            rejection_reason(user, &members, joined_nodes.iter().map(|record| record.name.as_str()))
         {
             return Err(Status::bad_request(reason));
         }
@@ -60,11 +60,11 @@ impl Routes {
             .await
             .map_err(unavailable)?
             .items;
-        let revoked = report(Timestamp::now(), &members, &nodes);
+        let revoked = build_response(Timestamp::now(), &members, &nodes);
         revocation::revoke(client, user, revoked.cutoff).await.map_err(unavailable)?;
         tracing::info!(user, "revoked a user's certificates");
         // The revocation is stored, and the background task applies it if this fails.
-        drop(tasks::revocations::catch_up(&self.running).await);
+        drop(tasks::revocations::catch_up(&self.context).await);
         Ok(revoked)
     }
 }
@@ -73,11 +73,11 @@ fn is_outdated(member: &Member) -> bool {
     member.status.as_ref().is_some_and(|status| !status.enforces_revocations)
 }
 
-/// Why `user` cannot be revoked. `joined` holds the names of the machines that have a record.
-fn refusal<'a>(
+/// Why `user` cannot be revoked. `joined_nodes` holds the names of the machines that have a record.
+fn rejection_reason<'a>(
     user: &str,
     members: &[Member],
-    mut joined: impl Iterator<Item = &'a str>,
+    mut joined_nodes: impl Iterator<Item = &'a str>,
 ) -> Option<String> {
     if user.starts_with("system:serviceaccount:") {
         return Some(
@@ -85,8 +85,9 @@ fn refusal<'a>(
                 .to_owned(),
         );
     }
-    if let Some(name) =
-        user.strip_prefix("system:node:").filter(|name| joined.any(|joined| joined == *name))
+    if let Some(name) = user
+        .strip_prefix("system:node:")
+        .filter(|name| joined_nodes.any(|joined_nodes| joined_nodes == *name))
     {
         let command = if members.iter().any(|member| member.name == name) {
             "member remove"
@@ -97,20 +98,21 @@ fn refusal<'a>(
             "{name} would renew its certificate; expel it with `kontiki {command} {name}`"
         ));
     }
-    let old = members.iter().find(|member| user == ADMIN_USER && is_outdated(member))?;
+    let outdated_member =
+        members.iter().find(|member| user == ADMIN_USER && is_outdated(member))?;
     Some(format!(
         "server {} runs a version that calls the other servers as {ADMIN_USER}; upgrade it first",
-        old.name
+        outdated_member.name
     ))
 }
 
-fn report(cutoff: Timestamp, members: &[Member], nodes: &[Value]) -> Revoked {
+fn build_response(cutoff: Timestamp, members: &[Member], nodes: &[Value]) -> Revoked {
     let names = |server: fn(&Member) -> bool, node: fn(&Value) -> bool| -> Vec<String> {
         let servers =
             members.iter().filter(|member| server(member)).map(|member| member.name.as_str());
-        let all: BTreeSet<&str> =
-            servers.chain(nodes.iter().filter(|one| node(one)).map(meta::name)).collect();
-        all.into_iter().filter(|name| !name.is_empty()).map(str::to_owned).collect()
+        let unique: BTreeSet<&str> =
+            servers.chain(nodes.iter().filter(|object| node(object)).map(meta::name)).collect();
+        unique.into_iter().filter(|name| !name.is_empty()).map(str::to_owned).collect()
     };
     Revoked {
         cutoff,
@@ -157,7 +159,8 @@ mod tests {
             ("system:serviceaccount:a:b", true, true),
         ] {
             assert_eq!(
-                refusal(user, &[member("s", Some(is_upgraded))], ["joined"].into_iter()).is_some(),
+                rejection_reason(user, &[member("s", Some(is_upgraded))], ["joined"].into_iter())
+                    .is_some(),
                 is_refused,
                 "{user}"
             );
@@ -176,7 +179,7 @@ mod tests {
             node("a3", NODE_ANNOTATION, "Unknown"),
         ];
         let members = [member("s1", Some(true)), member("s2", Some(false)), member("s3", None)];
-        let revoked = report(Timestamp::UNIX_EPOCH, &members, &nodes);
+        let revoked = build_response(Timestamp::UNIX_EPOCH, &members, &nodes);
         assert_eq!([revoked.outdated, revoked.unreachable], [["a2", "s2"], ["a3", "s3"]]);
     }
 }

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use kontiki_api::revocation::Revocations;
 use kontiki_client::{Client, https::HttpsConfig};
 use kontiki_host::files::{PUBLIC, SECRET, write_atomically};
+use kontiki_node::api_server::EncryptionConfigFile;
 use kontiki_node::{
     client,
     files::{self, read_text},
@@ -35,6 +36,11 @@ const SERVER_CLIENT: &str = "server-client";
 /// Maximum number of Raft learners, which allows several servers to join at once.
 const LEARNERS_MAX: usize = 8;
 
+pub(crate) struct SubjectAltNames {
+    pub dns_names: Vec<String>,
+    pub addresses: Vec<IpAddr>,
+}
+
 impl Enrolled {
     /// The files for [`kontiki_node::server::Options`].
     #[must_use]
@@ -55,12 +61,9 @@ impl Enrolled {
             front_proxy_ca: Some(pki.join("front-proxy-ca.crt")),
             kubelet_serving_ca: Some((pki.join("node-ca.crt"), pki.join("node-ca.key"))),
             signing_ca: Some((pki.join("ca.crt"), pki.join("ca.key"))),
-            encryption: Some(
-                self.options
-                    .encryption
-                    .clone()
-                    .unwrap_or_else(|| (pki.join(keys::ENCRYPTION), true)),
-            ),
+            encryption: Some(self.options.encryption.clone().unwrap_or_else(|| {
+                EncryptionConfigFile { path: pki.join(keys::ENCRYPTION), automatic_reload: true }
+            })),
         }
     }
 
@@ -102,7 +105,7 @@ impl Enrolled {
     }
 
     /// The names and addresses in the API's certificate.
-    pub(crate) fn api_sans(&self) -> Result<(Vec<String>, Vec<IpAddr>)> {
+    pub(crate) fn api_sans(&self) -> Result<SubjectAltNames> {
         let state = self.state.get();
         let qualified = format!("kubernetes.default.svc.{}", state.settings.cluster_domain);
         let names = [
@@ -125,36 +128,36 @@ impl Enrolled {
                 Err(_) => names.push(san.clone()),
             }
         }
-        Ok((names, addresses))
+        Ok(SubjectAltNames { dns_names: names, addresses })
     }
 
     /// Reissues all of the server's certificates and the admin kubeconfig. Components reload the
     /// certificate files automatically.
     pub(crate) fn sign_certificates(&self) -> Result<()> {
-        self.sign_after(&self.revocations.lock())
+        self.sign_certificates_after(&self.revocations.lock())
     }
 
     /// Reissues the certificates if `list` newly revokes the admin, or an earlier node with this
     /// server's name.
     pub(crate) fn replace_revoked_certificates(&self, list: &Revocations) -> Result<()> {
-        let mut known = self.revocations.lock();
+        let mut applied = self.revocations.lock();
         let node_user = certificates::node_user(&self.name());
         if [ADMIN_USER, node_user.as_str()]
             .iter()
-            .any(|user| list.earliest_not_before(user) > known.earliest_not_before(user))
+            .any(|user| list.earliest_not_before(user) > applied.earliest_not_before(user))
         {
-            self.sign_after(list)?;
+            self.sign_certificates_after(list)?;
         }
-        known.clone_from(list);
+        applied.clone_from(list);
         Ok(())
     }
 
-    fn sign_after(&self, revocations: &Revocations) -> Result<()> {
+    fn sign_certificates_after(&self, revocations: &Revocations) -> Result<()> {
         let _guard = self.lock_keys()?;
         let state = self.state.get();
         let pki = self.options.pki();
         let serving_ca = keys::serving_ca(&pki)?;
-        let validity = Validity::starting(Timestamp::now(), self.options.certificate_lifetime)?;
+        let validity = Validity::starting_at(Timestamp::now(), self.options.certificate_lifetime)?;
         let ca = Authority::read(&pki, keys::CA)?;
         let node_ca = Authority::read(&pki, keys::NODE_CA)?;
         write_atomically(
@@ -164,8 +167,8 @@ impl Enrolled {
         )?;
         let store_ca = Authority::read(&pki, keys::STORE_CA)?;
         let front_proxy_ca = Authority::read(&pki, keys::FRONT_PROXY_CA)?;
-        let (dns_names, addresses) = self.api_sans()?;
-        let master = |common_name| Leaf {
+        let SubjectAltNames { dns_names, addresses } = self.api_sans()?;
+        let masters_leaf = |common_name| Leaf {
             common_name,
             organizations: &["system:masters"],
             ..Leaf::default()
@@ -187,8 +190,8 @@ impl Enrolled {
                     addresses: &addresses,
                 },
             ),
-            (KUBELET_CLIENT, &ca, master("kube-apiserver-kubelet-client")),
-            (SERVER_CLIENT, &ca, master(SERVER_USER)),
+            (KUBELET_CLIENT, &ca, masters_leaf("kube-apiserver-kubelet-client")),
+            (SERVER_CLIENT, &ca, masters_leaf(SERVER_USER)),
             (
                 FRONT_PROXY_CLIENT,
                 &front_proxy_ca,
@@ -199,12 +202,16 @@ impl Enrolled {
                 &store_ca,
                 Leaf { common_name: &state.name, addresses: &state.addresses, ..Leaf::default() },
             ),
-            (agent::CERTIFICATE, &node_ca, certificates::node_leaf(&node_user, &state.addresses)),
+            (
+                agent::KUBELET_CERTIFICATE,
+                &node_ca,
+                certificates::node_leaf(&node_user, &state.addresses),
+            ),
         ];
         for (name, ca, leaf) in leaves {
             certificates::write(&pki, name, &sign(ca, &leaf)?)?;
         }
-        let admin = sign(&ca, &master(ADMIN_USER))?;
+        let admin = sign(&ca, &masters_leaf(ADMIN_USER))?;
         certificates::write(&pki, ADMIN, &admin)?;
         let kubeconfig = operator::kubeconfig_text(
             ADMIN_USER,

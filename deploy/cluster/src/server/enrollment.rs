@@ -14,10 +14,9 @@ use parking_lot::Mutex;
 
 use super::{Enrolled, Options, exclusion, relocation};
 use crate::{
-    admission,
     certificates::Validity,
     join_client::Join,
-    keys, machine,
+    join_validation, keys, machine,
     protocol::{NodeIdentity, Role},
     settings::Settings,
     state::{self, Phase, State, StateFile},
@@ -27,8 +26,8 @@ use crate::{
 const ADDRESS_FLAG: &str = "--advertise-address";
 
 /// Obtains the cluster's keys and signs the server's certificates. Only the first start with a
-/// [`Join`] contacts another server, so a cluster can restart even if its certificates expired
-/// while it was off.
+/// [`JoinConfig`] contacts another server, so a cluster can restart even if its certificates
+/// expired while it was off.
 pub async fn enroll(options: Options) -> Result<Enrolled> {
     if options.kubelet_port.is_some() {
         machine::check_can_run_pods()?;
@@ -54,7 +53,7 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
         (None, Some(cluster)) => join(&options, cluster).await?,
     };
     create_directory(&directory.join("manifests"))?;
-    let enrolled = finish(options, state, lock)?;
+    let enrolled = finish_enrollment(options, state, lock)?;
     if !enrolled.settings().loopback_only {
         crate::install::update_mount_dependency(Role::Server);
     }
@@ -66,7 +65,11 @@ pub(super) fn has_data(entries: std::fs::ReadDir) -> bool {
 }
 
 /// Applies the changeable settings, saves the state and signs the certificates.
-pub(super) fn finish(options: Options, mut state: State, lock: std::fs::File) -> Result<Enrolled> {
+pub(super) fn finish_enrollment(
+    options: Options,
+    mut state: State,
+    lock: std::fs::File,
+) -> Result<Enrolled> {
     let lifetime = options.certificate_lifetime;
     state.settings.vip = options.vip.unwrap_or(state.settings.vip);
     state.settings.load_balancer = options.load_balancer.unwrap_or(state.settings.load_balancer);
@@ -77,7 +80,7 @@ pub(super) fn finish(options: Options, mut state: State, lock: std::fs::File) ->
         );
         state.settings.check_address(vip.into()).context("--control-plane-vip")?;
     }
-    let validity = Mutex::new(Validity::starting(Timestamp::now(), lifetime)?);
+    let validity = Mutex::new(Validity::starting_at(Timestamp::now(), lifetime)?);
     let revocations = Mutex::new(crate::revocation::read_saved(&options.directory())?);
     let enrolled = Enrolled {
         state: StateFile::save(&options.directory(), state)?,
@@ -106,7 +109,7 @@ async fn restart(options: &Options, mut state: State) -> Result<State> {
     if let Some(addresses) =
         relocation::new_addresses(&state, &options.addresses, ADDRESS_FLAG).await?
     {
-        admission::check_addresses(&addresses, &[], &state.settings)?;
+        join_validation::check_addresses(&addresses, &[], &state.settings)?;
         tracing::warn!(
             from = %state.address(),
             to = %addresses[0],
@@ -135,11 +138,11 @@ async fn create(options: &Options) -> Result<State> {
     let addresses = addresses(options, None)?;
     let settings = &options.initial;
     settings.cluster_dns()?;
-    admission::check_addresses(&addresses, &[], &Settings { vip: None, ..settings.clone() })?;
+    join_validation::check_addresses(&addresses, &[], &Settings { vip: None, ..settings.clone() })?;
     check_ports(options, addresses[0], settings)?;
     if let Some(vip) = settings.vip {
         ensure!(
-            !vip_holder::is_taken(vip, settings.api_port).await,
+            !vip_holder::is_in_use(vip, settings.api_port).await,
             "--control-plane-vip {vip} is in use by another machine; to add this server to that \
              cluster, use --join instead of --cluster-init"
         );
@@ -166,8 +169,9 @@ async fn join(options: &Options, join: &Join) -> Result<State> {
     keys::import(&options.pki(), &token::open(&token.seal_key(), &sealed)?)?;
     let mut state = State::new(name, addresses, response.settings, Phase::Joining);
     state.pod_network = options.pod_network;
-    (state.servers, state.epoch, state.rotation) =
-        (info.servers, info.epoch, info.rotation.unwrap_or_default());
+    state.servers = info.servers;
+    state.epoch = info.epoch;
+    state.rotation = info.rotation.unwrap_or_default();
     Ok(state)
 }
 
@@ -184,7 +188,7 @@ fn check_ports(options: &Options, address: IpAddr, settings: &Settings) -> Resul
         machine::has_address(address)?,
         "this machine does not have the server's address, {address}"
     );
-    let any = Ipv4Addr::UNSPECIFIED.into();
+    let unspecified = Ipv4Addr::UNSPECIFIED.into();
     let mut ports = vec![
         (settings.listen_address(address), settings.api_port, "API"),
         (address, options.store_client_port, "store clients"),
@@ -196,6 +200,6 @@ fn check_ports(options: &Options, address: IpAddr, settings: &Settings) -> Resul
         "controller metrics",
     )));
     ports.extend(options.has_scheduler.then_some((address, SCHEDULER_PORT, "scheduler metrics")));
-    ports.extend(options.kubelet_port.map(|port| (any, port, "kubelet")));
+    ports.extend(options.kubelet_port.map(|port| (unspecified, port, "kubelet")));
     machine::check_ports(&ports)
 }

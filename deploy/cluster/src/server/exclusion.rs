@@ -12,7 +12,7 @@ use kontiki_host::files::{PUBLIC, write_atomically};
 
 const FILE: &str = "excluded";
 
-fn refusal(directory: &Path, cause: &str) -> Error {
+fn excluded_error(directory: &Path, cause: &str) -> Error {
     anyhow!("{cause}; to join again, delete {} and start it with --join", directory.display())
 }
 
@@ -26,7 +26,7 @@ pub(super) fn record(directory: &Path, cause: &str) -> Error {
     {
         tracing::error!("cannot record that this server must not start again: {error:#}");
     }
-    refusal(directory, cause)
+    excluded_error(directory, cause)
 }
 
 /// Fails if the server's directory has the marker.
@@ -35,7 +35,7 @@ pub(super) fn check(directory: &Path) -> Result<()> {
     match fs::read_to_string(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
-        Ok(cause) => Err(refusal(
+        Ok(cause) => Err(excluded_error(
             directory,
             if cause.is_empty() { "this server is excluded from its cluster" } else { &cause },
         )),

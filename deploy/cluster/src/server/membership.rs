@@ -19,15 +19,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Enrolled, exclusion};
 use crate::{
-    join_client::{self, BUSY_DEADLINE, ServerUrl},
-    protocol::{self, AddMember, Member, MemberAdded},
+    join_client::{self, BUSY_TIMEOUT, ServerUrl},
+    protocol::{self, AddMemberRequest, AddMemberResponse, Member},
     state::Phase,
 };
 
 /// How long a new member waits for the leader's first message.
-const CONTACT_DEADLINE: Duration = Duration::from_secs(20);
+const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the other servers may take to report their epoch.
-const EPOCH_DEADLINE: Duration = Duration::from_secs(2);
+const EPOCH_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(400);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -36,18 +36,21 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// restored without this server.
 pub(crate) async fn check_epoch(server: &Enrolled) -> Result<()> {
     let state = server.state.get();
-    let tls = join_client::trusting(&server.ca_certificate()?)?;
-    let is_ahead = async |address| {
+    let tls = join_client::tls_config_with_ca(&server.ca_certificate()?)?;
+    let has_higher_epoch = async |address| {
         let url = ServerUrl::new(address, state.settings.api_port);
-        let info =
-            tokio::time::timeout(EPOCH_DEADLINE, join_client::info(&url, &tls)).await.ok()?.ok()?;
+        let info = tokio::time::timeout(EPOCH_PROBE_TIMEOUT, join_client::info(&url, &tls))
+            .await
+            .ok()?
+            .ok()?;
         (info.epoch > state.epoch).then_some(address)
     };
     // A cluster that was restored at other addresses is reachable only at its VIP.
     let vip = state.settings.vip.filter(|_| state.phase != Phase::Creating).map(IpAddr::V4);
     let others =
         state.servers.iter().copied().filter(|address| *address != state.address()).chain(vip);
-    match futures::future::join_all(others.map(is_ahead)).await.into_iter().flatten().next() {
+    match futures::future::join_all(others.map(has_higher_epoch)).await.into_iter().flatten().next()
+    {
         Some(address) => Err(exclusion::record(
             &server.options.directory(),
             &format!("the cluster was reset on {address}, without this server"),
@@ -122,10 +125,10 @@ async fn ensure_added(server: &Enrolled) -> Result<()> {
             directory.display(),
             server.options.directory().display()
         ),
-        (Phase::Joining, Some(known)) => {
+        (Phase::Joining, Some(stored)) => {
             // Discard the store data only if a quorum confirms that the member does not exist: its
             // promotion may have been committed just before a crash.
-            if !is_unknown(&cluster_client(server)?, known.member_id).await {
+            if !is_confirmed_absent(&cluster_client(server)?, stored.member_id).await {
                 return Ok(());
             }
             super::resync::discard_member(&directory)
@@ -133,7 +136,7 @@ async fn ensure_added(server: &Enrolled) -> Result<()> {
         }
         (Phase::Member | Phase::Joining, None) => {}
     }
-    let request = AddMember { name: state.name, peer: server.peer_address() };
+    let request = AddMemberRequest { name: state.name, peer: server.peer_address() };
     let added = add(&cluster_client(server)?, &request)
         .await
         .context("cannot add this server to the store")?;
@@ -150,7 +153,7 @@ async fn ensure_added(server: &Enrolled) -> Result<()> {
 }
 
 /// Whether a quorum confirms that it has no member `id`.
-async fn is_unknown(client: &Client, id: u64) -> bool {
+async fn is_confirmed_absent(client: &Client, id: u64) -> bool {
     let response = client
         .request(Method::GET, format!("{}?consistent=true", protocol::MEMBERS), "", Bytes::new())
         .await;
@@ -158,10 +161,10 @@ async fn is_unknown(client: &Client, id: u64) -> bool {
     members.is_some_and(|members| members.iter().all(|member| member.id != id))
 }
 
-async fn add(client: &Client, request: &AddMember) -> Result<MemberAdded> {
+async fn add(client: &Client, request: &AddMemberRequest) -> Result<AddMemberResponse> {
     let body = Bytes::from(serde_json::to_vec(request)?);
     let start = Instant::now();
-    let mut logged = String::new();
+    let mut last_logged = String::new();
     loop {
         let error = match client
             .request(Method::POST, protocol::MEMBERS.to_owned(), "application/json", body.clone())
@@ -170,13 +173,13 @@ async fn add(client: &Client, request: &AddMember) -> Result<MemberAdded> {
             Ok(response) => return Ok(serde_json::from_slice(&response)?),
             Err(error) => error,
         };
-        if error.status().is_some_and(|status| status.code < 500) || start.elapsed() > BUSY_DEADLINE
+        if error.status().is_some_and(|status| status.code < 500) || start.elapsed() > BUSY_TIMEOUT
         {
             return Err(error.into());
         }
-        if error.to_string() != logged {
-            logged = error.to_string();
-            tracing::info!("retrying: {logged}");
+        if error.to_string() != last_logged {
+            last_logged = error.to_string();
+            tracing::info!("retrying: {last_logged}");
         }
         sleep_with_jitter(RETRY_INTERVAL).await;
     }
@@ -188,7 +191,7 @@ async fn wait_for_promotion(server: &Enrolled, store: &kontiki_store::Handle) ->
     let wait = async {
         let mut leadership = store.leadership();
         if tokio::time::timeout(
-            CONTACT_DEADLINE,
+            LEADER_CONTACT_TIMEOUT,
             leadership.wait_for(|state| state.leader_id.is_some()),
         )
         .await
@@ -199,15 +202,15 @@ async fn wait_for_promotion(server: &Enrolled, store: &kontiki_store::Handle) ->
                 server.peer_address()
             );
         }
-        let mut reported = Instant::now();
+        let mut last_progress_at = Instant::now();
         while !store
             .members()
             .iter()
             .any(|member| member.id == store.member_id() && !member.is_learner)
         {
-            if reported.elapsed() > PROGRESS_INTERVAL {
+            if last_progress_at.elapsed() > PROGRESS_INTERVAL {
                 tracing::info!(revision = store.revision(), "catching up with the leader");
-                reported = Instant::now();
+                last_progress_at = Instant::now();
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -1,8 +1,8 @@
 //! A server that creates or joins a cluster, and runs its background tasks.
 //!
 //! A start has two steps. [`enroll`] obtains the cluster's keys and settings and signs the server's
-//! certificates; the caller builds [`server::Options`] from them. [`Enrolled::run`] then adds the
-//! member to the store, so that invalid options never leave a half-added member.
+//! certificates; the caller builds [`server::Options`] from them. [`EnrolledServer::run`] then adds
+//! the member to the store, so that invalid options never leave a half-added member.
 
 mod credentials;
 mod enrollment;
@@ -25,6 +25,7 @@ use std::{
 use anyhow::{Context, Result};
 use kontiki_apiserver::service::Handle;
 use kontiki_client::{Client, https::HttpsTransport};
+use kontiki_node::api_server::EncryptionConfigFile;
 use kontiki_node::{agent, client, server};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -48,11 +49,11 @@ use crate::{
 };
 
 /// How long a server's agent waits for the API before it starts anyway.
-const BOOTSTRAP_WAIT: Duration = Duration::from_secs(10);
-/// Replaces [`BOOTSTRAP_WAIT`] for an agent that can start from its checkpoints.
-const RESTART_WAIT: Duration = Duration::from_millis(250);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Replaces [`BOOTSTRAP_TIMEOUT`] for an agent that can start from its checkpoints.
+const RESTART_BOOTSTRAP_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a removed server keeps its connections open, to send the response to its removal.
-const LAST_RESPONSE_WAIT: Duration = Duration::from_millis(200);
+const LAST_RESPONSE_DELAY: Duration = Duration::from_millis(200);
 /// The longest lifetime of a leaf certificate, and the default.
 pub const CERTIFICATE_LIFETIME_MAX: Duration = Duration::from_hours(365 * 24);
 
@@ -62,9 +63,8 @@ pub struct Options {
     pub data_dir: PathBuf,
     /// Directory of the store; `server/store` by default.
     pub store_dir: Option<PathBuf>,
-    /// Path of an operator-supplied EncryptionConfiguration that replaces the cluster-managed file,
-    /// and whether it is reloaded when it changes.
-    pub encryption: Option<(PathBuf, bool)>,
+    /// An operator-supplied EncryptionConfiguration that replaces the cluster-managed file.
+    pub encryption: Option<EncryptionConfigFile>,
     /// An operator-supplied ServiceAccount signing key that replaces the cluster's generated key.
     pub service_account_key: Option<PathBuf>,
     /// The server's name; the host name by default.
@@ -74,8 +74,10 @@ pub struct Options {
     /// The cluster to join. If `None`, the first start creates a new cluster.
     pub join: Option<Join>,
     /// The settings of a new cluster.
+    #[deprecated(note = "initial=>initial_settings")]
     pub initial: Settings,
     /// The cluster-wide settings that flags specify explicitly.
+    #[deprecated(note = "requested=>requested_settings")]
     pub requested: Requested,
     /// Replaces the stored or inherited [`Settings::vip`].
     pub vip: Option<Option<Ipv4Addr>>,
@@ -128,6 +130,7 @@ impl Options {
 }
 
 /// A server that has the cluster's keys and its own certificates.
+#[deprecated(note = "Enrolled=>EnrolledServer")]
 pub struct Enrolled {
     pub(super) options: Options,
     pub(super) state: StateFile,
@@ -142,16 +145,18 @@ pub struct Enrolled {
 
 /// The agent that runs in a server's process.
 pub struct EmbeddedAgent {
-    /// Built from [`Enrolled::agent_identity`].
+    /// Built from [`EnrolledServer::agent_identity`].
     pub options: agent::Options,
     /// A separate Tokio runtime for the agent, so that the kubelet's work does not delay API
     /// requests.
     pub runtime: tokio::runtime::Handle,
     /// See [`agent::run`].
+    #[deprecated(note = "machine_stops=>machine_shutdown")]
     pub machine_stops: CancellationToken,
 }
 
 /// Join information that the first server reports once its cluster is ready.
+#[deprecated(note = "Created=>CreatedCluster")]
 pub struct Created {
     /// The URL to join.
     pub url: String,
@@ -164,6 +169,7 @@ pub struct Created {
 }
 
 /// State shared by the routes and background tasks of a running server.
+#[deprecated(note = "Running=>ServerContext")]
 pub(super) struct Running {
     pub server: Enrolled,
     pub store: kontiki_store::Handle,
@@ -175,12 +181,12 @@ pub(super) struct Running {
     pub backups: tasks::backups::Backups,
     /// ID of the latest certificate rotation request, once it has been read.
     pub rotation: Mutex<Option<String>>,
-    pub revocations: tokio::sync::Mutex<tasks::revocations::Synced>,
-    /// See [`protocol::Info::ca_step`].
+    pub revocations: tokio::sync::Mutex<tasks::revocations::SyncState>,
+    /// See [`protocol::ClusterInfo::ca_step`].
     pub ca_step: Mutex<Option<String>>,
     /// Read-locked while this server handles a request for its own removal, which it must finish
     /// before it exits.
-    pub own_removal: tokio::sync::RwLock<()>,
+    pub self_removal: tokio::sync::RwLock<()>,
     /// The current failures of each background task.
     pub problems: Mutex<BTreeMap<&'static str, Vec<String>>>,
 }
@@ -254,12 +260,12 @@ impl Enrolled {
         // Do not apply the fence to an operator-supplied configuration, whose keys may have the
         // same names as fenced keys.
         let kv = if manages_encryption {
-            encryption::fence::around(store.clone())
+            encryption::fence::wrap_store(store.clone())
         } else {
             Arc::new(store.clone())
         };
         let api = Box::pin(member.start_api(kv, &cancel)).await?;
-        let running = Arc::new(Running {
+        let context = Arc::new(Running {
             client: client::in_process_admin(api.handle()),
             api: api.handle().clone(),
             manages_encryption,
@@ -269,52 +275,52 @@ impl Enrolled {
             rotation: Mutex::default(),
             revocations: tokio::sync::Mutex::default(),
             ca_step: Mutex::default(),
-            own_removal: tokio::sync::RwLock::default(),
+            self_removal: tokio::sync::RwLock::default(),
             problems: Mutex::default(),
         });
-        Box::pin(tasks::revocations::load(&running)).await?;
-        api.handle().add_routes(Arc::new(Routes::new(Arc::clone(&running))));
+        Box::pin(tasks::revocations::load(&context)).await?;
+        api.handle().add_routes(Arc::new(Routes::new(Arc::clone(&context))));
 
         // Each task runs until `cancel` fires. If a task returns earlier, the server stops.
-        let mut parts: JoinSet<Result<()>> = JoinSet::new();
+        let mut components: JoinSet<Result<()>> = JoinSet::new();
         let transport = agent.as_ref().map(|agent| agent::connect(&agent.options)).transpose()?;
-        let bootstrapped = api.handle().clone();
+        let api_handle = api.handle().clone();
         let stop = cancel.clone();
         if let Some((agent, transport)) = agent.zip(transport.clone()) {
             let runtime = agent.runtime.clone();
-            parts.spawn_on(
+            components.spawn_on(
                 run_agent(
                     agent,
                     transport,
-                    Arc::clone(&running),
-                    bootstrapped.clone(),
+                    Arc::clone(&context),
+                    api_handle.clone(),
                     cancel.clone(),
                 ),
                 &runtime,
             );
         }
-        let tasks = tasks::run(Arc::clone(&running), bootstrapped, transport, on_created, stop);
-        parts.spawn(tasks);
+        let tasks = tasks::run(Arc::clone(&context), api_handle, transport, on_created, stop);
+        components.spawn(tasks);
         let stop_on_exit = async {
             let mut result = Ok(());
-            while let Some(ended) = parts.join_next().await {
+            while let Some(ended) = components.join_next().await {
                 cancel.cancel();
                 result = result.and(ended.context("a task panicked").flatten());
             }
             result
         };
         let finish_responses = async {
-            let _guard = running.own_removal.write().await;
-            tokio::time::sleep(LAST_RESPONSE_WAIT).await;
+            let _guard = context.self_removal.write().await;
+            tokio::time::sleep(LAST_RESPONSE_DELAY).await;
         };
-        let (served, parts) = tokio::join!(api.serve(&cancel, finish_responses), stop_on_exit);
+        let (served, components) = tokio::join!(api.serve(&cancel, finish_responses), stop_on_exit);
         if served? == server::Exit::Removed {
             return Err(exclusion::record(
-                &running.server.options.directory(),
+                &context.server.options.directory(),
                 "this server was removed from its cluster",
             ));
         }
-        parts
+        components
     }
 }
 
@@ -323,13 +329,13 @@ impl Enrolled {
 async fn run_agent(
     mut agent: EmbeddedAgent,
     transport: Arc<HttpsTransport>,
-    running: Arc<Running>,
+    context: Arc<Running>,
     api: Handle,
     cancel: CancellationToken,
 ) -> Result<()> {
     agent::warn_if_rotation_is_ignored(&agent.options, true);
     let reserved = &mut agent.options.reserved;
-    let server = &running.server;
+    let server = &context.server;
     reserved.servers.extend(server.settings().vip.map(IpAddr::V4));
     reserved.ports.extend([
         ("TCP", server.options.store_client_port),
@@ -337,17 +343,17 @@ async fn run_agent(
     ]);
     // Limit the wait, because the API never finishes bootstrapping without a quorum. After a
     // restart the limit is short, because pods' DNS queries are blocked until the agent runs.
-    let wait = if agent::checkpoint_directory(&agent.options.data_dir).exists() {
-        RESTART_WAIT
+    let timeout = if agent::checkpoint_directory(&agent.options.data_dir).exists() {
+        RESTART_BOOTSTRAP_TIMEOUT
     } else {
-        BOOTSTRAP_WAIT
+        BOOTSTRAP_TIMEOUT
     };
-    drop(tokio::time::timeout(wait, cancel.run_until_cancelled(api.bootstrapped())).await);
+    drop(tokio::time::timeout(timeout, cancel.run_until_cancelled(api.bootstrapped())).await);
     if let Err(error) =
         agent::run_with(agent.options, transport, None, cancel.child_token(), agent.machine_stops)
             .await
     {
-        running.report(
+        context.report(
             "run the agent",
             vec![format!("its agent has stopped, and starts again with the server: {error:#}")],
         );

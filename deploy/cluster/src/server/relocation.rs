@@ -14,9 +14,9 @@ use super::Enrolled;
 use crate::{machine, state::State};
 
 /// How long a starting machine may take to get its former address, as from DHCP.
-const ADDRESS_DEADLINE: Duration = Duration::from_secs(5);
-const POLL: Duration = Duration::from_millis(200);
-const ELECTION_DEADLINE: Duration = Duration::from_secs(120);
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The addresses that replace those in `state`, if it is the only server's and the machine has lost
 /// its address. `requested` are those of the flags.
@@ -28,7 +28,7 @@ pub(super) async fn new_addresses(
     if state.servers != [state.address()] || requested.first() == Some(&state.address()) {
         return Ok(None);
     }
-    let deadline = Instant::now() + ADDRESS_DEADLINE;
+    let deadline = Instant::now() + ADDRESS_TIMEOUT;
     while !machine::has_address(state.address())? {
         if !requested.is_empty() {
             return Ok(Some(requested.to_vec()));
@@ -36,7 +36,7 @@ pub(super) async fn new_addresses(
         if Instant::now() > deadline {
             return Ok(Some(vec![machine::default_address(None, flag)?]));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(None)
 }
@@ -54,7 +54,7 @@ pub(super) async fn update_peer_url(
     ) {
         return Ok(());
     }
-    tokio::time::timeout(ELECTION_DEADLINE, store.ready())
+    tokio::time::timeout(ELECTION_TIMEOUT, store.ready())
         .await
         .context("the store did not become ready")??;
     let member = Member { id: store.member_id(), peer_urls, ..Member::default() };

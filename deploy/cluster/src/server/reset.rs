@@ -15,7 +15,7 @@ use crate::{
     state::{Phase, State, StateFile},
 };
 
-const START_DEADLINE: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Resets the cluster and returns the store's revision. The server must be stopped. An interrupted
 /// reset can be repeated.
@@ -38,17 +38,17 @@ pub async fn reset(options: Options) -> Result<i64> {
     let probes = futures::future::join_all(
         others.iter().map(|address| is_listening((*address, state.settings.api_port).into())),
     );
-    let running: Vec<String> = others
+    let running_servers: Vec<String> = others
         .iter()
         .zip(probes.await)
         .filter(|(_, is_up)| *is_up)
-        .map(|(at, _)| at.to_string())
+        .map(|(address, _)| address.to_string())
         .collect();
     ensure!(
-        running.is_empty(),
+        running_servers.is_empty(),
         "other servers of this cluster are running: {}. With a quorum no reset is needed: start \
          this server normally. Without one, stop them first",
-        running.join(", ")
+        running_servers.join(", ")
     );
 
     if !options.addresses.is_empty() {
@@ -63,12 +63,13 @@ pub async fn reset(options: Options) -> Result<i64> {
     StateFile::save(&directory, state.clone())?;
     crate::ca_rotation::files::recover(&directory)?;
     keys::replace_store_ca(&options.pki())?;
-    (state.servers, state.epoch) = (vec![state.address()], state.epoch + 1);
-    let server = enrollment::finish(options, state, lock)?;
+    state.servers = vec![state.address()];
+    state.epoch += 1;
+    let server = enrollment::finish_enrollment(options, state, lock)?;
     let mut store_options = server.store_options();
     store_options.force_new_cluster = true;
     let store = Service::start(store_options).await.context("start the store")?;
-    let ready = tokio::time::timeout(START_DEADLINE, store.ready()).await;
+    let ready = tokio::time::timeout(START_TIMEOUT, store.ready()).await;
     let revision = store.revision();
     store.shutdown().await;
     ready.context("the store did not become ready")?.context("the store member failed")?;

@@ -22,10 +22,10 @@ use super::{Enrolled, check_epoch};
 use crate::state::Phase;
 
 /// Name prefix of the directories with diverged data.
-const KEPT_PREFIX: &str = "diverged-";
+const DIVERGED_PREFIX: &str = "diverged-";
 /// Receives the files. Its existence marks an interrupted move.
 const STAGING: &str = "diverged-partial";
-const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Whether the store in this directory has stopped because it differs from the majority.
 #[must_use]
@@ -57,7 +57,7 @@ impl Enrolled {
                 let options = self.store_options();
                 let peer_urls = tokio::select! {
                     requested = quarantine::serve(&options) => requested.context("report the quarantine")?,
-                    failed = self.stay_reachable() => return failed,
+                    failed = self.maintain_during_quarantine() => return failed,
                 };
                 let peers = peer_urls
                     .iter()
@@ -70,25 +70,25 @@ impl Enrolled {
                 })?;
             }
         }
-        let kept = set_aside(&directory, Timestamp::now())
+        let diverged_dir = move_diverged_data(&directory, Timestamp::now())
             .with_context(|| format!("set {} aside", directory.display()))?;
         tracing::warn!(
             "the diverged data is kept in {}; copying the cluster's state",
-            kept.display()
+            diverged_dir.display()
         );
         Ok(())
     }
 
     /// Renews the certificates during a quarantine. Fails if the cluster is reset without this
     /// server.
-    async fn stay_reachable(&self) -> Result<()> {
+    async fn maintain_during_quarantine(&self) -> Result<()> {
         loop {
             check_epoch(self).await?;
             let is_due = self.validity.lock().needs_renewal(Timestamp::now());
             if is_due {
                 self.sign_certificates()?;
             }
-            sleep_with_jitter(UPKEEP_INTERVAL).await;
+            sleep_with_jitter(MAINTENANCE_INTERVAL).await;
         }
     }
 }
@@ -98,13 +98,13 @@ fn member_files(directory: &Path) -> io::Result<Vec<fs::DirEntry>> {
     let mut entries = fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
     entries.retain(|entry| {
         entry.file_name() != "lost+found"
-            && !entry.file_name().to_string_lossy().starts_with(KEPT_PREFIX)
+            && !entry.file_name().to_string_lossy().starts_with(DIVERGED_PREFIX)
     });
     Ok(entries)
 }
 
 /// Moves the member's files into a new subdirectory, and returns it. Completes an interrupted move.
-fn set_aside(directory: &Path, now: Timestamp) -> Result<PathBuf> {
+fn move_diverged_data(directory: &Path, now: Timestamp) -> Result<PathBuf> {
     let staging = directory.join(STAGING);
     let sync = |path: &Path| File::open(path)?.sync_all();
     create_directory(&staging)?;
@@ -114,10 +114,11 @@ fn set_aside(directory: &Path, now: Timestamp) -> Result<PathBuf> {
     }
     sync(&staging)?;
     sync(directory)?;
-    let kept = directory.join(format!("{KEPT_PREFIX}{}", now.strftime("%Y%m%dT%H%M%SZ")));
-    fs::rename(&staging, &kept)?;
+    let diverged_dir =
+        directory.join(format!("{DIVERGED_PREFIX}{}", now.strftime("%Y%m%dT%H%M%SZ")));
+    fs::rename(&staging, &diverged_dir)?;
     sync(directory)?;
-    Ok(kept)
+    Ok(diverged_dir)
 }
 
 /// Deletes the files of a member that never became a voter. Keeps the data that was set aside.
@@ -146,9 +147,9 @@ mod tests {
         };
         write("diverged-partial/identity");
         write("state/CURRENT");
-        let first = set_aside(store.path(), Timestamp::UNIX_EPOCH).unwrap();
+        let first = move_diverged_data(store.path(), Timestamp::UNIX_EPOCH).unwrap();
         write("identity");
-        let second = set_aside(store.path(), Timestamp::from_second(1).unwrap()).unwrap();
+        let second = move_diverged_data(store.path(), Timestamp::from_second(1).unwrap()).unwrap();
         write("identity");
         write("log/1");
         discard_member(store.path()).unwrap();

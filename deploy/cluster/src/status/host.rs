@@ -5,6 +5,7 @@ use serde::Serialize;
 /// The state of a node's processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
+#[deprecated(note = "Process=>ProcessState")]
 pub enum Process {
     /// The node's init is running.
     Running,
@@ -31,6 +32,7 @@ pub struct ObservedNode {
 
 /// The state of a cluster, as observed from the host.
 #[derive(Clone, Debug)]
+#[deprecated(note = "Processes=>HostStatus")]
 pub struct Processes {
     /// Name of the cluster.
     pub name: String,
@@ -52,6 +54,6 @@ impl Processes {
 
     /// The control-plane nodes.
     pub fn servers(&self) -> impl Iterator<Item = &ObservedNode> {
-        self.nodes.iter().filter(|one| one.api.is_some())
+        self.nodes.iter().filter(|node| node.api.is_some())
     }
 }

@@ -1,7 +1,7 @@
 //! The diagnosis behind `kontiki status` and the dashboard, for every kind of cluster.
 //!
-//! `observe` reads the servers and the API's `objects`, and a local cluster adds its [`Processes`].
-//! `diagnosis` is a pure function from those observations to a [`Report`].
+//! `observe` reads the servers and the API's `objects`, and a local cluster adds its
+//! [`HostStatus`]. `diagnosis` is a pure function from those observations to a [`Report`].
 
 mod diagnosis;
 mod host;

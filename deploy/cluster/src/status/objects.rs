@@ -19,8 +19,9 @@ pub struct Objects {
     pub claims: Vec<Object>,
     pub volumes: Vec<NodeVolume>,
     pub records: Option<Vec<NodeRecord>>,
-    /// A status line for each of the autoscaler's node groups, and the autoscaler's problems.
-    pub autoscaler: (Vec<String>, Vec<String>),
+    /// A status line for each of the autoscaler's node groups.
+    pub node_groups: Vec<String>,
+    pub autoscaler_problems: Vec<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -41,12 +42,12 @@ pub struct Metadata {
     pub finalizers: Vec<String>,
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, serde::de::IgnoredAny>,
-    owner_references: Vec<Owner>,
+    owner_references: Vec<OwnerReference>,
 }
 
 #[derive(Default, Deserialize, PartialEq)]
 #[serde(default)]
-pub struct Owner {
+pub struct OwnerReference {
     pub kind: String,
     uid: String,
     controller: bool,
@@ -102,9 +103,9 @@ struct ContainerState {
 }
 
 /// How long a pod may wait for its sandbox, volumes and images before that counts as a failure.
-const CREATION_MAX: jiff::SignedDuration = jiff::SignedDuration::from_mins(2);
+const CONTAINER_CREATION_TIMEOUT: jiff::SignedDuration = jiff::SignedDuration::from_mins(2);
 
-fn explain(reason: &str, message: &str) -> String {
+fn format_reason(reason: &str, message: &str) -> String {
     if message.is_empty() { reason.to_owned() } else { format!("{reason}: {message}") }
 }
 
@@ -115,6 +116,7 @@ impl Object {
     }
 
     /// `NAME -n NAMESPACE`, for use in a suggested command.
+    #[deprecated(note = "arguments=>cli_arguments")]
     pub fn arguments(&self) -> String {
         format!("{} -n {}", self.metadata.name, self.metadata.namespace)
     }
@@ -143,7 +145,7 @@ impl Object {
             || self.spec.volumes.iter().any(|volume| !volume.persistent_volume_claim.is_null())
     }
 
-    pub fn controller(&self) -> Option<&Owner> {
+    pub fn controller(&self) -> Option<&OwnerReference> {
         self.metadata.owner_references.iter().find(|owner| owner.controller)
     }
 
@@ -167,7 +169,7 @@ impl Object {
         if self.has_terminated() || self.metadata.deletion_timestamp.is_some() {
             let reason = if status.reason.is_empty() { "Failed" } else { &status.reason };
             return (status.phase == "Failed" && self.controller().is_none())
-                .then(|| explain(reason, &status.message));
+                .then(|| format_reason(reason, &status.message));
         }
         let containers = status.init_container_statuses.iter().chain(&status.container_statuses);
         let waiting = containers.filter_map(|container| container.state.waiting.as_ref());
@@ -175,13 +177,12 @@ impl Object {
             self.condition("Ready", "False").and_then(|ready| ready.last_transition_time);
         let is_stuck = |cause: &&Condition| match cause.reason.as_str() {
             "" | "PodInitializing" | "SchedulingGated" => false,
-            "ContainerCreating" => {
-                unready_since.is_some_and(|since| now.duration_since(since) > CREATION_MAX)
-            }
+            "ContainerCreating" => unready_since
+                .is_some_and(|since| now.duration_since(since) > CONTAINER_CREATION_TIMEOUT),
             _ => true,
         };
         let cause =
             self.condition("PodScheduled", "False").into_iter().chain(waiting).find(is_stuck)?;
-        Some(explain(&cause.reason, &cause.message))
+        Some(format_reason(&cause.reason, &cause.message))
     }
 }

@@ -44,6 +44,7 @@ pub struct Target<'a> {
 
 /// The input of the diagnosis.
 #[derive(Default)]
+#[deprecated(note = "Observed=>Observation")]
 pub struct Observed {
     pub url: String,
     /// The error from `url`, if it does not respond.
@@ -55,6 +56,7 @@ pub struct Observed {
     /// `None` if the Nodes could not be read.
     pub(super) objects: Option<Objects>,
     /// The resources that could not be read, each with its error.
+    #[deprecated(note = "unknown=>read_errors")]
     pub unknown: Vec<(&'static str, String)>,
 }
 
@@ -75,6 +77,7 @@ pub struct ApiState {
 }
 
 /// A quick summary of the nodes and pods.
+#[deprecated(note = "sample=>sample_api_state")]
 pub async fn sample(client: &Client) -> Result<ApiState> {
     let nodes: Vec<Object> = list(client, NODES, REQUEST_TIMEOUT).await?;
     let pods: Vec<Object> = list(client, PODS, REQUEST_TIMEOUT).await?;
@@ -85,13 +88,13 @@ pub async fn sample(client: &Client) -> Result<ApiState> {
     })
 }
 
-async fn within<T>(timeout: Duration, read: impl Future<Output = Result<T>>) -> Result<T> {
+async fn with_timeout<T>(timeout: Duration, read: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::time::timeout(timeout, read).await.context("timed out")?
 }
 
 async fn get<T: DeserializeOwned>(client: &Client, path: &str, timeout: Duration) -> Result<T> {
     let request = client.request(http::Method::GET, path.to_owned(), "", Bytes::new());
-    within(timeout, async { Ok(serde_json::from_slice(&request.await?)?) }).await
+    with_timeout(timeout, async { Ok(serde_json::from_slice(&request.await?)?) }).await
 }
 
 pub(super) async fn list<T: DeserializeOwned>(
@@ -99,10 +102,12 @@ pub(super) async fn list<T: DeserializeOwned>(
     key: ResourceKey,
     timeout: Duration,
 ) -> Result<Vec<T>> {
-    within(timeout, async { Ok(client.list(key, "", &ListParams::default()).await?.items) }).await
+    with_timeout(timeout, async { Ok(client.list(key, "", &ListParams::default()).await?.items) })
+        .await
 }
 
 /// The HTTP status code, if a server responded.
+#[deprecated(note = "code=>status_code")]
 fn code(error: &Error) -> Option<u16> {
     Some(error.downcast_ref::<kontiki_client::Error>()?.status()?.code)
 }
@@ -117,7 +122,7 @@ pub async fn observe(target: &Target<'_>) -> Result<Observed> {
         // `/kontiki/v1/` routes, so fall back to `/readyz`.
         Err(error) if code(&error) == Some(404) => {
             let ready = client.request(http::Method::GET, "/readyz".to_owned(), "", Bytes::new());
-            observed.url_error = within(REQUEST_TIMEOUT, async { Ok(ready.await?) })
+            observed.url_error = with_timeout(REQUEST_TIMEOUT, async { Ok(ready.await?) })
                 .await
                 .err()
                 .map(|error| format!("{error:#}"));
@@ -150,7 +155,7 @@ async fn query_each_server(target: &Target<'_>, members: &mut Vec<Member>) -> Op
         .collect();
     urls.sort();
     urls.dedup();
-    let ask = |url: String| async move {
+    let query = |url: String| async move {
         let client = (target.connect)(&url).ok()?;
         let epoch = get::<Info>(&client, protocol::INFO, PROBE_TIMEOUT).await.ok()?.epoch;
         Some((
@@ -160,49 +165,51 @@ async fn query_each_server(target: &Target<'_>, members: &mut Vec<Member>) -> Op
         ))
     };
     let mut views: Vec<_> =
-        join_all(urls.into_iter().map(ask)).await.into_iter().flatten().collect();
+        join_all(urls.into_iter().map(query)).await.into_iter().flatten().collect();
     views.sort_by_key(|(epoch, view, _)| (*epoch, members::leader(view).is_some()));
-    let (_, best, client) = views.pop()?;
-    *members = best;
+    let (_, best_view, client) = views.pop()?;
+    *members = best_view;
     for member in members.iter_mut().filter(|member| member.status.is_none()) {
-        let same = views.iter().flat_map(|(_, view, _)| view).filter(|other| other.id == member.id);
-        member.status = same.into_iter().find_map(|other| other.status.clone());
+        let same_member =
+            views.iter().flat_map(|(_, view, _)| view).filter(|other| other.id == member.id);
+        member.status = same_member.into_iter().find_map(|other| other.status.clone());
     }
     Some(client)
 }
 
+#[deprecated(note = "objects=>read_objects")]
 async fn objects(
     client: &Client,
     has_records: bool,
-    unknown: &mut Vec<(&'static str, String)>,
+    read_errors: &mut Vec<(&'static str, String)>,
 ) -> Option<Objects> {
-    let mut note = |what: &'static str, error: Error| unknown.push((what, format!("{error:#}")));
+    let mut record_error =
+        |resource: &'static str, error: Error| read_errors.push((resource, format!("{error:#}")));
     let nodes = list(client, NODES, REQUEST_TIMEOUT * 2)
         .await
-        .map_err(|error| note("nodes", error))
+        .map_err(|error| record_error("nodes", error))
         .ok()?;
     let (pods, jobs, claims, volumes, records, autoscaler) = tokio::join!(
         list(client, PODS, LIST_TIMEOUT),
         list(client, JOBS, LIST_TIMEOUT),
         list(client, PERSISTENT_VOLUME_CLAIMS, LIST_TIMEOUT),
         list::<Value>(client, PERSISTENT_VOLUMES, LIST_TIMEOUT),
-        within(LIST_TIMEOUT, async {
+        with_timeout(LIST_TIMEOUT, async {
             if has_records { records::list(client).await.map(Some) } else { Ok(None) }
         }),
-        within(LIST_TIMEOUT, kontiki_autoscaler::status(client)),
+        with_timeout(LIST_TIMEOUT, kontiki_autoscaler::status(client)),
     );
-    Some(Objects {
-        nodes,
-        pods: pods.map_err(|error| note("pods", error)).ok(),
-        jobs: jobs.map_err(|error| note("Jobs", error)).unwrap_or_default(),
-        claims: claims.map_err(|error| note("claims", error)).unwrap_or_default(),
-        volumes: volumes
-            .map_err(|error| note("volumes", error))
-            .iter()
-            .flatten()
-            .filter_map(NodeVolume::of)
-            .collect(),
-        records: records.map_err(|error| note("certificates", error)).unwrap_or_default(),
-        autoscaler: autoscaler.map_err(|error| note("node groups", error)).unwrap_or_default(),
-    })
+    let pods = pods.map_err(|error| record_error("pods", error)).ok();
+    let jobs = jobs.map_err(|error| record_error("Jobs", error)).unwrap_or_default();
+    let claims = claims.map_err(|error| record_error("claims", error)).unwrap_or_default();
+    let volumes = volumes
+        .map_err(|error| record_error("volumes", error))
+        .iter()
+        .flatten()
+        .filter_map(NodeVolume::of)
+        .collect();
+    let records = records.map_err(|error| record_error("certificates", error)).unwrap_or_default();
+    let (node_groups, autoscaler_problems) =
+        autoscaler.map_err(|error| record_error("node groups", error)).unwrap_or_default();
+    Some(Objects { nodes, pods, jobs, claims, volumes, records, node_groups, autoscaler_problems })
 }

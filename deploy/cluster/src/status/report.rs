@@ -50,6 +50,7 @@ pub struct Report {
 /// The overall result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
+#[deprecated(note = "Verdict=>Health")]
 pub enum Verdict {
     /// Every check passed.
     Healthy,
@@ -76,6 +77,7 @@ pub struct Problem {
 
 /// An object that a problem is about.
 #[derive(Debug, PartialEq, Eq, Serialize)]
+#[deprecated(note = "Reference=>ObjectRef")]
 pub struct Reference {
     /// The plural, such as `pods`.
     pub resource: &'static str,
@@ -91,7 +93,7 @@ impl Problem {
         format!("{message}{separator} {remedy}")
     }
 
-    pub(super) fn about(
+    pub(super) fn add_objects(
         &mut self,
         resource: &'static str,
         keys: impl IntoIterator<Item = impl Into<String>>,
@@ -108,6 +110,7 @@ impl fmt::Display for Problem {
 
 /// Ready and total counts of a set of machines.
 #[derive(Clone, Copy, Debug, Serialize)]
+#[deprecated(note = "Ready=>ReadyCount")]
 pub struct Ready {
     pub ready: usize,
     pub total: usize,
@@ -124,6 +127,7 @@ impl FromIterator<bool> for Ready {
 }
 
 #[derive(Debug, Serialize)]
+#[deprecated(note = "Pods=>PodCounts")]
 pub struct Pods {
     pub running: usize,
     pub failing: usize,

@@ -20,7 +20,7 @@ const COMMENT: &str = "kontiki-pods";
 /// Keeps the rules for the comma-separated pod CIDRs in place. Does nothing on a host without
 /// iptables.
 pub async fn run(pod_cidrs: String) {
-    let mut logged = String::new();
+    let mut last_logged = String::new();
     loop {
         for cidr in settings::cidrs(&pod_cidrs) {
             let program = if cidr.is_v6() { "ip6tables" } else { "iptables" };
@@ -31,9 +31,9 @@ pub async fn run(pod_cidrs: String) {
             let is_absent = error
                 .downcast_ref::<std::io::Error>()
                 .is_some_and(|error| error.kind() == std::io::ErrorKind::NotFound);
-            if !is_absent && format!("{error:#}") != logged {
-                logged = format!("{error:#}");
-                tracing::warn!("the host's firewall may block pods: {logged}");
+            if !is_absent && format!("{error:#}") != last_logged {
+                last_logged = format!("{error:#}");
+                tracing::warn!("the host's firewall may block pods: {last_logged}");
             }
         }
         sleep_with_jitter(INTERVAL).await;

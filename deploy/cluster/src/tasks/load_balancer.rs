@@ -38,7 +38,7 @@ const DEBOUNCE: Duration = Duration::from_millis(200);
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn watch<T: DeserializeOwned + Send + Sync + 'static>(
-    running: &Running,
+    context: &Running,
     resource: ResourceKey,
     options: ReflectorOptions,
     changed: &Arc<Notify>,
@@ -46,7 +46,7 @@ fn watch<T: DeserializeOwned + Send + Sync + 'static>(
 ) -> Reflector<T> {
     let changed = Arc::clone(changed);
     Reflector::start(
-        running.client.clone(),
+        context.client.clone(),
         resource,
         options,
         move |_| changed.notify_one(),
@@ -54,49 +54,50 @@ fn watch<T: DeserializeOwned + Send + Sync + 'static>(
     )
 }
 
-pub async fn run(running: Arc<Running>, cancel: CancellationToken) {
+pub async fn run(context: Arc<Running>, cancel: CancellationToken) {
     let changed = Arc::new(Notify::new());
-    let table = ReflectorOptions {
+    let routing_table = ReflectorOptions {
         namespace: records::NAMESPACE.to_owned(),
         field_selector: Shard::FIELD_SELECTOR.to_owned(),
         ..ReflectorOptions::default()
     };
     let services =
-        watch::<Service>(&running, SERVICES, ReflectorOptions::default(), &changed, &cancel);
-    let nodes = watch::<Node>(&running, NODES, ReflectorOptions::default(), &changed, &cancel);
-    let shards = watch::<Shard>(&running, SECRETS, table, &changed, &cancel);
+        watch::<Service>(&context, SERVICES, ReflectorOptions::default(), &changed, &cancel);
+    let nodes = watch::<Node>(&context, NODES, ReflectorOptions::default(), &changed, &cancel);
+    let shards = watch::<Shard>(&context, SECRETS, routing_table, &changed, &cancel);
     tokio::join!(services.synced(), nodes.synced());
     while tokio::time::timeout(LIST_TIMEOUT, shards.synced()).await.is_err() {
-        running.report_result(TASK, Err(anyhow!("the ingress routing table cannot be listed")));
+        context.report_result(TASK, Err(anyhow!("the ingress routing table cannot be listed")));
     }
-    let recorder = Recorder::start(running.client.clone(), "load-balancer", "", cancel.clone());
-    let options = &running.server.options;
-    let tcp = [
+    let recorder = Recorder::start(context.client.clone(), "load-balancer", "", cancel.clone());
+    let options = &context.server.options;
+    let tcp_ports = [
         22,
         options.store_client_port,
         options.store_peer_port,
-        running.server.settings().api_port,
+        context.server.settings().api_port,
     ];
-    let reserved = kontiki_node::agent::ports::with(tcp.into_iter().chain(options.kubelet_port));
+    let reserved =
+        kontiki_node::agent::ports::with(tcp_ports.into_iter().chain(options.kubelet_port));
     let mut planner = Planner::default();
     // A cancelled reflector ends the wait without a list.
     while !cancel.is_cancelled() {
         let mut result = Ok(());
-        let all = services.list();
-        if !running.is_leader() {
+        let all_services = services.list();
+        if !context.is_leader() {
             planner = Planner::default();
-        } else if planner.has_grants() || all.iter().any(|service| service.is_handled()) {
+        } else if planner.has_grants() || all_services.iter().any(|service| service.is_handled()) {
             let observed = Observed {
-                services: &all,
+                services: &all_services,
                 nodes: &nodes.list(),
                 shards: &shards.list(),
                 reserved: &reserved,
             };
             for (service, outcome) in planner.plan(&observed, Timestamp::now()) {
-                result = result.and(apply(&running, &recorder, &service, &outcome).await);
+                result = result.and(apply(&context, &recorder, &service, &outcome).await);
             }
         }
-        running.report_result(TASK, result);
+        context.report_result(TASK, result);
         let interval = if planner.is_releasing() { RELEASE_INTERVAL } else { RESYNC_INTERVAL };
         drop(tokio::time::timeout(interval, changed.notified()).await);
         tokio::time::sleep(DEBOUNCE).await;
@@ -104,7 +105,7 @@ pub async fn run(running: Arc<Running>, cancel: CancellationToken) {
 }
 
 async fn apply(
-    running: &Running,
+    context: &Running,
     recorder: &Recorder,
     service: &Service,
     outcome: &Outcome,
@@ -115,7 +116,7 @@ async fn apply(
         "metadata": { "resourceVersion": meta.resource_version },
         "status": outcome.status(Timestamp::now()),
     });
-    match running
+    match context
         .client
         .patch::<Value>(
             SERVICES,

@@ -30,30 +30,28 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 const QUERY: &str = "fieldManager=kontiki-manifests&force=true&fieldValidation=Strict";
 const TASK: &str = "apply the manifests";
 
-pub async fn run(running: Arc<Running>) {
-    let directory = running.server.options.directory().join("manifests");
+pub async fn run(context: Arc<Running>) {
+    let directory = context.server.options.directory().join("manifests");
     let mut applied = BTreeMap::new();
-    let mut due = Instant::now();
+    let mut next_apply_at = Instant::now();
     loop {
         match scan(&directory) {
-            Err(error) => running.report_result(TASK, Err(error)),
-            Ok(files) if files == applied && Instant::now() < due => {}
+            Err(error) => context.report_result(TASK, Err(error)),
+            Ok(files) if files == applied && Instant::now() < next_apply_at => {}
             Ok(files) => {
                 let mut problems = Vec::new();
                 for path in files.keys() {
-                    let errors = apply_file(&running.client, path).await;
+                    let errors = apply_file(&context.client, path).await;
                     problems.extend(
                         errors
                             .iter()
                             .map(|error| format!("cannot apply {}: {error:#}", path.display())),
                     );
                 }
-                (applied, due) = (
-                    files,
-                    Instant::now()
-                        + if problems.is_empty() { RESYNC_INTERVAL } else { RETRY_INTERVAL },
-                );
-                running.report(TASK, problems);
+                applied = files;
+                next_apply_at = Instant::now()
+                    + if problems.is_empty() { RESYNC_INTERVAL } else { RETRY_INTERVAL };
+                context.report(TASK, problems);
             }
         }
         sleep_with_jitter(SCAN_INTERVAL).await;
@@ -81,9 +79,12 @@ async fn apply_file(client: &Client, path: &Path) -> Vec<anyhow::Error> {
         Err(error) => return vec![error],
     };
     let mut errors = Vec::new();
-    for (number, object) in objects {
+    for (document_number, object) in objects {
         errors.extend(
-            apply(client, &object).await.with_context(|| format!("document {number}")).err(),
+            apply(client, &object)
+                .await
+                .with_context(|| format!("document {document_number}"))
+                .err(),
         );
     }
     errors
@@ -104,20 +105,20 @@ fn parse(text: &[u8]) -> Result<Vec<(usize, Value)>> {
         documents.last_mut().into_iter().for_each(|document| document.extend_from_slice(line));
     }
     let mut objects = Vec::new();
-    let mut number = 0;
+    let mut document_number = 0;
     for document in documents {
         let mut value = yaml::decode(&document)
-            .map_err(|error| anyhow!("document {}: {error}", number + 1))?
+            .map_err(|error| anyhow!("document {}: {error}", document_number + 1))?
             .value;
         if value.is_null() {
             continue;
         }
-        number += 1;
+        document_number += 1;
         let is_list = value["kind"].as_str().is_some_and(|kind| kind.ends_with("List"))
             && value["items"].is_array();
         match value.get_mut("items").filter(|_| is_list).and_then(Value::as_array_mut) {
-            Some(items) => objects.extend(items.drain(..).map(|item| (number, item))),
-            None => objects.push((number, value)),
+            Some(items) => objects.extend(items.drain(..).map(|item| (document_number, item))),
+            None => objects.push((document_number, value)),
         }
     }
     Ok(objects)
@@ -132,13 +133,13 @@ async fn apply(client: &Client, object: &Value) -> Result<()> {
     else {
         bail!("an object needs apiVersion, kind and metadata.name");
     };
-    let unknown = || anyhow!("the cluster has no kind {kind} in {version}");
+    let unknown_kind_error = || anyhow!("the cluster has no kind {kind} in {version}");
     if !version.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"./-".contains(&byte)) {
-        return Err(unknown());
+        return Err(unknown_kind_error());
     }
     let base = format!("/{}/{version}", if version.contains('/') { "apis" } else { "api" });
     let discovery: Value = match client.request(Method::GET, base.clone(), "", Bytes::new()).await {
-        Err(error) if error.is_not_found() => return Err(unknown()),
+        Err(error) if error.is_not_found() => return Err(unknown_kind_error()),
         response => serde_json::from_slice(&response?)?,
     };
     let mut resources = discovery["resources"]
@@ -146,10 +147,10 @@ async fn apply(client: &Client, object: &Value) -> Result<()> {
         .into_iter()
         .flatten()
         .filter(|resource| resource["kind"] == kind);
-    let found = resources.find_map(|resource| {
+    let matching = resources.find_map(|resource| {
         Some((resource["name"].as_str().filter(|name| !name.contains('/'))?, resource))
     });
-    let (plural, resource) = found.ok_or_else(unknown)?;
+    let (plural, resource) = matching.ok_or_else(unknown_kind_error)?;
     let encode = |segment| utf8_percent_encode(segment, NON_ALPHANUMERIC);
     let scope = if resource["namespaced"] == true {
         format!("/namespaces/{}", encode(field("/metadata/namespace").unwrap_or("default")))

@@ -5,10 +5,10 @@ pub(super) mod backups;
 pub(super) mod firewall;
 mod learners;
 mod load_balancer;
+pub mod maintenance;
 mod manifests;
 mod pod_network;
 pub(super) mod revocations;
-pub mod upkeep;
 mod vip;
 
 use std::{sync::Arc, time::Duration};
@@ -32,70 +32,70 @@ const PRUNE_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Runs the tasks until `cancel`. Fails if the cluster was reset without this server.
 pub(super) async fn run(
-    running: Arc<Running>,
+    context: Arc<Running>,
     api: Handle,
     agent: Option<Arc<HttpsTransport>>,
     on_created: fn(&Created),
     cancel: CancellationToken,
 ) -> Result<()> {
-    let settings = running.server.settings();
+    let settings = context.server.settings();
     let mut tasks = JoinSet::new();
     if agent.is_some() {
         tasks.spawn(firewall::run(settings.cluster_cidr));
     }
-    tasks.spawn(upkeep::renew_certificates(Arc::clone(&running)));
-    tasks.spawn(upkeep::sync_server_list(Arc::clone(&running), agent.clone()));
-    tasks.spawn(encryption::run(Arc::clone(&running)));
-    tasks.spawn(revocations::run(Arc::clone(&running)));
-    tasks.spawn(learners::run(Arc::clone(&running)));
-    let with_api = async {
+    tasks.spawn(maintenance::renew_certificates(Arc::clone(&context)));
+    tasks.spawn(maintenance::sync_server_list(Arc::clone(&context), agent.clone()));
+    tasks.spawn(encryption::run(Arc::clone(&context)));
+    tasks.spawn(revocations::run(Arc::clone(&context)));
+    tasks.spawn(learners::run(Arc::clone(&context)));
+    let start_api_tasks = async {
         api.bootstrapped().await;
-        tasks.spawn(upkeep::publish(Arc::clone(&running), agent.is_some(), on_created));
-        tasks.spawn(crate::removal::run(Arc::clone(&running)));
-        tasks.spawn(prune_expulsions(Arc::clone(&running)));
-        tasks.spawn(crate::ca_rotation::server::run(Arc::clone(&running)));
-        tasks.spawn(backups::run(Arc::clone(&running)));
-        tasks.spawn(manifests::run(Arc::clone(&running)));
-        if let Some(options) = &running.server.options.autoscaler {
+        tasks.spawn(maintenance::publish(Arc::clone(&context), agent.is_some(), on_created));
+        tasks.spawn(crate::removal::run(Arc::clone(&context)));
+        tasks.spawn(prune_expulsions(Arc::clone(&context)));
+        tasks.spawn(crate::ca_rotation::server::run(Arc::clone(&context)));
+        tasks.spawn(backups::run(Arc::clone(&context)));
+        tasks.spawn(manifests::run(Arc::clone(&context)));
+        if let Some(options) = &context.server.options.autoscaler {
             // Spawn the autoscaler outside `tasks`, which is aborted on shutdown, so that it can
             // release its Lease on cancellation.
-            tokio::spawn(autoscaler::run(&running, options, cancel.clone()));
+            tokio::spawn(autoscaler::run(&context, options, cancel.clone()));
         }
         if settings.load_balancer {
-            tasks.spawn(load_balancer::run(Arc::clone(&running), cancel.clone()));
+            tasks.spawn(load_balancer::run(Arc::clone(&context), cancel.clone()));
         }
         std::future::pending().await
     };
     let until_stopped = async {
         let result = tokio::select! {
-            result = with_api => result,
-            result = watch_epoch(&running) => result,
+            result = start_api_tasks => result,
+            result = watch_epoch(&context) => result,
             () = cancel.cancelled() => Ok(()),
         };
         cancel.cancel();
         result
     };
-    tokio::join!(until_stopped, vip::run(&running, &api, &cancel)).0
+    tokio::join!(until_stopped, vip::run(&context, &api, &cancel)).0
 }
 
 /// Polls the other servers for a higher epoch. Polling continues even while this server has a
 /// leader, because former members may form a quorum among themselves.
-async fn watch_epoch(running: &Running) -> Result<()> {
+async fn watch_epoch(context: &Running) -> Result<()> {
     loop {
         sleep_with_jitter(EPOCH_INTERVAL).await;
-        check_epoch(&running.server).await?;
+        check_epoch(&context.server).await?;
     }
 }
 
-async fn prune_expulsions(running: Arc<Running>) {
+async fn prune_expulsions(context: Arc<Running>) {
     loop {
         sleep_with_jitter(PRUNE_INTERVAL).await;
-        let result = if running.is_leader() {
-            crate::expulsion::prune(&running, jiff::Timestamp::now()).await
+        let result = if context.is_leader() {
+            crate::expulsion::prune(&context, jiff::Timestamp::now()).await
         } else {
             Ok(())
         };
-        running.report_result("delete the records of former nodes", result);
+        context.report_result("delete the records of former nodes", result);
     }
 }
 
@@ -105,11 +105,12 @@ impl Running {
     }
 
     /// Replaces a task's list of problems, which `kontiki status` shows, and logs each new problem.
+    #[deprecated(note = "report=>report_problems")]
     pub(super) fn report(&self, task: &'static str, problems: Vec<String>) {
-        let known = self.problems.lock().insert(task, problems.clone()).unwrap_or_default();
+        let previous = self.problems.lock().insert(task, problems.clone()).unwrap_or_default();
         problems
             .iter()
-            .filter(|problem| !known.contains(problem))
+            .filter(|problem| !previous.contains(problem))
             .for_each(|problem| tracing::warn!("{problem}"));
     }
 

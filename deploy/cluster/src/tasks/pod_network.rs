@@ -11,27 +11,27 @@ use serde_json::{Value, json};
 
 use crate::{server::Running, state::Phase};
 
-pub async fn sync(running: &Running) -> Result<()> {
-    let flag = running.server.options.pod_network;
-    let state = running.server.state.get();
+pub async fn sync(context: &Running) -> Result<()> {
+    let flag = context.server.options.pod_network;
+    let state = context.server.state.get();
     if let Some(mode) = flag.or((state.phase == Phase::Creating).then_some(Mode::Vxlan)) {
-        let conflict = write(running, mode, flag != state.pod_network).await?.map(|current| {
+        let conflict = write(context, mode, flag != state.pod_network).await?.map(|current| {
             format!(
                 "its --pod-network is {mode}, but the cluster's is {current}; restart it without \
                  the flag"
             )
         });
-        running.report("apply --pod-network", conflict.into_iter().collect());
+        context.report("apply --pod-network", conflict.into_iter().collect());
     }
-    running.server.state.update(|state| state.pod_network = flag)
+    context.server.state.update(|state| state.pod_network = flag)
 }
 
 /// Stores `mode` if `overwrites` is set or the cluster is new. Returns the cluster's mode if it
 /// still differs.
-async fn write(running: &Running, mode: Mode, overwrites: bool) -> Result<Option<String>> {
-    let client = &running.client;
+async fn write(context: &Running, mode: Mode, overwrites: bool) -> Result<Option<String>> {
+    let client = &context.client;
     let (namespace, name) = CONFIG_MAP;
-    let wanted = json!({
+    let desired = json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
         "metadata": { "name": name },
@@ -40,13 +40,13 @@ async fn write(running: &Running, mode: Mode, overwrites: bool) -> Result<Option
     let stored = match client.get::<Value>(CONFIG_MAPS, namespace, name).await {
         Err(error)
             if error.is_not_found()
-                && (overwrites || running.server.state.get().phase == Phase::Creating) =>
+                && (overwrites || context.server.state.get().phase == Phase::Creating) =>
         {
-            client.create::<Value>(CONFIG_MAPS, namespace, &wanted).await?
+            client.create::<Value>(CONFIG_MAPS, namespace, &desired).await?
         }
         Err(error) if error.is_not_found() => Value::Null,
         Ok(_) if overwrites => {
-            client.patch(CONFIG_MAPS, namespace, name, None, Patch::Merge(wanted)).await?
+            client.patch(CONFIG_MAPS, namespace, name, None, Patch::Merge(desired)).await?
         }
         stored => stored?,
     };

@@ -20,36 +20,36 @@ const TASK: &str = "sync the revocations";
 /// Minimum interval between two syncs, and the retry delay.
 const INTERVAL: Duration = Duration::from_millis(200);
 /// How long a server without a saved list waits for the cluster's before it opens its API.
-const START_DEADLINE: Duration = Duration::from_secs(5);
+const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The input of the last successful sync.
 #[derive(Default)]
-pub struct Synced {
+pub struct SyncState {
     cache_version: Option<(u64, i64)>,
     record_revisions: Option<Vec<i64>>,
 }
 
 /// Gives the API server its first list, before its port opens. Needs no quorum.
-pub async fn load(running: &Running) -> Result<()> {
-    let directory = running.server.options.directory();
-    running.api.server().revocations.send_replace(read_saved(&directory)?);
-    let has_leader = running.store.leadership().borrow().leader_id.is_some();
+pub async fn load(context: &Running) -> Result<()> {
+    let directory = context.server.options.directory();
+    context.api.server().revocations.send_replace(read_saved(&directory)?);
+    let has_leader = context.store.leadership().borrow().leader_id.is_some();
     if has_leader && !directory.join(FILE).exists() {
         // `run` retries after a failure.
-        drop(tokio::time::timeout(START_DEADLINE, catch_up(running)).await);
+        drop(tokio::time::timeout(START_TIMEOUT, catch_up(context)).await);
     }
     Ok(())
 }
 
 /// Syncs after each change of a Secret. Never returns.
-pub async fn run(running: Arc<Running>) {
-    let mut changes = running.api.server().storage.caches.changes_of(&[SECRETS]);
+pub async fn run(context: Arc<Running>) {
+    let mut changes = context.api.server().storage.caches.changes_of(&[SECRETS]);
     // Until the cache has caught up with a quorum, it may be older than the saved list.
-    while catch_up(&running).await.is_err() {
+    while catch_up(&context).await.is_err() {
         sleep_with_jitter(INTERVAL).await;
     }
     loop {
-        let is_synced = sync(&running).await;
+        let is_synced = sync(&context).await;
         sleep_with_jitter(INTERVAL).await;
         if is_synced {
             changes.changed().await;
@@ -58,23 +58,23 @@ pub async fn run(running: Arc<Running>) {
 }
 
 /// Enforces all revocations that the cluster has acknowledged. Fails without a quorum.
-pub async fn catch_up(running: &Running) -> Result<()> {
-    running.api.server().storage.catch_up().await.map_err(|status| anyhow!(status.message))?;
-    sync(running).await;
+pub async fn catch_up(context: &Running) -> Result<()> {
+    context.api.server().storage.catch_up().await.map_err(|status| anyhow!(status.message))?;
+    sync(context).await;
     Ok(())
 }
 
 /// Reports a failure to `kontiki status`, and returns whether the sync succeeded.
-async fn sync(running: &Running) -> bool {
-    let mut synced = running.revocations.lock().await;
-    let result = apply(running, &mut synced);
+async fn sync(context: &Running) -> bool {
+    let mut synced = context.revocations.lock().await;
+    let result = apply(context, &mut synced);
     let is_synced = result.is_ok();
-    running.report_result(TASK, result);
+    context.report_result(TASK, result);
     is_synced
 }
 
-fn apply(running: &Running, synced: &mut Synced) -> Result<()> {
-    let api = running.api.server();
+fn apply(context: &Running, synced: &mut SyncState) -> Result<()> {
+    let api = context.api.server();
     let cache = registry::of(&SECRETS)
         .and_then(|secrets| api.storage.caches.of(secrets))
         .context("Secrets are not cached")?;
@@ -86,7 +86,7 @@ fn apply(running: &Running, synced: &mut Synced) -> Result<()> {
     let prefix = keys::object(cache.resource, NAMESPACE, SECRET_PREFIX);
     let records: Vec<_> = secrets
         .under(&keys::collection(cache.resource, NAMESPACE))
-        .filter(|one| one.key.starts_with(&prefix))
+        .filter(|entry| entry.key.starts_with(&prefix))
         .collect();
     let record_revisions = Some(records.iter().map(|record| record.revision).collect::<Vec<_>>());
     let mut damaged = cache.first_unreadable(&prefix).map(|(key, _)| key);
@@ -107,23 +107,23 @@ fn apply(running: &Running, synced: &mut Synced) -> Result<()> {
             Revocations::default()
         };
         readable.into_iter().for_each(|revocation| list.insert(revocation));
-        install(running, list)?;
+        install(context, list)?;
     }
     damaged.map_or(Ok(()), |key| Err(anyhow!("{key} is unreadable")))?;
-    *synced = Synced { cache_version, record_revisions };
+    *synced = SyncState { cache_version, record_revisions };
     Ok(())
 }
 
 /// Replaces a revoked admin kubeconfig before the API rejects it. The list is enforced even if the
 /// files cannot be written.
-fn install(running: &Running, list: Revocations) -> Result<()> {
+fn install(context: &Running, list: Revocations) -> Result<()> {
     let saved = write_atomically(
-        &running.server.options.directory().join(FILE),
+        &context.server.options.directory().join(FILE),
         &serde_json::to_vec(&list)?,
         SECRET,
     );
-    let renewed = running.server.replace_revoked_certificates(&list);
-    running.api.server().revocations.send_if_modified(|current| {
+    let renewed = context.server.replace_revoked_certificates(&list);
+    context.api.server().revocations.send_if_modified(|current| {
         let is_changed = *current != list;
         *current = list;
         is_changed

@@ -31,7 +31,7 @@ pub const DETECTOR: &str = "FailureDetectorFailing";
 pub const APPARMOR: &str = "AppArmorUnavailable";
 pub const REVOCATIONS: &str = "RevocationsNotSaved";
 pub const INGRESS: &str = "IngressFailing";
-const ALL: [&str; 11] = [
+const CONDITION_TYPES: [&str; 11] = [
     INGRESS,
     APPARMOR,
     DETECTOR,
@@ -46,9 +46,10 @@ const ALL: [&str; 11] = [
 ];
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Resync intervals with and without active failures. The Node may have been recreated or restored
-/// from a backup.
-const RESYNC: (Duration, Duration) = (Duration::from_secs(10), Duration::from_mins(5));
+/// Resync interval without active failures. The Node may have been recreated or restored from a
+/// backup.
+const RESYNC_INTERVAL: Duration = Duration::from_mins(5);
+const FAILING_RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the node's address may be missing, as during a DHCP renewal.
 const ADDRESS_GRACE: Duration = Duration::from_secs(10);
 const MESSAGE_CHARS_MAX: usize = 300;
@@ -92,13 +93,15 @@ impl Reporter {
                 .find(|(part, _)| *part == Part::Base(Family::V4));
             let base =
                 base.map(|(_, error)| format!("the proxy cannot install its base rules: {error}"));
-            let unconnected = self
+            let pod_network_error = self
                 .pod_network
                 .failure
                 .borrow()
                 .clone()
                 .filter(|_| self.pod_network.ranges.borrow().is_empty());
-            self.health.set_network_error(address.or(base).or(unconnected).as_deref().map(excerpt));
+            self.health.set_network_error(
+                address.or(base).or(pod_network_error).as_deref().map(truncate_message),
+            );
             sleep_with_jitter(INTERVAL).await;
         }
     }
@@ -108,7 +111,8 @@ impl Reporter {
         loop {
             sleep_with_jitter(INTERVAL).await;
             let messages = self.messages();
-            let resync = if messages.is_empty() { RESYNC.1 } else { RESYNC.0 };
+            let resync =
+                if messages.is_empty() { RESYNC_INTERVAL } else { FAILING_RESYNC_INTERVAL };
             if published
                 .as_ref()
                 .is_none_or(|(last, at)| *last != messages || at.elapsed() > resync)
@@ -141,21 +145,22 @@ impl Reporter {
         let disk =
             self.directories.iter().find_map(|directory| Some((DISK, disk::shortage(directory)?)));
         let apparmor = kontiki_kubelet::apparmor::failure().map(|error| (APPARMOR, error));
-        let paths = self.pod_network.failure.borrow().clone().map(|error| (POD_NETWORK, error));
+        let path_failure =
+            self.pod_network.failure.borrow().clone().map(|error| (POD_NETWORK, error));
         let revocations =
             self.health.revocations_error.borrow().clone().map(|error| (REVOCATIONS, error));
         network
-            .chain(paths)
+            .chain(path_failure)
             .chain(revocations)
             .chain(renewal)
             .chain(disk)
             .chain(apparmor)
-            .map(|(type_, error)| (type_, excerpt(&error)))
+            .map(|(type_, error)| (type_, truncate_message(&error)))
             .collect()
     }
 }
 
-fn excerpt(error: &str) -> String {
+fn truncate_message(error: &str) -> String {
     error.lines().next().unwrap_or_default().chars().take(MESSAGE_CHARS_MAX).collect()
 }
 
@@ -164,16 +169,17 @@ async fn publish(
     name: &str,
     messages: &Messages,
 ) -> Result<(), kontiki_client::Error> {
-    let changes = changes(&client.get(NODES, "", name).await?, messages, Timestamp::now());
-    if !changes.is_empty() {
-        let patch = Patch::Strategic(json!({ "status": { "conditions": changes } }));
+    let patches =
+        condition_patches(&client.get(NODES, "", name).await?, messages, Timestamp::now());
+    if !patches.is_empty() {
+        let patch = Patch::Strategic(json!({ "status": { "conditions": patches } }));
         client.patch::<Value>(NODES, "", name, Some("status"), patch).await?;
     }
     Ok(())
 }
 
 /// The items of a strategic merge patch of the Node's conditions.
-fn changes(node: &Value, messages: &Messages, now: Timestamp) -> Vec<Value> {
+fn condition_patches(node: &Value, messages: &Messages, now: Timestamp) -> Vec<Value> {
     let now = meta::time(now);
     let change = |type_: &str| match (condition(node, type_), messages.get(type_)) {
         (None, None) => None,
@@ -186,5 +192,5 @@ fn changes(node: &Value, messages: &Messages, now: Timestamp) -> Vec<Value> {
             "lastTransitionTime": now, "lastHeartbeatTime": now,
         })),
     };
-    ALL.into_iter().filter_map(change).collect()
+    CONDITION_TYPES.into_iter().filter_map(change).collect()
 }

@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use kontiki_api::resources::NODES;
+use kontiki_backoff::Exponential;
 use kontiki_client::{Client, Patch, https::HttpsTransport};
 use kontiki_controllers::failover::{REPORT, Report};
 use kontiki_kubelet::network::routes::{
@@ -29,6 +30,7 @@ use crate::sleep_with_jitter;
 
 /// The file in an agent's run directory that lists, under `names`, the nodes to which it sends no
 /// new connections.
+#[deprecated(note = "AVOIDED_FILE=>UNREACHABLE_NODES_FILE")]
 pub const AVOIDED_FILE: &str = "unreachable.json";
 /// Names of the failure detector's state files in the run directory.
 pub const FILES: [&str; 2] = [STATE_FILE, AVOIDED_FILE];
@@ -40,13 +42,14 @@ const DELETED_TTL: Duration = Duration::from_mins(3);
 /// this size.
 const MTU_MIN: u32 = 576;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+const REPORT_BACKOFF: Exponential =
+    Exponential::new(Duration::from_millis(200), Duration::from_secs(5));
 /// Interval for resending an unchanged report: the Node may have been recreated or restored from a
 /// backup.
-const RESYNC: Duration = Duration::from_mins(5);
+const RESYNC_INTERVAL: Duration = Duration::from_mins(5);
 
 /// The parts of the agent that the detector works with.
-pub(super) struct Detection {
+pub(super) struct FailureDetection {
     pub client: Client,
     pub transport: Arc<HttpsTransport>,
     pub pod_network: routes::State,
@@ -56,7 +59,7 @@ pub(super) struct Detection {
     pub unreachable: watch::Sender<Arc<Unreachable>>,
 }
 
-impl Detection {
+impl FailureDetection {
     /// Runs the detector in the background until `cancel`.
     pub fn start(self, options: &Options, cancel: &CancellationToken) -> Result<()> {
         let members = watch::Sender::default();
@@ -107,7 +110,7 @@ impl Detection {
                 if let Some(verdicts) = current.as_ref().filter(|_| report.borrow().is_some()) {
                     deleted = deleted_nodes(targets, &avoided, &deleted, Instant::now());
                     self.avoid(unreachable_nodes(targets, verdicts, &deleted), &mut avoided);
-                    publish(&report, Some(lost_nodes(targets, verdicts)));
+                    publish(&report, Some(build_report(targets, verdicts)));
                 }
             }
             if let Some(Verdicts { echo, failed_paths, .. }) = current {
@@ -137,23 +140,27 @@ impl Detection {
 
 /// Avoided nodes whose Node was deleted, so that they cannot be probed, with the time at which each
 /// deletion was observed.
-type Deleted = BTreeMap<String, Instant>;
+type DeletedNodes = BTreeMap<String, Instant>;
 
 fn deleted_nodes(
     targets: &Targets,
     avoided: &Unreachable,
-    known: &Deleted,
+    previous: &DeletedNodes,
     now: Instant,
-) -> Deleted {
+) -> DeletedNodes {
     let deleted =
         avoided.names.iter().filter(|name| targets.peers.values().all(|peer| peer.name != **name));
     deleted
-        .map(|name| (name.clone(), *known.get(name).unwrap_or(&now)))
+        .map(|name| (name.clone(), *previous.get(name).unwrap_or(&now)))
         .filter(|(_, since)| now < *since + DELETED_TTL)
         .collect()
 }
 
-fn unreachable_nodes(targets: &Targets, verdicts: &Verdicts, deleted: &Deleted) -> Unreachable {
+fn unreachable_nodes(
+    targets: &Targets,
+    verdicts: &Verdicts,
+    deleted: &DeletedNodes,
+) -> Unreachable {
     let nodes = || verdicts.unreachable.iter().filter_map(|address| targets.peers.get(address));
     Unreachable {
         names: nodes().map(|node| &node.name).chain(deleted.keys()).cloned().collect(),
@@ -161,19 +168,23 @@ fn unreachable_nodes(targets: &Targets, verdicts: &Verdicts, deleted: &Deleted) 
     }
 }
 
-fn lost_nodes(targets: &Targets, verdicts: &Verdicts) -> Report {
-    let lost = verdicts
-        .lost
-        .iter()
-        .filter_map(|(address, silence)| Some((targets.peers.get(address)?, silence)));
-    lost.map(|(node, silence)| (node.name.clone(), silence.map(|silence| silence.as_secs() as u32)))
-        .collect()
+fn build_report(targets: &Targets, verdicts: &Verdicts) -> Report {
+    let lost = verdicts.lost.iter().filter_map(|(address, unresponsive_for)| {
+        Some((targets.peers.get(address)?, unresponsive_for))
+    });
+    lost.map(|(node, unresponsive_for)| {
+        (
+            node.name.clone(),
+            unresponsive_for.map(|unresponsive_for| unresponsive_for.as_secs() as u32),
+        )
+    })
+    .collect()
 }
 
 /// Keeps the Node's report annotation up to date. Never returns. Failures are retried without
 /// logging, because the kubelet already reports an unreachable API server.
 async fn send_reports(client: Client, node: String, mut report: watch::Receiver<Option<Report>>) {
-    let mut backoff = RETRY.0;
+    let mut backoff = REPORT_BACKOFF.start();
     loop {
         let text = report.borrow_and_update().as_ref().map(|report| json!(report).to_string());
         let patch = Patch::Merge(json!({ "metadata": { "annotations": { REPORT: text } } }));
@@ -182,12 +193,12 @@ async fn send_reports(client: Client, node: String, mut report: watch::Receiver<
             client.patch::<Value>(NODES, "", &node, None, patch),
         )
         .await;
-        let (delay, next) = if matches!(sent, Ok(Ok(_))) {
-            (RESYNC, RETRY.0)
+        let delay = if matches!(sent, Ok(Ok(_))) {
+            backoff.reset();
+            RESYNC_INTERVAL
         } else {
-            (backoff, RETRY.1.min(2 * backoff))
+            backoff.next_delay()
         };
-        backoff = next;
         tokio::select! {
             Ok(()) = report.changed() => {}
             () = sleep_with_jitter(delay) => {}

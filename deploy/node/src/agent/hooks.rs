@@ -13,8 +13,8 @@ pub(super) fn isolate(policies: Option<Arc<Policies>>) -> kontiki_kubelet::Isola
     Arc::new(move |pod, addresses| {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         // A static pod must start even without an API server, so it uses the last known policies.
-        let is_known = policies.is_listed() || model::is_static(pod);
-        if is_known
+        let has_policies = policies.is_listed() || model::is_static(pod);
+        if has_policies
             && !policies.concern(namespace, &pod.metadata.labels.clone().unwrap_or_default())
         {
             return Box::pin(async { true });
@@ -27,7 +27,8 @@ pub(super) fn isolate(policies: Option<Arc<Policies>>) -> kontiki_kubelet::Isola
         Box::pin(async move {
             match serde_json::from_value(object) {
                 Ok(pod) => {
-                    (is_known || policies.wait_until_listed().await) && policies.isolate(pod).await
+                    (has_policies || policies.wait_until_listed().await)
+                        && policies.isolate(pod).await
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot determine a pod's NetworkPolicies");
@@ -63,17 +64,17 @@ pub(super) fn admit_ports(ports: Arc<Ports>) -> kontiki_kubelet::AdmitPorts {
 /// ports now.
 pub(super) fn flush_conntrack(node_ips: Vec<IpAddr>) -> embedded::FlushConntrack {
     Arc::new(move |ports| {
-        let datagrams = ports.iter().filter(|(_, port)| port.protocol == "udp");
-        let ports: Vec<_> = datagrams
+        let udp_ports = ports.iter().filter(|(_, port)| port.protocol == "udp");
+        let ports: Vec<_> = udp_ports
             .map(|(pod, port)| (port.address, port.host_port, (*pod, port.pod_port)))
             .collect();
         let frontends = conntrack::of_host_ports(&node_ips, &ports);
-        let of = |family| {
+        let has_family = |family| {
             frontends.keys().any(|(_, address, _)| {
                 address.is_some_and(|address| Family::of(&address) == family)
             })
         };
-        for family in [Family::V4, Family::V6].into_iter().filter(|family| of(*family)) {
+        for family in [Family::V4, Family::V6].into_iter().filter(|family| has_family(*family)) {
             if let Err(error) = conntrack::delete_stale(family, &frontends) {
                 tracing::warn!(
                     %error,

@@ -3,10 +3,10 @@
 mod certificate_rotation;
 pub mod conditions;
 pub mod detection;
+mod hidden_paths;
 mod hooks;
 mod options;
 pub mod ports;
-mod processes;
 mod runtime;
 mod shim;
 
@@ -56,16 +56,16 @@ const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 
 /// Runs an agent until `cancel`, which leaves its containers running.
 ///
-/// `machine_stops` announces a shutdown of the machine: the agent terminates its pods and then
+/// `machine_shutdown` announces a shutdown of the machine: the agent terminates its pods and then
 /// returns.
 pub async fn run(
     options: Options,
     cancel: CancellationToken,
-    machine_stops: CancellationToken,
+    machine_shutdown: CancellationToken,
 ) -> Result<()> {
     warn_if_rotation_is_ignored(&options, false);
     let transport = connect(&options)?;
-    run_with(options, transport, None, cancel, machine_stops).await
+    run_with(options, transport, None, cancel, machine_shutdown).await
 }
 
 /// Creates the agent's transport to the API servers. The caller can update its server list later.
@@ -89,7 +89,7 @@ pub async fn run_with(
     transport: Arc<HttpsTransport>,
     renewal: Option<watch::Receiver<Option<String>>>,
     cancel: CancellationToken,
-    machine_stops: CancellationToken,
+    machine_shutdown: CancellationToken,
 ) -> Result<()> {
     let certificate = files::reloading_certificate(&options.certificate)?;
     let credential_files = vec![options.certificate.0.clone(), options.ca.clone()];
@@ -112,7 +112,7 @@ pub async fn run_with(
     let port_owners = kontiki_proxy::ports::Ports::load(&checkpoints);
     let failures = Failures::default();
     let unreachable = watch::Sender::default();
-    let detection = detection::Detection {
+    let detection = detection::FailureDetection {
         client: client.clone(),
         transport,
         pod_network: pod_network.clone(),
@@ -188,7 +188,7 @@ pub async fn run_with(
         flags: options.flags,
         image_credentials: Arc::new(image_credentials),
         configuration: Arc::new(configuration),
-        machine_stops,
+        machine_stops: machine_shutdown,
         shutdown_socket: options.run_dir.join(kontiki_kubelet::shutdown::control::SOCKET),
     };
     let proxy = kontiki_proxy::Options {
@@ -230,10 +230,10 @@ pub async fn run_with(
         checkpoints,
         state: pod_network,
     };
-    run_parts(kubelet, proxy, routes, cancel).await
+    run_components(kubelet, proxy, routes, cancel).await
 }
 
-async fn run_parts(
+async fn run_components(
     kubelet: kontiki_kubelet::Options,
     proxy: kontiki_proxy::Options,
     routes: routes::Options,
@@ -333,12 +333,12 @@ fn credential_providers(paths: Option<&(PathBuf, PathBuf)>) -> Result<Providers>
 
 /// Pods cannot reach a nameserver on the node's loopback, so they get systemd-resolved's upstream
 /// servers instead.
-fn resolv_conf_for_pods(of_node: String) -> String {
-    let is_reachable = !ResolvConf::parse(&of_node).is_loopback_only();
+fn resolv_conf_for_pods(node_resolv_conf: String) -> String {
+    let is_reachable = !ResolvConf::parse(&node_resolv_conf).is_loopback_only();
     if is_reachable {
-        of_node
+        node_resolv_conf
     } else {
-        std::fs::read_to_string(SYSTEMD_RESOLV_CONF).unwrap_or(of_node)
+        std::fs::read_to_string(SYSTEMD_RESOLV_CONF).unwrap_or(node_resolv_conf)
     }
 }
 
@@ -368,7 +368,7 @@ async fn start_embedded_runtime(
     let runtime = embedded::Options {
         data: options.data_dir.clone(),
         run: options.run_dir.clone(),
-        process_hidden_paths: processes::hidden_paths(options),
+        process_hidden_paths: hidden_paths::hidden_paths(options),
         shim: shim::install(options.shim, &options.run_dir)?,
         puller: Puller::new(
             Arc::clone(&images),

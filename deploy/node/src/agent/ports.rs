@@ -7,14 +7,15 @@ use super::{HEALTH_PORT, Options};
 use crate::server::{CONTROLLERS_PORT, SCHEDULER_PORT};
 
 /// The kubelet's default port, and the service proxy's metrics and health check ports.
-const OF_AGENTS: [u16; 3] = [10250, 10249, 10256];
+const AGENT_PORTS: [u16; 3] = [10250, 10249, 10256];
 /// The store's default client and peer ports. An agent has no access to the ports that the servers
 /// are configured with.
-const OF_STORE: [u16; 2] = [2379, 2380];
+const STORE_PORTS: [u16; 2] = [2379, 2380];
 
 /// Returns Kontiki's fixed TCP and UDP ports plus the given TCP ports.
+#[deprecated(note = "with=>fixed_ports_with")]
 pub fn with(tcp: impl IntoIterator<Item = u16>) -> Vec<Port> {
-    let tcp = tcp.into_iter().chain(OF_AGENTS).chain(OF_STORE).chain([
+    let tcp = tcp.into_iter().chain(AGENT_PORTS).chain(STORE_PORTS).chain([
         HEALTH_PORT,
         CONTROLLERS_PORT,
         SCHEDULER_PORT,

@@ -135,11 +135,11 @@ pub(super) async fn start(
     };
     // `kontiki uninstall` recognizes a node by this directory.
     fs::create_dir_all(&sandboxes).with_context(|| format!("create {}", sandboxes.display()))?;
-    let count =
+    let pod_count =
         fs::read_dir(&sandboxes).with_context(|| format!("read {}", sandboxes.display()))?.count();
     ensure!(
-        count == 0,
-        "the embedded runtime still has {count} pods: reboot or run `kontiki uninstall` before \
+        pod_count == 0,
+        "the embedded runtime still has {pod_count} pods: reboot or run `kontiki uninstall` before \
          using {endpoint}"
     );
     fs::write(&file, endpoint.to_string()).with_context(|| format!("write {}", file.display()))?;

@@ -30,7 +30,9 @@ use rustls::client::ResolvesClientCert;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-pub use self::options::{Audit, AuditPolicy, Options, Signing};
+pub use self::options::{
+    Audit, AuditPolicy, EncryptionConfigFile, FrontProxyOptions, Options, Signing,
+};
 use crate::{
     files::{Pair, read, reloading_certificate},
     systemd,
@@ -52,6 +54,7 @@ pub async fn run(
 }
 
 /// An API server whose files have been read.
+#[deprecated(note = "Prepared=>PreparedApiServer")]
 pub(crate) struct Prepared {
     options: Options,
     tls: Arc<ReloadingTls>,
@@ -62,7 +65,7 @@ pub(crate) struct Prepared {
     policy: Option<audit::Policy>,
 }
 
-fn identity(pair: &Pair) -> Result<Arc<dyn ResolvesClientCert>> {
+fn client_cert_resolver(pair: &Pair) -> Result<Arc<dyn ResolvesClientCert>> {
     Ok(reloading_certificate(pair)?)
 }
 
@@ -75,20 +78,20 @@ async fn external_keys(
     cancel: &CancellationToken,
 ) -> Result<Keys> {
     let signer = Arc::new(Signer::new(socket));
-    let longest = signer
+    let signer_max = signer
         .begin(metrics)
         .await
         .map_err(anyhow::Error::msg)
         .context("while setting up external-jwt-signer")?;
-    let wanted = settings.token_life_max;
-    if wanted > longest {
+    let configured_max = settings.token_life_max;
+    if configured_max > signer_max {
         anyhow::bail!(
             "service-account-max-token-expiration cannot be set longer than the token expiration \
-             supported by service-account-signing-endpoint: {wanted:?} > {longest:?}"
+             supported by service-account-signing-endpoint: {configured_max:?} > {signer_max:?}"
         );
     }
-    settings.token_life_max = if wanted.is_zero() { longest } else { wanted };
-    settings.extended_token_life = settings.extended_token_life.map(|life| life.min(longest));
+    settings.token_life_max = if configured_max.is_zero() { signer_max } else { configured_max };
+    settings.extended_token_life = settings.extended_token_life.map(|life| life.min(signer_max));
     tokio::spawn(Arc::clone(&signer).follow(cancel.clone()));
     Ok(Keys::of_signer(signer))
 }
@@ -96,55 +99,54 @@ async fn external_keys(
 impl Options {
     pub(crate) fn prepare(self) -> Result<Prepared> {
         let keys = match &self.signing {
-            Signing::Local { key, others } => {
-                Some(signing_keys::load(key.clone(), others.clone())?)
+            Signing::Local { key, others: verification_keys } => {
+                Some(signing_keys::load(key.clone(), verification_keys.clone())?)
             }
             Signing::External(_) => None,
         };
-        let client_authority = self.client_ca.as_deref().map(read).transpose()?.unwrap_or_default();
-        let front_proxy = self.front_proxy.as_ref().map(|(authority, names, headers)| {
-            let authority = String::from_utf8(read(authority)?).context("front-proxy CA")?;
-            anyhow::Ok(Arc::new(FrontProxy {
-                authority,
-                allowed_names: names.clone(),
-                headers: headers.clone(),
-            }))
-        });
+        let client_ca_pem = self.client_ca.as_deref().map(read).transpose()?.unwrap_or_default();
+        let front_proxy =
+            self.front_proxy.as_ref().map(|FrontProxyOptions { ca, allowed_names, headers }| {
+                let ca_pem = String::from_utf8(read(ca)?).context("front-proxy CA")?;
+                anyhow::Ok(Arc::new(FrontProxy {
+                    authority: ca_pem,
+                    allowed_names: allowed_names.clone(),
+                    headers: headers.clone(),
+                }))
+            });
         let front_proxy = front_proxy.transpose()?;
-        let named = self.named_certificates.iter();
-        let named = named.map(|(pair, names)| {
+        let sni_certificates = self.named_certificates.iter();
+        let sni_certificates = sni_certificates.map(|(pair, names)| {
             anyhow::Ok(SniCertificate {
                 identity: reloading_certificate(pair)?,
                 names: names.clone(),
             })
         });
-        let own = SniResolver {
+        let resolver = SniResolver {
             usual: reloading_certificate(&self.certificate)?,
-            others: named.collect::<Result<_>>()?,
+            others: sni_certificates.collect::<Result<_>>()?,
         };
-        let proxies = self
-            .front_proxy
-            .as_ref()
-            .map(|(authority, ..)| authority.clone())
-            .zip(front_proxy.clone());
-        let authorities = CaFiles { users: self.client_ca.clone(), front_proxy: proxies };
+        let proxies =
+            self.front_proxy.as_ref().map(|proxy| proxy.ca.clone()).zip(front_proxy.clone());
+        let ca_files = CaFiles { users: self.client_ca.clone(), front_proxy: proxies };
         let only_tls13 = self.settings.only_tls13;
         let cipher_suites = self.settings.cipher_suites.clone();
         let tls = ReloadingTls::new(
-            authorities,
-            Serving { resolver: Arc::new(own), only_tls13, cipher_suites },
+            ca_files,
+            Serving { resolver: Arc::new(resolver), only_tls13, cipher_suites },
         )
         .context("configure the API server's TLS")?;
         let trust = Trust {
-            client_authority: String::from_utf8(client_authority).context("client CA")?,
-            identity: self.proxy_client.as_ref().map(identity).transpose()?,
+            client_authority: String::from_utf8(client_ca_pem).context("client CA")?,
+            identity: self.proxy_client.as_ref().map(client_cert_resolver).transpose()?,
             front_proxy,
         };
-        let shown = self.kubelet_client.as_ref().map(identity).transpose()?;
+        let client_certificate =
+            self.kubelet_client.as_ref().map(client_cert_resolver).transpose()?;
         let kubelet = match &self.kubelet_ca {
-            Some(path) => KubeletClient::with_ca_file(path.clone(), shown)
+            Some(path) => KubeletClient::with_ca_file(path.clone(), client_certificate)
                 .with_context(|| format!("read {}", path.display()))?,
-            None => KubeletClient::new(outbound::tls::Trust::Anyone, shown)
+            None => KubeletClient::new(outbound::tls::Trust::Anyone, client_certificate)
                 .map_err(anyhow::Error::msg)?,
         };
         let policy = |audit: &Audit| match &audit.policy {
@@ -158,7 +160,7 @@ impl Options {
 }
 
 impl Prepared {
-    /// Starts watching the store. The port opens in [`Running::serve`].
+    /// Starts watching the store. The port opens in [`RunningApiServer::serve`].
     pub(crate) async fn start(
         self,
         kv: Arc<dyn Kv>,
@@ -174,18 +176,18 @@ impl Prepared {
             (Signing::Local { .. }, keys) => keys.context("no ServiceAccount signing key")?,
         };
         let audit = match (self.policy, options.audit) {
-            (Some(policy), Some(Audit { log_file: place, webhook, .. })) => {
+            (Some(policy), Some(Audit { log_file, webhook, .. })) => {
                 let mut log = audit::Log::new(policy);
-                if let Some(place) = place {
-                    let path = place.path.display().to_string();
-                    log = log.to_file(place).await.with_context(|| format!("open {path}"))?;
+                if let Some(log_file) = log_file {
+                    let path = log_file.path.display().to_string();
+                    log = log.to_file(log_file).await.with_context(|| format!("open {path}"))?;
                 }
                 Some(webhook.into_iter().fold(log, audit::Log::to_webhook))
             }
             _ => None,
         };
         let encryption = match options.encryption {
-            Some((path, automatic_reload)) => {
+            Some(EncryptionConfigFile { path, automatic_reload }) => {
                 let settings = encryption::Settings {
                     path,
                     automatic_reload,
@@ -211,15 +213,16 @@ impl Prepared {
         let handle = service::start(service, metrics, cancel.clone());
         let bootstrap =
             tokio::spawn(bootstrap::run(handle.clone(), Arc::clone(&self.tls), cancel.clone()));
-        Ok(Running { handle, entrances: options.listen, tls: self.tls, bootstrap })
+        Ok(Running { handle, listen_options: options.listen, tls: self.tls, bootstrap })
     }
 }
 
 /// A started API server.
+#[deprecated(note = "Running=>RunningApiServer")]
 pub(crate) struct Running {
     /// For in-process clients.
     pub(crate) handle: service::Handle,
-    entrances: server::ListenOptions,
+    listen_options: server::ListenOptions,
     tls: Arc<ReloadingTls>,
     bootstrap: JoinHandle<()>,
 }
@@ -229,7 +232,7 @@ impl Running {
     pub(crate) async fn serve(self, cancel: &CancellationToken) -> Result<()> {
         // Like kube-apiserver, report readiness when the port opens.
         systemd::ready();
-        let served = server::serve(self.handle, self.entrances, self.tls, cancel.clone())
+        let served = server::serve(self.handle, self.listen_options, self.tls, cancel.clone())
             .await
             .context("serve the API");
         // Wait for the bootstrap task to remove this server from the `kubernetes` endpoints. The

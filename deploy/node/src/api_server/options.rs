@@ -36,15 +36,32 @@ pub struct Options {
     pub kubelet_ca: Option<PathBuf>,
     /// Client certificate for aggregated API servers.
     pub proxy_client: Option<Pair>,
-    /// Request-header authentication: the front proxies' CA, their allowed common names, and the
-    /// headers that carry the user.
-    pub front_proxy: Option<(PathBuf, Vec<String>, UserHeaders)>,
+    /// Request-header authentication.
+    pub front_proxy: Option<FrontProxyOptions>,
     /// Audit policy and backends.
     pub audit: Option<Audit>,
-    /// Path of an EncryptionConfiguration, and whether it is reloaded when it changes.
-    pub encryption: Option<(PathBuf, bool)>,
+    /// Encryption at rest.
+    pub encryption: Option<EncryptionConfigFile>,
     /// Settings that need no further preparation.
     pub settings: Settings,
+}
+
+/// Authentication by the request headers of a front proxy.
+pub struct FrontProxyOptions {
+    /// CA of the front proxies' client certificates.
+    pub ca: PathBuf,
+    /// The common names that those certificates may have.
+    pub allowed_names: Vec<String>,
+    /// The headers that carry the user.
+    pub headers: UserHeaders,
+}
+
+/// The file with an EncryptionConfiguration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EncryptionConfigFile {
+    pub path: PathBuf,
+    /// Whether the file is reloaded when it changes.
+    pub automatic_reload: bool,
 }
 
 /// The signer of ServiceAccount tokens.
@@ -53,6 +70,7 @@ pub enum Signing {
     Local {
         key: PathBuf,
         /// Additional verification keys.
+        #[deprecated(note = "others=>verification_keys")]
         others: Vec<PathBuf>,
     },
     /// An external signer that listens on this socket.

@@ -8,18 +8,19 @@ use kontiki_host::reload::Reloading;
 
 use crate::files::read;
 
-/// `signing` signs and verifies, and `others` only verify. So does the optional
+/// `signing` signs and verifies, and `verification_keys` only verify. So does the optional
 /// `service-account.rotation.pub` beside a signing key named `service-account.key`: it holds the
 /// next or the previous key during a rotation.
-pub(super) fn load(signing: PathBuf, others: Vec<PathBuf>) -> Result<Keys> {
+pub(super) fn load(signing: PathBuf, verification_keys: Vec<PathBuf>) -> Result<Keys> {
     let optional =
         signing.ends_with("service-account.key").then(|| signing.with_extension("rotation.pub"));
-    let paths = [&signing].into_iter().chain(&others).chain(&optional).cloned().collect();
+    let paths =
+        [&signing].into_iter().chain(&verification_keys).chain(&optional).cloned().collect();
     let files = Reloading::new(paths, move || -> Result<Keys> {
         let mut keys = Keys::from_pem(&read(&signing)?).context("ServiceAccount key")?;
         let present =
             optional.iter().filter(|path| path.metadata().is_ok_and(|file| file.len() > 0));
-        for path in others.iter().chain(present) {
+        for path in verification_keys.iter().chain(present) {
             keys = keys
                 .trusting(&read(path)?)
                 .with_context(|| format!("ServiceAccount key {}", path.display()))?;

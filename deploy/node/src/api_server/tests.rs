@@ -17,17 +17,17 @@ fn served_certificate(server: &Arc<rustls::ServerConfig>, client: &Arc<ClientCon
     let mut client =
         ClientConnection::new(client.clone(), "localhost".try_into().unwrap()).unwrap();
     while client.is_handshaking() {
-        let mut received = Vec::new();
-        client.write_tls(&mut received).unwrap();
-        server.read_tls(&mut received.as_slice()).unwrap();
+        let mut client_bytes = Vec::new();
+        client.write_tls(&mut client_bytes).unwrap();
+        server.read_tls(&mut client_bytes.as_slice()).unwrap();
         server.process_new_packets().unwrap();
-        let mut answered = Vec::new();
+        let mut server_bytes = Vec::new();
         while server.wants_write() {
-            server.write_tls(&mut answered).unwrap();
+            server.write_tls(&mut server_bytes).unwrap();
         }
-        let mut answered = answered.as_slice();
-        while !answered.is_empty() {
-            client.read_tls(&mut answered).unwrap();
+        let mut server_bytes = server_bytes.as_slice();
+        while !server_bytes.is_empty() {
+            client.read_tls(&mut server_bytes).unwrap();
             client.process_new_packets().unwrap();
         }
     }
@@ -38,10 +38,10 @@ fn served_certificate(server: &Arc<rustls::ServerConfig>, client: &Arc<ClientCon
 fn renewed_certificate_is_served_at_next_handshake() {
     let directory = tempfile::tempdir().unwrap();
     let file = |name: &str| directory.path().join(name);
-    let authority = Authority::read_or_generate(directory.path(), "ca", "kubernetes").unwrap();
+    let ca = Authority::read_or_generate(directory.path(), "ca", "kubernetes").unwrap();
     let renew = || {
         let names = ["localhost".to_owned()];
-        let pair = authority
+        let pair = ca
             .sign(&Leaf { common_name: "kube-apiserver", dns_names: &names, ..Leaf::default() })
             .unwrap();
         pair.write(directory.path(), "apiserver").unwrap();
@@ -74,8 +74,7 @@ fn renewed_certificate_is_served_at_next_handshake() {
     let mut roots = RootCertStore::empty();
     roots
         .add(
-            rustls::pki_types::CertificateDer::from_pem_slice(authority.certificate().as_bytes())
-                .unwrap(),
+            rustls::pki_types::CertificateDer::from_pem_slice(ca.certificate().as_bytes()).unwrap(),
         )
         .unwrap();
     let client = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));

@@ -55,14 +55,14 @@ impl ControllerOptions {
     /// pods to verify the API server.
     pub(crate) fn prepare(self, root_ca: Reloading<String>) -> Result<Controllers> {
         let signers = Signers {
-            cluster: self.signing_ca.clone().map(signer).transpose()?,
-            kubelet_serving: self.kubelet_serving_ca.clone().map(signer).transpose()?,
+            cluster: self.signing_ca.clone().map(load_signer).transpose()?,
+            kubelet_serving: self.kubelet_serving_ca.clone().map(load_signer).transpose()?,
         };
         Ok(Controllers { root_ca: Arc::new(root_ca), signers, options: self })
     }
 }
 
-fn signer((certificate, key): Pair) -> Result<Arc<Reloading<Signer>>> {
+fn load_signer((certificate, key): Pair) -> Result<Arc<Reloading<Signer>>> {
     let signer =
         Reloading::new(vec![certificate.clone(), key.clone()], move || -> Result<Signer> {
             let signer = Signer::from_pem(&read_text(&certificate)?, &read_text(&key)?);
@@ -79,6 +79,7 @@ pub(crate) struct Controllers {
 }
 
 impl Controllers {
+    #[deprecated(note = "connect=>into_options")]
     pub(crate) fn connect(self, client: Client, identity: String) -> kontiki_controllers::Options {
         kontiki_controllers::Options {
             client,
@@ -97,11 +98,13 @@ impl Controllers {
 }
 
 /// A leader-election identity, unique for each start of the process.
+#[deprecated(note = "identity=>leader_identity")]
 pub(crate) fn identity(host: &str) -> String {
     format!("{host}_{}", uuid::Uuid::new_v4())
 }
 
 /// Builds a registry with one component's metrics, the API client metrics and the process metrics.
+#[deprecated(note = "registry=>build_registry")]
 pub(crate) fn registry(register: fn(&mut Registry)) -> Registry {
     let mut metrics = Registry::default();
     register(&mut metrics);

@@ -56,8 +56,8 @@ pub struct Credentials {
     pub signing_ca: Option<Pair>,
     /// CA that signs `kubernetes.io/kubelet-serving` requests instead of `signing_ca`.
     pub kubelet_serving_ca: Option<Pair>,
-    /// An EncryptionConfiguration, and whether it is reloaded when it changes.
-    pub encryption: Option<(PathBuf, bool)>,
+    /// Encryption at rest.
+    pub encryption: Option<api_server::EncryptionConfigFile>,
 }
 
 /// Runs a server until `cancel` is cancelled, or until its store member fails or is removed, which
@@ -70,6 +70,7 @@ pub async fn run(options: Options, cancel: CancellationToken) -> Result<()> {
 }
 
 /// A server whose files have been read.
+#[deprecated(note = "Prepared=>PreparedServer")]
 pub struct Prepared {
     store: kontiki_store::Options,
     api_server: api_server::Prepared,
@@ -95,6 +96,7 @@ impl Prepared {
 }
 
 /// A server whose store member runs.
+#[deprecated(note = "Member=>ServerWithStore")]
 pub struct Member {
     pub store: kontiki_store::Handle,
     api_server: api_server::Prepared,
@@ -135,6 +137,7 @@ impl Member {
 }
 
 /// A server whose components all run. The API's port is not open yet.
+#[deprecated(note = "Started=>StartedServer")]
 pub struct Started {
     store: kontiki_store::Handle,
     api_server: api_server::Running,

@@ -33,7 +33,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    access::{self, Rejection},
+    auth::{self, Rejection},
     connection::Connection,
 };
 use crate::files::{self, Pair};
@@ -114,7 +114,7 @@ impl Endpoints {
 
     async fn serve(self: Arc<Self>, stream: TcpStream, tls: Arc<TlsAcceptor>) -> Result<()> {
         let stream = timeout(READ_TIMEOUT, tls.accept(stream)).await??;
-        let user = access::certificate_user(stream.get_ref().1);
+        let user = auth::certificate_user(stream.get_ref().1);
         let service = service_fn(move |request: Request<Incoming>| {
             let endpoints = Arc::clone(&self);
             let user = user.clone();
@@ -155,7 +155,7 @@ impl Endpoints {
     }
 
     async fn metrics(&self, user: Option<Value>, headers: &HeaderMap) -> Result<String, Rejection> {
-        access::authorize(&self.client, user, headers, METRICS).await?;
+        auth::authorize(&self.client, user, headers, METRICS).await?;
         kontiki_metrics::text(&self.metrics)
             .map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
     }

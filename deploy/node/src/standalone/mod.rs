@@ -4,7 +4,7 @@
 //! Leader election uses the same Leases as a server's embedded components, kube-scheduler and
 //! kube-controller-manager.
 
-mod access;
+mod auth;
 mod connection;
 mod endpoints;
 
@@ -46,10 +46,10 @@ pub struct Options {
 
 /// Runs the scheduler until `cancel`, and then releases its Lease.
 pub async fn run_scheduler(options: Options, cancel: CancellationToken) -> Result<()> {
-    let process = Process::open(&options.kubeconfig, "kube-scheduler")?;
-    let scheduler = kontiki_scheduler::Options::new(process.client.clone(), identity()?);
+    let component = StandaloneComponent::open(&options.kubeconfig, "kube-scheduler")?;
+    let scheduler = kontiki_scheduler::Options::new(component.client.clone(), identity()?);
     let work = kontiki_scheduler::run(scheduler, cancel.clone());
-    process
+    component
         .run(
             options.endpoints,
             components::registry(kontiki_scheduler::metrics::register),
@@ -67,11 +67,12 @@ pub async fn run_controllers(
     root_ca: Option<&Path>,
     cancel: CancellationToken,
 ) -> Result<()> {
-    let process = Process::open(&options.kubeconfig, "kube-controller-manager")?;
-    let root_ca = root_ca.map_or_else(|| ca_of(options.kubeconfig.clone()), reloading_ca)?;
-    let controllers = controllers.prepare(root_ca)?.connect(process.client.clone(), identity()?);
+    let component = StandaloneComponent::open(&options.kubeconfig, "kube-controller-manager")?;
+    let root_ca =
+        root_ca.map_or_else(|| kubeconfig_ca(options.kubeconfig.clone()), reloading_ca)?;
+    let controllers = controllers.prepare(root_ca)?.connect(component.client.clone(), identity()?);
     let work = kontiki_controllers::run(controllers, cancel.clone());
-    process
+    component
         .run(
             options.endpoints,
             components::registry(kontiki_controllers::metrics::register),
@@ -81,7 +82,7 @@ pub async fn run_controllers(
         .await
 }
 
-fn ca_of(kubeconfig: PathBuf) -> Result<Reloading<String>> {
+fn kubeconfig_ca(kubeconfig: PathBuf) -> Result<Reloading<String>> {
     Reloading::new(vec![kubeconfig.clone()], move || {
         CurrentContext::read(&kubeconfig).map(|cluster| cluster.config.authority_pem)
     })
@@ -93,14 +94,14 @@ fn identity() -> Result<String> {
     ))
 }
 
-struct Process {
+struct StandaloneComponent {
     /// The Kubernetes component name, also used as the Lease name.
     name: &'static str,
     connection: Arc<Connection>,
     client: Client,
 }
 
-impl Process {
+impl StandaloneComponent {
     fn open(kubeconfig: &Path, name: &'static str) -> Result<Self> {
         let connection = Arc::new(Connection::open(kubeconfig)?);
         Ok(Self {

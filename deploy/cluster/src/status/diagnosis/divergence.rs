@@ -20,7 +20,7 @@ impl Diagnosis<'_> {
             let consequence = if member.status.is_none() { " and has stopped serving" } else { "" };
             let message = format!("server {name} holds other data than the majority{consequence}");
             let remedy = format!("{command} sets its data aside and copies the state again");
-            self.add("ServerDiverged", message, remedy).about("nodes", [name]);
+            self.add("ServerDiverged", message, remedy).add_objects("nodes", [name]);
             self.down.insert(name);
         }
 
@@ -28,23 +28,23 @@ impl Diagnosis<'_> {
         let disputes = |reporter: &Member, other: &Member| {
             reporter.status.as_ref().is_some_and(|status| status.disputed.contains(&other.id))
         };
-        let undecided: Vec<&Member> = observed
+        let remaining: Vec<&Member> = observed
             .members
             .iter()
             .filter(|member| !self.down.contains(member.name.as_str()))
             .collect();
-        let is_party = |member: &Member| {
-            undecided.iter().any(|&other| disputes(member, other) || disputes(other, member))
+        let is_in_dispute = |member: &Member| {
+            remaining.iter().any(|&other| disputes(member, other) || disputes(other, member))
         };
-        let names: Vec<&str> = undecided
+        let names: Vec<&str> = remaining
             .iter()
-            .filter(|member| is_party(member))
+            .filter(|member| is_in_dispute(member))
             .map(|member| member.name.as_str())
             .collect();
         if names.is_empty() {
             return;
         }
-        let choice = match cluster {
+        let resolution = match cluster {
             Some(cluster) => format!(
                 "remove the others, with their data, by `kontiki node remove NAME --name {cluster}`"
             ),
@@ -52,7 +52,7 @@ impl Diagnosis<'_> {
                 "stop all servers and run `kontiki server --cluster-reset` on that one".to_owned()
             }
         };
-        let start = if undecided.iter().any(|member| member.status.is_none()) {
+        let start_hint = if remaining.iter().any(|member| member.status.is_none()) {
             "start the servers that are down, which may form a majority; otherwise "
         } else {
             ""
@@ -61,7 +61,7 @@ impl Diagnosis<'_> {
             "servers {} hold different data and no majority agrees, so none was chosen",
             names.join(", ")
         );
-        let remedy = format!("{start}decide which server's data to keep, then {choice}");
-        self.add("ServersDisagree", message, remedy).about("nodes", names);
+        let remedy = format!("{start_hint}decide which server's data to keep, then {resolution}");
+        self.add("ServersDisagree", message, remedy).add_objects("nodes", names);
     }
 }

@@ -54,9 +54,14 @@ pub fn diagnose(observed: &Observed, now: Timestamp) -> Report {
         (false, _) => Verdict::Unhealthy,
     };
     if let Some((_, error)) = observed.unknown.first() {
-        let unread: Vec<&str> = observed.unknown.iter().map(|(what, _)| *what).collect();
+        let unreadable: Vec<&str> =
+            observed.unknown.iter().map(|(resource, _)| *resource).collect();
         let remedy = "run `kontiki status` again, with an administrator's kubeconfig";
-        diagnosis.add("Unknown", format!("cannot read the {}: {error}", unread.join(", ")), remedy);
+        diagnosis.add(
+            "Unknown",
+            format!("cannot read the {}: {error}", unreadable.join(", ")),
+            remedy,
+        );
     }
     summarize(observed, health, diagnosis.problems, now)
 }
@@ -137,7 +142,7 @@ fn summarize(
     nodes.total = nodes.total.max(host.map_or(0, |host| host.nodes.len()));
     let backups =
         || observed.members.iter().filter_map(|member| member.status.as_ref()?.backups.as_ref());
-    let taken = backups().filter_map(|status| {
+    let last_backups = backups().filter_map(|status| {
         let name = &status.last.as_ref()?.name;
         Some(Backup {
             time: name.time,
@@ -158,9 +163,9 @@ fn summarize(
             running: pods.iter().filter(|pod| pod.status.phase == "Running").count(),
             failing: pods.iter().filter_map(|pod| pod.pod_failure(now)).count(),
         }),
-        node_groups: objects.map(|objects| objects.autoscaler.0.clone()).unwrap_or_default(),
+        node_groups: objects.map(|objects| objects.node_groups.clone()).unwrap_or_default(),
         first_expiry: observed.records().into_iter().flatten().filter_map(expiry).min(),
-        last_backup: taken.max(),
+        last_backup: last_backups.max(),
         backups_scheduled: backups().any(|status| status.is_scheduled),
         ingress_ports: BTreeMap::new(),
         closed_ports: Vec::new(),
@@ -169,7 +174,7 @@ fn summarize(
         processes: host
             .iter()
             .flat_map(|host| &host.nodes)
-            .map(|one| (one.name.clone(), one.process))
+            .map(|node| (node.name.clone(), node.process))
             .collect(),
     }
 }

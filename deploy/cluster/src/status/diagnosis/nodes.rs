@@ -12,57 +12,81 @@ use crate::{install::AGENT_DATA_DIR, status::Reference};
 /// A certificate this close to expiry indicates failing renewals, because certificates are renewed
 /// when a third of their lifetime is left.
 const EXPIRY_WARNING: SignedDuration = SignedDuration::from_hours(7 * 24);
-const DRAIN: &str = "fix the cause, which the node notices by itself; until then `kontiki drain \
-                     NODE --ignore-daemonsets` moves its pods";
-/// The conditions that are a problem when they are true: type, description and remedy.
-const CONDITIONS: [(&str, &str, &str); 12] = [
-    (
-        conditions::APPARMOR,
-        "pods that request AppArmor run unconfined",
-        "install apparmor_parser, then recreate the pods",
-    ),
-    (
-        conditions::DETECTOR,
-        "the node cannot detect failed nodes",
-        "stop the program that has the port",
-    ),
-    (
-        "MemoryPressure",
-        "MemoryPressure",
-        "find the largest pods with `kontiki top pods -A`, or run `kontiki drain NODE \
+const DRAIN_REMEDY: &str = "fix the cause, which the node notices by itself; until then `kontiki \
+                            drain NODE --ignore-daemonsets` moves its pods";
+
+/// A Node condition that is a problem when it is true.
+struct ProblemCondition {
+    kind: &'static str,
+    description: &'static str,
+    /// `NODE` stands for the name of an affected node.
+    remedy: &'static str,
+}
+
+const CONDITIONS: [ProblemCondition; 12] = [
+    ProblemCondition {
+        kind: conditions::APPARMOR,
+        description: "pods that request AppArmor run unconfined",
+        remedy: "install apparmor_parser, then recreate the pods",
+    },
+    ProblemCondition {
+        kind: conditions::DETECTOR,
+        description: "the node cannot detect failed nodes",
+        remedy: "stop the program that has the port",
+    },
+    ProblemCondition {
+        kind: "MemoryPressure",
+        description: "MemoryPressure",
+        remedy: "find the largest pods with `kontiki top pods -A`, or run `kontiki drain NODE \
          --ignore-daemonsets`",
-    ),
-    ("PIDPressure", "PIDPressure", DRAIN),
-    ("NetworkUnavailable", "NetworkUnavailable", DRAIN),
-    (conditions::SERVICES, "the proxy cannot apply the Service rules", DRAIN),
-    (conditions::POLICIES, "the proxy cannot apply the NetworkPolicies", DRAIN),
-    (conditions::DNS, "the DNS server does not work", DRAIN),
-    (
-        conditions::DNS_CONFIGURATION,
-        "the DNS server cannot apply its ConfigMap",
-        "correct it, or return to the defaults with `kontiki delete configmap kube-dns -n \
+    },
+    ProblemCondition { kind: "PIDPressure", description: "PIDPressure", remedy: DRAIN_REMEDY },
+    ProblemCondition {
+        kind: "NetworkUnavailable",
+        description: "NetworkUnavailable",
+        remedy: DRAIN_REMEDY,
+    },
+    ProblemCondition {
+        kind: conditions::SERVICES,
+        description: "the proxy cannot apply the Service rules",
+        remedy: DRAIN_REMEDY,
+    },
+    ProblemCondition {
+        kind: conditions::POLICIES,
+        description: "the proxy cannot apply the NetworkPolicies",
+        remedy: DRAIN_REMEDY,
+    },
+    ProblemCondition {
+        kind: conditions::DNS,
+        description: "the DNS server does not work",
+        remedy: DRAIN_REMEDY,
+    },
+    ProblemCondition {
+        kind: conditions::DNS_CONFIGURATION,
+        description: "the DNS server cannot apply its ConfigMap",
+        remedy: "correct it, or return to the defaults with `kontiki delete configmap kube-dns -n \
          kube-system`",
-    ),
-    (
-        conditions::INGRESS,
-        "the ingress proxy does not serve all routes",
-        "free the port or fix the error, or move the routes to another port or class; `kontiki \
-         get ingress -A` lists Ingresses",
-    ),
-    (
-        conditions::REVOCATIONS,
-        "cannot save the list of revoked certificates",
-        "make its data directory writable",
-    ),
-    (
-        conditions::RENEWAL,
-        "cannot renew its certificate",
-        "fix the cause, then run `kontiki cert rotate`",
-    ),
+    },
+    ProblemCondition {
+        kind: conditions::INGRESS,
+        description: "the ingress proxy does not serve all routes",
+        remedy: "free the port or fix the error, or move the routes to another port or class; \
+                 `kontiki get ingress -A` lists Ingresses",
+    },
+    ProblemCondition {
+        kind: conditions::REVOCATIONS,
+        description: "cannot save the list of revoked certificates",
+        remedy: "make its data directory writable",
+    },
+    ProblemCondition {
+        kind: conditions::RENEWAL,
+        description: "cannot renew its certificate",
+        remedy: "fix the cause, then run `kontiki cert rotate`",
+    },
 ];
 
 /// Whether the cluster autoscaler is removing the node.
-fn is_leaving(node: &Object) -> bool {
+fn is_being_scaled_down(node: &Object) -> bool {
     has_taint(node, kontiki_autoscaler::TO_BE_DELETED)
 }
 
@@ -74,13 +98,14 @@ impl<'a> Diagnosis<'a> {
     pub(super) fn check_nodes(&mut self, now: Timestamp) {
         self.check_deletions();
         self.check_readiness();
-        let is_up =
-            |node: &&Object| !self.down.contains(node.metadata.name.as_str()) && !is_leaving(node);
+        let is_up = |node: &&Object| {
+            !self.down.contains(node.metadata.name.as_str()) && !is_being_scaled_down(node)
+        };
         let nodes: Vec<&Object> = self.observed.nodes().iter().filter(is_up).collect();
         self.check_disks(&nodes);
         self.check_pod_network(&nodes);
         let unrecorded = self.check_certificates(&nodes, now);
-        for (kind, description, remedy) in CONDITIONS {
+        for ProblemCondition { kind, description, remedy } in CONDITIONS {
             let mut by_message = BTreeMap::<&str, Vec<&str>>::new();
             for node in nodes.iter().filter(|node| {
                 kind != conditions::RENEWAL || !unrecorded.contains(&node.metadata.name)
@@ -95,7 +120,7 @@ impl<'a> Diagnosis<'a> {
                     format!("{}: {description}: {message}", abbreviate(&names)),
                     remedy.replace("NODE", names[0]),
                 )
-                .about("nodes", names);
+                .add_objects("nodes", names);
             }
         }
         for name in nodes
@@ -108,7 +133,7 @@ impl<'a> Diagnosis<'a> {
                 format!("{name} is running but marked out of service"),
                 format!("`kontiki node out-of-service {name} --undo`"),
             )
-            .about("nodes", [name]);
+            .add_objects("nodes", [name]);
         }
         for name in
             nodes.iter().filter(|node| node.spec.unschedulable).map(|node| &node.metadata.name)
@@ -118,12 +143,12 @@ impl<'a> Diagnosis<'a> {
                 format!("{name} is cordoned"),
                 format!("`kontiki uncordon {name}`"),
             )
-            .about("nodes", [name]);
+            .add_objects("nodes", [name]);
         }
     }
 
     /// Reports a machine that is down, with the pods that are stuck on it.
-    pub(super) fn add_down(
+    pub(super) fn add_machine_down(
         &mut self,
         kind: &'static str,
         name: &'a str,
@@ -166,17 +191,17 @@ impl<'a> Diagnosis<'a> {
             format!(", and pods are stuck on it ({})", abbreviate(&stuck))
         };
         self.down.insert(name);
-        self.add(kind, format!("{message}{pods}"), remedy).about("nodes", [name]);
+        self.add(kind, format!("{message}{pods}"), remedy).add_objects("nodes", [name]);
     }
 
     /// The remedy for an unresponsive machine. `removal` is the subcommand that permanently removes
     /// the machine from a non-local cluster.
-    pub(super) fn revive(&self, name: &str, removal: &str) -> String {
+    pub(super) fn recovery_remedy(&self, name: &str, removal: &str) -> String {
         match self
             .observed
             .host
             .as_ref()
-            .filter(|host| host.nodes.iter().any(|one| one.name == name))
+            .filter(|host| host.nodes.iter().any(|host_node| host_node.name == name))
         {
             Some(host) => format!(
                 "if isolated, `kontiki node rejoin {name} --name {}`; otherwise see {}",
@@ -190,11 +215,9 @@ impl<'a> Diagnosis<'a> {
     /// Reports the Nodes whose deletion waits for finalizers.
     fn check_deletions(&mut self) {
         let observed = self.observed;
-        for node in observed
-            .nodes()
-            .iter()
-            .filter(|node| node.metadata.deletion_timestamp.is_some() && !is_leaving(node))
-        {
+        for node in observed.nodes().iter().filter(|node| {
+            node.metadata.deletion_timestamp.is_some() && !is_being_scaled_down(node)
+        }) {
             let name = node.metadata.name.as_str();
             if !self.down.contains(name) {
                 let message = format!(
@@ -205,20 +228,24 @@ impl<'a> Diagnosis<'a> {
                     "check the controller of each finalizer, or remove them with `kontiki edit \
                      node {name}`"
                 );
-                self.add_down("NodeTerminating", name, &message, remedy);
+                self.add_machine_down("NodeTerminating", name, &message, remedy);
             }
         }
     }
 
     fn check_readiness(&mut self) {
         let observed = self.observed;
-        for node in observed.nodes().iter().filter(|node| !node.is_ready() && !is_leaving(node)) {
+        for node in
+            observed.nodes().iter().filter(|node| !node.is_ready() && !is_being_scaled_down(node))
+        {
             let name = node.metadata.name.as_str();
             let cause =
                 node.condition("Ready", "False").map(|ready| format!(" ({})", ready.message));
             let remedy = match &cause {
-                Some(cause) if !cause.contains("shutting down") => DRAIN.replace("NODE", name),
-                _ => self.revive(name, "delete node"),
+                Some(cause) if !cause.contains("shutting down") => {
+                    DRAIN_REMEDY.replace("NODE", name)
+                }
+                _ => self.recovery_remedy(name, "delete node"),
             };
             if !self.down.contains(name) {
                 let state = if node.condition("Ready", "True").is_some() {
@@ -226,7 +253,7 @@ impl<'a> Diagnosis<'a> {
                 } else {
                     "is not Ready"
                 };
-                self.add_down(
+                self.add_machine_down(
                     "NodeDown",
                     name,
                     &format!("node {name} {state}{}", cause.unwrap_or_default()),
@@ -239,7 +266,7 @@ impl<'a> Diagnosis<'a> {
             .iter()
             .filter(|_| observed.objects.is_some())
             .flat_map(|host| &host.nodes);
-        for name in expected.map(|one| one.name.as_str()) {
+        for name in expected.map(|host_node| host_node.name.as_str()) {
             if !self.down.contains(name)
                 && observed.nodes().iter().all(|node| node.metadata.name != name)
             {
@@ -248,7 +275,12 @@ impl<'a> Diagnosis<'a> {
                     "if its Node was deleted, `kontiki up --name {cluster}`; otherwise see {}",
                     self.log_command(name)
                 );
-                self.add_down("NodeDown", name, &format!("{name} is not registered"), remedy);
+                self.add_machine_down(
+                    "NodeDown",
+                    name,
+                    &format!("{name} is not registered"),
+                    remedy,
+                );
             }
         }
     }
@@ -263,19 +295,19 @@ impl<'a> Diagnosis<'a> {
             }
         }
         by_message.retain(|message, _| match message.split(' ').collect::<Vec<_>>()[..] {
-            ["between", one, "and", other, ..] => {
-                [one, other].iter().all(|end| nodes.iter().any(|node| node.metadata.name == *end))
-            }
+            ["between", first, "and", second, ..] => [first, second]
+                .iter()
+                .all(|end| nodes.iter().any(|node| node.metadata.name == *end)),
             _ => true,
         });
         let problem = |(text, names): (&str, Vec<&str>)| {
-            let (cause, remedy) = text.rsplit_once("; ").unwrap_or((text, DRAIN));
-            let place = if cause.starts_with("between ") {
+            let (cause, remedy) = text.rsplit_once("; ").unwrap_or((text, DRAIN_REMEDY));
+            let location = if cause.starts_with("between ") {
                 String::new()
             } else {
                 format!(" on {}", abbreviate(&names))
             };
-            let message = format!("the pod network fails{place}: {cause}");
+            let message = format!("the pod network fails{location}: {cause}");
             let objects = names
                 .iter()
                 .map(|&name| Reference { resource: "nodes", key: name.to_owned() })
@@ -287,22 +319,24 @@ impl<'a> Diagnosis<'a> {
                 objects,
             }
         };
-        self.add_first(by_message.into_iter().map(problem).collect(), "nodes -o yaml");
+        self.add_truncated(by_message.into_iter().map(problem).collect(), "nodes -o yaml");
     }
 
     fn check_disks(&mut self, nodes: &[&'a Object]) {
         let observed = self.observed;
-        let of_servers = observed
+        let server_warnings = observed
             .members
             .iter()
             .filter_map(|member| Some((&member.name, member.status.as_ref()?.full_disk.clone()?)));
-        let mut full: BTreeMap<&String, String> = of_servers.collect();
+        let mut disk_warnings: BTreeMap<&String, String> = server_warnings.collect();
         for node in nodes {
             if let Some(condition) = node.condition(conditions::DISK, "True") {
-                full.entry(&node.metadata.name).or_insert_with(|| condition.message.clone());
+                disk_warnings
+                    .entry(&node.metadata.name)
+                    .or_insert_with(|| condition.message.clone());
             }
             if node.condition("DiskPressure", "True").is_some() {
-                let message = full
+                let message = disk_warnings
                     .entry(&node.metadata.name)
                     .or_insert_with(|| "disk space is or was recently low".to_owned());
                 message.push_str(", and the node has DiskPressure");
@@ -310,7 +344,7 @@ impl<'a> Diagnosis<'a> {
         }
         // The nodes of a local cluster share the host's disk.
         for (name, message) in
-            full.into_iter().take(if observed.host.is_some() { 1 } else { usize::MAX })
+            disk_warnings.into_iter().take(if observed.host.is_some() { 1 } else { usize::MAX })
         {
             let store =
                 observed.host.as_ref().map_or(format!("--data-dir {AGENT_DATA_DIR}"), |host| {
@@ -326,7 +360,7 @@ impl<'a> Diagnosis<'a> {
                 format!("{name}: {message}"),
                 format!("free space there, for example with {hint}"),
             )
-            .about("nodes", [name]);
+            .add_objects("nodes", [name]);
         }
     }
 
@@ -353,7 +387,7 @@ impl<'a> Diagnosis<'a> {
                 ),
                 remedy,
             )
-            .about("nodes", [*name]);
+            .add_objects("nodes", [*name]);
         }
         let expiries = || records.iter().filter_map(|record| Some((&record.name, record.expires?)));
         // If the cluster uses short certificate lifetimes, every certificate is close to expiry, so
@@ -375,7 +409,7 @@ impl<'a> Diagnosis<'a> {
                     message,
                     format!("run `kontiki cert rotate`, or see {}", self.log_command(name)),
                 )
-                .about("nodes", [name]);
+                .add_objects("nodes", [name]);
             }
         }
         unrecorded

@@ -69,9 +69,13 @@ impl<'a> Diagnosis<'a> {
 
     fn check_processes(&mut self, host: &'a Processes) {
         let cluster = &host.name;
-        let up = format!("`kontiki up --name {cluster}`");
+        let up_command = format!("`kontiki up --name {cluster}`");
         if !host.supervised {
-            self.add("SupervisorDown", "the supervisor is not running", format!("{up} starts it"));
+            self.add(
+                "SupervisorDown",
+                "the supervisor is not running",
+                format!("{up_command} starts it"),
+            );
         }
         let total = host.servers().count();
         let running = host.servers().filter(|server| server.process == Process::Running).count();
@@ -82,10 +86,10 @@ impl<'a> Diagnosis<'a> {
             );
             self.add("NoQuorum", message, "writes fail until more servers start");
         }
-        for one in &host.nodes {
-            let name = one.name.as_str();
+        for node in &host.nodes {
+            let name = node.name.as_str();
             let command = |verb: &str| format!("`kontiki node {verb} {name} --name {cluster}`");
-            let (state, remedy) = match one.process {
+            let (state, remedy) = match node.process {
                 Process::Running => continue,
                 Process::Stopped => ("was stopped", command("start")),
                 Process::Paused => ("is paused", command("resume")),
@@ -93,7 +97,7 @@ impl<'a> Diagnosis<'a> {
                     ("is not running", format!("see the end of {}", self.log_command(name)))
                 }
             };
-            self.add_down("NodeDown", name, &format!("{name} {state}"), remedy);
+            self.add_machine_down("NodeDown", name, &format!("{name} {state}"), remedy);
         }
         for server in host.servers().filter(|server| {
             server.process == Process::Running && !server.api_ready && running >= needed
@@ -103,32 +107,33 @@ impl<'a> Diagnosis<'a> {
                 continue;
             }
             if !server.cannot_decrypt {
-                self.add_down(
+                self.add_machine_down(
                     "ServerDown",
                     name,
                     &format!("{name} is running but not ready"),
-                    self.revive(name, ""),
+                    self.recovery_remedy(name, ""),
                 );
             } else if self.observed.members.is_empty() {
-                let remedy = format!("restore the cluster's pki/encryption.yaml, then run {up}");
+                let remedy =
+                    format!("restore the cluster's pki/encryption.yaml, then run {up_command}");
                 self.add("Server", format!("{name} cannot decrypt its Secrets"), remedy)
-                    .about("nodes", [name]);
+                    .add_objects("nodes", [name]);
             }
         }
     }
 
     fn check_member(&mut self, member: &'a Member) {
-        let all = &self.observed.members;
+        let all_members = &self.observed.members;
         let name = member.name.as_str();
-        let has_quorum = members::leader(all).is_some();
+        let has_quorum = members::leader(all_members).is_some();
         let Some(status) = &member.status else {
             // A member cannot be removed without a quorum.
             let remedy = if has_quorum {
-                self.revive(name, "member remove")
+                self.recovery_remedy(name, "member remove")
             } else {
                 "start it, or repair its network".to_owned()
             };
-            return self.add_down(
+            return self.add_machine_down(
                 "ServerDown",
                 name,
                 &format!("server {name} is unreachable"),
@@ -141,9 +146,10 @@ impl<'a> Diagnosis<'a> {
         for problem in status.problems.iter().filter(|_| has_quorum && status.leader.is_some()) {
             let fallback = format!("see {log}");
             let (message, remedy) = problem.rsplit_once("; ").unwrap_or((problem, &fallback));
-            self.add("Server", format!("server {name}: {message}"), remedy).about("nodes", [name]);
+            self.add("Server", format!("server {name}: {message}"), remedy)
+                .add_objects("nodes", [name]);
         }
-        let behind = match members::lag(member, all) {
+        let lag_description = match members::lag(member, all_members) {
             _ if has_quorum && status.leader.is_none() => {
                 "has no contact with the leader".to_owned()
             }
@@ -152,9 +158,9 @@ impl<'a> Diagnosis<'a> {
         };
         self.add(
             "ServerBehind",
-            format!("server {name} {behind}"),
+            format!("server {name} {lag_description}"),
             format!("check its disk, its network and {log}"),
         )
-        .about("nodes", [name]);
+        .add_objects("nodes", [name]);
     }
 }

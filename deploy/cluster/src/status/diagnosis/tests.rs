@@ -60,11 +60,11 @@ fn check(change: impl FnOnce(&mut Observed, &mut Objects), expected: &[&str]) ->
     change(&mut observed, &mut objects);
     observed.objects = Some(objects);
     let report = diagnose(&observed, "2027-01-01T00:00:00Z".parse().unwrap());
-    let found: Vec<String> = report.problems.iter().map(Problem::to_string).collect();
+    let lines: Vec<String> = report.problems.iter().map(Problem::to_string).collect();
     assert!(
-        found.len() == expected.len()
-            && found.iter().zip(expected).all(|(line, text)| line.contains(text)),
-        "{found:#?}"
+        lines.len() == expected.len()
+            && lines.iter().zip(expected).all(|(line, text)| line.contains(text)),
+        "{lines:#?}"
     );
     report.health
 }
@@ -91,9 +91,9 @@ fn servers_that_differ_without_a_majority_are_left_to_the_operator() {
         observed.members[0].status.as_mut().unwrap().disputed.insert(2);
         observed.members[2].status = None;
     };
-    let undecided = "servers s1, s2 hold different data and no majority agrees, so none was \
+    let remaining = "servers s1, s2 hold different data and no majority agrees, so none was \
                      chosen: start the servers";
-    check(dispute, &[undecided, "server s3 is unreachable"]);
+    check(dispute, &[remaining, "server s3 is unreachable"]);
 }
 
 #[test]

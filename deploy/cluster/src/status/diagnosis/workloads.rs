@@ -27,17 +27,17 @@ impl<'a> Diagnosis<'a> {
             .filter(|pod| !is_explained(pod))
             .filter_map(|pod| pod_problem(pod, &nodes, now))
             .collect();
-        self.add_first(pods, "pods");
-        self.add_first(
+        self.add_truncated(pods, "pods");
+        self.add_truncated(
             objects.jobs.iter().filter_map(|job| job_problem(job, &objects.jobs)).collect(),
             "jobs",
         );
-        for problem in &objects.autoscaler.1 {
+        for problem in &objects.autoscaler_problems {
             self.add("Autoscaler", problem, "`kontiki events -n kube-system` shows its attempts");
         }
     }
 
-    pub(super) fn add_first(&mut self, mut problems: Vec<Problem>, resource: &str) {
+    pub(super) fn add_truncated(&mut self, mut problems: Vec<Problem>, resource: &str) {
         let rest = problems.split_off(NAMES_MAX.min(problems.len()));
         self.problems.extend(problems);
         if let Some(next) = rest.first() {
@@ -83,7 +83,7 @@ impl<'a> Diagnosis<'a> {
                      {command}"
                 ),
             )
-            .about(resource, [key]);
+            .add_objects(resource, [key]);
             lost.extend(claim);
         }
         for claim in objects.claims.iter().filter(|claim| claim.status.phase == "Lost") {
@@ -100,7 +100,7 @@ impl<'a> Diagnosis<'a> {
                     self.discard_commands(claim)
                 ),
             )
-            .about(CLAIMS, [claim.key()]);
+            .add_objects(CLAIMS, [claim.key()]);
             lost.push(claim);
         }
         lost
@@ -155,14 +155,14 @@ fn pod_problem(pod: &Object, nodes: &BTreeSet<&String>, now: Timestamp) -> Optio
 
 /// Reports a failed Job, unless a newer Job of the same controller has completed. A CronJob keeps
 /// its last failed Job even after later successes.
-fn job_problem(job: &Object, all: &[Object]) -> Option<Problem> {
+fn job_problem(job: &Object, jobs: &[Object]) -> Option<Problem> {
     let failed = job.condition("Failed", "True")?;
     let supersedes = |other: &Object| {
         other.controller() == job.controller()
             && other.metadata.creation_timestamp > job.metadata.creation_timestamp
             && other.condition("Complete", "True").is_some()
     };
-    (job.controller().is_none() || !all.iter().any(supersedes)).then(|| Problem {
+    (job.controller().is_none() || !jobs.iter().any(supersedes)).then(|| Problem {
         kind: "JobFailed",
         message: format!("job {} failed: {}", job.key(), failed.message),
         remedy: format!(

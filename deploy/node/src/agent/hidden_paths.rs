@@ -30,8 +30,9 @@ const READ_BYTES_MAX: u64 = 1 << 20;
 
 /// The paths to hide from process pods; `None` if the process runtime is disabled.
 pub(super) fn hidden_paths(options: &Options) -> Option<Vec<PathBuf>> {
-    let own = [&options.data_dir, &options.log_dir, &options.run_dir, &options.certificate.1];
-    let paths = own
+    let agent_paths =
+        [&options.data_dir, &options.log_dir, &options.run_dir, &options.certificate.1];
+    let paths = agent_paths
         .into_iter()
         .chain(&options.process_hidden_paths)
         .cloned()
@@ -46,20 +47,22 @@ fn with_references(mut paths: BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
     for _ in 0..REFERENCE_DEPTH {
         added = added
             .iter()
-            .flat_map(|path| references(path))
+            .flat_map(|path| referenced_files(path))
             .filter(|path| paths.insert(path.clone()))
             .collect();
     }
     paths
 }
 
-fn references(file: &Path) -> Vec<PathBuf> {
-    let document = read_start(file)
+fn referenced_files(file: &Path) -> Vec<PathBuf> {
+    let document = read_prefix(file)
         .and_then(|text| kontiki_yaml::from_slice::<Value>(&text).ok())
         .unwrap_or_default();
     let directory = file.parent().unwrap_or(file);
-    let named = string_fields(&document).into_iter().map(|value| directory.join(value));
-    named.filter(|path| read_start(path).is_some_and(|contents| !is_public(&contents))).collect()
+    let referenced = string_fields(&document).into_iter().map(|value| directory.join(value));
+    referenced
+        .filter(|path| read_prefix(path).is_some_and(|contents| !is_public(&contents)))
+        .collect()
 }
 
 fn string_fields(value: &Value) -> Vec<&str> {
@@ -82,7 +85,7 @@ fn is_public(contents: &[u8]) -> bool {
 }
 
 /// Returns `None` unless the path is a readable regular file.
-fn read_start(path: &Path) -> Option<Vec<u8>> {
+fn read_prefix(path: &Path) -> Option<Vec<u8>> {
     if !path.is_file() {
         return None;
     }

@@ -20,115 +20,119 @@ use crate::{
     token,
 };
 
-const LOCAL_INTERVAL: Duration = Duration::from_millis(500);
-const RENEWAL_BACKOFF: Duration = Duration::from_secs(30);
-const API_INTERVAL: Duration = Duration::from_secs(2);
+const LOCAL_SYNC_INTERVAL: Duration = Duration::from_millis(500);
+const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(30);
+const API_SYNC_INTERVAL: Duration = Duration::from_secs(2);
 /// Lifetime of the tokens that the first server prints.
 const FIRST_TOKENS_TTL: Duration = Duration::from_hours(24);
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
 /// Signs new certificates when they are due, a rotation is requested, or the server list in the
 /// admin kubeconfig changes. Needs no quorum.
-pub async fn renew_certificates(running: Arc<Running>) {
-    let server = &running.server;
-    let mut listed = server.server_urls();
+pub async fn renew_certificates(context: Arc<Running>) {
+    let server = &context.server;
+    let mut kubeconfig_servers = server.server_urls();
     loop {
-        let requested = running.rotation.lock().clone();
-        let done = server.state.get().rotation;
-        let rotation = requested.unwrap_or_else(|| done.clone());
+        let requested = context.rotation.lock().clone();
+        let applied = server.state.get().rotation;
+        let rotation = requested.unwrap_or_else(|| applied.clone());
         let is_due = server.validity.lock().needs_renewal(Timestamp::now());
         let servers = server.server_urls();
-        if is_due || rotation != done || servers != listed {
+        if is_due || rotation != applied || servers != kubeconfig_servers {
             let renewed = server
                 .sign_certificates()
                 .and_then(|()| server.state.update(|state| state.rotation = rotation));
             let has_failed = renewed.is_err();
-            running.report_result("renew the certificates", renewed);
+            context.report_result("renew the certificates", renewed);
             if has_failed {
                 kontiki_kubelet::metrics::renewal_failed();
-                sleep_with_jitter(RENEWAL_BACKOFF).await;
+                sleep_with_jitter(RENEWAL_RETRY_DELAY).await;
             } else {
-                listed = servers;
+                kubeconfig_servers = servers;
                 tracing::info!("renewed the server's certificates");
             }
         }
-        sleep_with_jitter(LOCAL_INTERVAL).await;
+        sleep_with_jitter(LOCAL_SYNC_INTERVAL).await;
     }
 }
 
 /// Keeps the voters' addresses in the state file, and gives them to the server's agent.
-pub async fn sync_server_list(running: Arc<Running>, agent: Option<Arc<HttpsTransport>>) {
+pub async fn sync_server_list(context: Arc<Running>, agent: Option<Arc<HttpsTransport>>) {
     loop {
-        let voters = routes::of_store(&running).into_iter().filter(|member| !member.is_learner);
+        let voters =
+            routes::local_members(&context).into_iter().filter(|member| !member.is_learner);
         let servers: Vec<_> = voters.map(|member| member.peer.ip()).collect();
         if !servers.is_empty() {
-            let saved = running.server.state.update(|state| state.servers = servers);
-            let shared = agent
+            let save_result = context.server.state.update(|state| state.servers = servers);
+            let agent_result = agent
                 .as_ref()
-                .map_or(Ok(()), |agent| agent.set_servers(&running.server.server_urls()));
-            running
-                .report_result("save the list of servers", saved.and(shared.map_err(Into::into)));
+                .map_or(Ok(()), |agent| agent.set_servers(&context.server.server_urls()));
+            context.report_result(
+                "save the list of servers",
+                save_result.and(agent_result.map_err(Into::into)),
+            );
         }
-        sleep_with_jitter(LOCAL_INTERVAL).await;
+        sleep_with_jitter(LOCAL_SYNC_INTERVAL).await;
     }
 }
 
 /// Finishes the setup of a new cluster, polls for certificate rotation requests, and keeps the
 /// server's record and its Node's role label up to date.
-pub async fn publish(running: Arc<Running>, has_node: bool, on_created: fn(&Created)) {
+pub async fn publish(context: Arc<Running>, has_node: bool, on_created: fn(&Created)) {
     let mut published = None;
     let mut needs_label = has_node;
     loop {
         let sync = async {
-            super::pod_network::sync(&running).await?;
-            if running.server.state.get().phase == Phase::Creating {
-                on_created(&complete_cluster(&running).await?);
+            super::pod_network::sync(&context).await?;
+            if context.server.state.get().phase == Phase::Creating {
+                on_created(&finish_cluster_setup(&context).await?);
             }
-            *running.rotation.lock() = Some(records::rotation(&running.client).await?);
+            *context.rotation.lock() = Some(records::rotation(&context.client).await?);
             // Read the rotation ID before the expiry. The ID is saved only after the new
             // certificates, so it is never published with an outdated expiry.
-            let current =
-                (running.server.state.get().rotation, running.server.validity.lock().not_after);
+            let rotation = context.server.state.get().rotation;
+            let expires = context.server.validity.lock().not_after;
+            let current = (rotation.clone(), expires);
             if published.as_ref() != Some(&current) {
-                publish_record(&running, &current.0, current.1).await?;
+                publish_record(&context, &rotation, expires).await?;
                 published = Some(current);
             }
-            needs_label = needs_label && !label_node(&running).await?;
+            needs_label = needs_label && !label_node(&context).await?;
             Ok(())
         };
         let result = sync.await;
-        running.report_result("update this server's records", result);
-        sleep_with_jitter(API_INTERVAL).await;
+        context.report_result("update this server's records", result);
+        sleep_with_jitter(API_SYNC_INTERVAL).await;
     }
 }
 
 /// Creates the default StorageClass and the first tokens, and lets the built-in ingress serve
 /// Ingresses without a class. Runs only once, so that the operator can undo each.
-async fn complete_cluster(running: &Running) -> Result<Created> {
+async fn finish_cluster_setup(context: &Running) -> Result<Created> {
     let class = default_storage_class();
-    match running.client.create::<Value>(STORAGE_CLASSES, "", &class).await {
+    match context.client.create::<Value>(STORAGE_CLASSES, "", &class).await {
         Err(error) if !error.is_already_exists() => return Err(error.into()),
         _ => {}
     }
     let classless =
         Patch::Merge(json!({ "metadata": { "annotations": { CLASSLESS_ANNOTATION: "true" } } }));
-    running.client.patch::<Value>(NAMESPACES, "", "kube-system", None, classless).await?;
-    let ca = running.server.ca_certificate()?;
+    context.client.patch::<Value>(NAMESPACES, "", "kube-system", None, classless).await?;
+    let ca = context.server.ca_certificate()?;
     let create =
-        |role| operator::create_token(&running.client, &ca, role, Some(FIRST_TOKENS_TTL), None);
+        |role| operator::create_token(&context.client, &ca, role, Some(FIRST_TOKENS_TTL), None);
     let created = Created {
-        url: running.server.url(),
+        url: context.server.url(),
         server_token: create(Role::Server).await?,
         agent_token: create(Role::Agent).await?,
-        backups: running.backups.status(),
+        backups: context.backups.status(),
     };
-    running.server.state.update(|state| state.phase = Phase::Member)?;
+    context.server.state.update(|state| state.phase = Phase::Member)?;
     Ok(created)
 }
 
-async fn publish_record(running: &Running, rotation: &str, expires: Timestamp) -> Result<()> {
-    let state = running.server.state.get();
-    let stored = records::get::<NodeRecord>(&running.client, &state.name).await?;
+async fn publish_record(context: &Running, rotation: &str, expires: Timestamp) -> Result<()> {
+    let state = context.server.state.get();
+    let stored = records::get::<NodeRecord>(&context.client, &state.name).await?;
     let record = NodeRecord {
         role: Role::Server,
         address: state.address(),
@@ -136,17 +140,17 @@ async fn publish_record(running: &Running, rotation: &str, expires: Timestamp) -
         joined: stored.as_ref().map_or_else(Timestamp::now, |(record, _)| record.joined),
         expires: Some(expires),
         rotation: rotation.to_owned(),
-        secret_hash: token::hash(&state::node_secret(&running.server.options.directory())?),
+        secret_hash: token::hash(&state::node_secret(&context.server.options.directory())?),
     };
-    records::put(&running.client, &record, stored.as_ref().map(|(_, version)| version.as_str()))
+    records::put(&context.client, &record, stored.as_ref().map(|(_, version)| version.as_str()))
         .await
 }
 
 /// Sets the role label, which a kubelet may not set itself. Returns false while the Node does not
 /// exist.
-async fn label_node(running: &Running) -> Result<bool> {
+async fn label_node(context: &Running) -> Result<bool> {
     let patch = Patch::Merge(json!({ "metadata": { "labels": { CONTROL_PLANE_LABEL: "" } } }));
-    match running.client.patch::<Value>(NODES, "", &running.server.name(), None, patch).await {
+    match context.client.patch::<Value>(NODES, "", &context.server.name(), None, patch).await {
         Err(error) if error.is_not_found() => Ok(false),
         patched => Ok(patched.map(|_| true)?),
     }

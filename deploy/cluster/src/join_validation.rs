@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// How long a name is reserved for a machine whose Node does not exist.
-const RESERVATION: SignedDuration = SignedDuration::from_mins(2);
+const NAME_RESERVATION_TTL: SignedDuration = SignedDuration::from_mins(2);
 
 /// Checks a token's role and expiry. The caller must already have verified the proof of possession.
 pub fn check_token(token: &TokenRecord, role: Role, now: Timestamp) -> Result<()> {
@@ -28,7 +28,7 @@ pub fn check_token(token: &TokenRecord, role: Role, now: Timestamp) -> Result<()
 
 /// Returns the state of a one-time token after `node` has used it. The same machine may reuse the
 /// token to retry its join.
-pub fn use_once(token: &OneTime, node: &NodeIdentity) -> Result<OneTime> {
+pub fn redeem_one_time_token(token: &OneTime, node: &NodeIdentity) -> Result<OneTime> {
     let used = OneTime { node: Some(node.name.clone()), used_by: Some(token::hash(&node.secret)) };
     ensure!(
         !token.is_used() || *token == used,
@@ -40,11 +40,11 @@ pub fn use_once(token: &OneTime, node: &NodeIdentity) -> Result<OneTime> {
     Ok(used)
 }
 
-/// Validates the IP SANs that a node requests. `of_servers` are the addresses at which clients
-/// expect an API server.
+/// Validates the IP SANs that a node requests. `server_addresses` are the addresses at which
+/// clients expect an API server.
 pub fn check_addresses(
     addresses: &[IpAddr],
-    of_servers: &[IpAddr],
+    server_addresses: &[IpAddr],
     settings: &Settings,
 ) -> Result<()> {
     if settings.loopback_only {
@@ -64,7 +64,7 @@ pub fn check_addresses(
             "other machines cannot reach the address {address}"
         );
         let is_reserved =
-            of_servers.contains(&address) || settings.vip.is_some_and(|vip| address == vip);
+            server_addresses.contains(&address) || settings.vip.is_some_and(|vip| address == vip);
         ensure!(!is_reserved, "the address {address} belongs to the cluster's servers");
         settings.check_address(address)?;
     }
@@ -72,7 +72,7 @@ pub fn check_addresses(
 }
 
 /// The cluster's existing claims to a node name.
-pub struct Owners<'a> {
+pub struct NameClaims<'a> {
     pub record: Option<&'a NodeRecord>,
     pub node_exists: bool,
     pub members: &'a [Member],
@@ -82,24 +82,24 @@ pub struct Owners<'a> {
 pub fn check_name(
     node: &NodeIdentity,
     role: Role,
-    owners: &Owners<'_>,
+    claims: &NameClaims<'_>,
     now: Timestamp,
 ) -> Result<()> {
     let name = &node.name;
     let address = node.addresses[0];
-    if role == Role::Server && replaced_member(name, address, owners.members)?.is_some() {
+    if role == Role::Server && find_replaced_member(name, address, claims.members)?.is_some() {
         return Ok(());
     }
     // Match only unnamed members by address: a member has no name until it has started. A named
     // member at the record's address may be a different server, for example after a restore.
     let is_member = |record: &NodeRecord| {
-        owners
+        claims
             .members
             .iter()
             .any(|member| member.name.is_empty() && member.peer.ip() == record.address)
     };
-    let is_free = match owners.record {
-        _ if owners.members.iter().any(|member| member.name == *name) => false,
+    let is_free = match claims.record {
+        _ if claims.members.iter().any(|member| member.name == *name) => false,
         Some(record) if record.role == role && record.secret_hash == token::hash(&node.secret) => {
             true
         }
@@ -110,10 +110,12 @@ pub fn check_name(
             !is_member(record)
                 && (has_run
                     || record.address == address
-                    || now.duration_since(record.joined) > RESERVATION)
+                    || now.duration_since(record.joined) > NAME_RESERVATION_TTL)
         }
-        Some(record) => !owners.node_exists && now.duration_since(record.joined) > RESERVATION,
-        None => !owners.node_exists,
+        Some(record) => {
+            !claims.node_exists && now.duration_since(record.joined) > NAME_RESERVATION_TTL
+        }
+        None => !claims.node_exists,
     };
     ensure!(
         is_free,
@@ -125,32 +127,32 @@ pub fn check_name(
 
 /// Checks that an agent still owns its name.
 pub fn check_renewal(record: &NodeRecord, node_exists: bool, now: Timestamp) -> Result<()> {
-    let is_known = record.role == Role::Agent
-        && (node_exists || now.duration_since(record.joined) <= RESERVATION);
-    ensure!(is_known, "the Node {} was deleted; join again with a valid token", record.name);
+    let is_owner = record.role == Role::Agent
+        && (node_exists || now.duration_since(record.joined) <= NAME_RESERVATION_TTL);
+    ensure!(is_owner, "the Node {} was deleted; join again with a valid token", record.name);
     Ok(())
 }
 
 /// Finds the member that a joining server replaces: the member at the same address whose name is
 /// the same or not set yet. The caller checks that this member is not running.
-pub fn replaced_member<'a>(
+pub fn find_replaced_member<'a>(
     name: &str,
     address: IpAddr,
     members: &'a [Member],
 ) -> Result<Option<&'a Member>> {
     let mut replaced = None;
     for member in members {
-        let other = &member.name;
-        let at = member.peer.ip();
-        match (other == name, at == address) {
+        let member_name = &member.name;
+        let member_address = member.peer.ip();
+        match (member_name == name, member_address == address) {
             (true, false) => bail!(
-                "the name {name} belongs to the server at {at}; choose another with --node-name, \
-                 or if that server is gone, run `kontiki member remove {name}`"
+                "the name {name} belongs to the server at {member_address}; choose another with \
+                 --node-name, or if that server is gone, run `kontiki member remove {name}`"
             ),
-            (false, true) if !other.is_empty() => {
+            (false, true) if !member_name.is_empty() => {
                 bail!(
-                    "the address {at} belongs to the server {other}; if that server is gone, run \
-                     `kontiki member remove {other}`"
+                    "the address {member_address} belongs to the server {member_name}; if that \
+                     server is gone, run `kontiki member remove {member_name}`"
                 )
             }
             (_, true) => replaced = Some(member),
@@ -164,33 +166,33 @@ pub fn replaced_member<'a>(
 mod tests {
     use super::{super::settings, *};
 
-    fn at(minute: i64) -> Timestamp {
+    fn at_minute(minute: i64) -> Timestamp {
         Timestamp::from_second(1_800_000_000 + minute * 60).unwrap()
     }
 
-    fn ip(last: u8) -> IpAddr {
-        [192, 0, 2, last].into()
+    fn ip(last_octet: u8) -> IpAddr {
+        [192, 0, 2, last_octet].into()
     }
 
-    fn record(role: Role, last: u8) -> NodeRecord {
+    fn record(role: Role, last_octet: u8) -> NodeRecord {
         let name = "a".to_owned();
         let secret_hash = token::hash("owner");
         NodeRecord {
             name,
             role,
-            address: ip(last),
-            joined: at(0),
+            address: ip(last_octet),
+            joined: at_minute(0),
             expires: None,
             rotation: String::new(),
             secret_hash,
         }
     }
 
-    fn member(name: &str, last: u8) -> Member {
+    fn member(name: &str, last_octet: u8) -> Member {
         Member {
             id: 1,
             name: name.to_owned(),
-            peer: (ip(last), 2380).into(),
+            peer: (ip(last_octet), 2380).into(),
             url: String::new(),
             is_learner: false,
             status: None,
@@ -205,11 +207,11 @@ mod tests {
             addresses: Vec::new(),
             public_key: String::new(),
         };
-        let used = use_once(&OneTime::default(), &machine("a", "first")).unwrap();
-        assert!(use_once(&used, &machine("a", "first")).unwrap() == used);
+        let used = redeem_one_time_token(&OneTime::default(), &machine("a", "first")).unwrap();
+        assert!(redeem_one_time_token(&used, &machine("a", "first")).unwrap() == used);
         assert!(
-            use_once(&used, &machine("a", "second")).is_err()
-                && use_once(&used, &machine("b", "first")).is_err()
+            redeem_one_time_token(&used, &machine("a", "second")).is_err()
+                && redeem_one_time_token(&used, &machine("b", "first")).is_err()
         );
     }
 
@@ -219,7 +221,7 @@ mod tests {
         let agent = record(Agent, 2);
         let joining = record(Server, 2);
         let lost = record(Server, 1);
-        let server = NodeRecord { expires: Some(at(99)), ..joining.clone() };
+        let server = NodeRecord { expires: Some(at_minute(99)), ..joining.clone() };
         // The machine is at address 1 and requests the name `a`.
         let cases = [
             ("unused", Agent, "new", None, false, vec![], 0, true),
@@ -322,8 +324,8 @@ mod tests {
             let result = check_name(
                 &node,
                 role,
-                &Owners { record, node_exists, members: &members },
-                at(minute),
+                &NameClaims { record, node_exists, members: &members },
+                at_minute(minute),
             );
             assert_eq!(result.is_ok(), expected, "{case}: {result:?}");
         }
@@ -352,7 +354,7 @@ mod tests {
 
     #[test]
     fn a_deleted_node_cannot_renew_its_certificate() {
-        check_renewal(&record(Role::Agent, 2), true, at(9)).unwrap();
-        assert!(check_renewal(&record(Role::Agent, 2), false, at(9)).is_err());
+        check_renewal(&record(Role::Agent, 2), true, at_minute(9)).unwrap();
+        assert!(check_renewal(&record(Role::Agent, 2), false, at_minute(9)).is_err());
     }
 }
