@@ -36,24 +36,28 @@ pub enum Grant {
 }
 
 /// The status code and message for a rejected request.
-pub type Refusal = (StatusCode, &'static str);
+#[derive(Debug, PartialEq, Eq)]
+pub struct Rejection {
+    pub status: StatusCode,
+    pub message: &'static str,
+}
 
 fn random_secret() -> String {
     hex::encode(rand::random::<[u8; 24]>())
 }
 
 /// Compares digests, so that the time taken reveals nothing about the secret.
-fn is_secret(given: &str, secret: &str) -> bool {
-    Sha256::digest(given) == Sha256::digest(secret)
+fn matches_secret(candidate: &str, secret: &str) -> bool {
+    Sha256::digest(candidate) == Sha256::digest(secret)
 }
 
 /// The value of a header that occurs exactly once.
-fn single(request: &Parts, name: HeaderName) -> Option<&str> {
+fn single_header(request: &Parts, name: HeaderName) -> Option<&str> {
     let mut values = request.headers.get_all(name).into_iter();
     values.next().filter(|_| values.next().is_none())?.to_str().ok()
 }
 
-fn parameter<'a>(request: &'a Parts, name: &str) -> Option<&'a str> {
+fn query_parameter<'a>(request: &'a Parts, name: &str) -> Option<&'a str> {
     request.uri.query()?.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
 }
 
@@ -94,7 +98,7 @@ impl Access {
         format!("kontiki-dashboard-{}=", self.port)
     }
 
-    fn is_own_host(&self, host: &str) -> bool {
+    fn is_dashboard_host(&self, host: &str) -> bool {
         let (name, port) = host.split_once(':').unwrap_or((host, "80"));
         matches!(name, "127.0.0.1" | "localhost") && port == self.port.to_string()
     }
@@ -109,47 +113,54 @@ impl Access {
         let mut values = headers
             .flat_map(|text| text.split(';'))
             .filter_map(|pair| pair.trim().strip_prefix(&prefix));
-        values.any(|value| is_secret(value, &self.cookie))
+        values.any(|value| matches_secret(value, &self.cookie))
     }
 
     /// Admits or refuses a request. A valid launch code is consumed.
-    pub fn check(&self, request: &Parts, now: Instant) -> Result<Grant, Refusal> {
+    pub fn check(&self, request: &Parts, now: Instant) -> Result<Grant, Rejection> {
         // Reject any other `Host` to prevent DNS rebinding, where another site resolves its own
         // domain to 127.0.0.1.
-        let host = single(request, header::HOST)
-            .filter(|host| self.is_own_host(host) && request.uri.authority().is_none());
-        let host =
-            host.ok_or((StatusCode::FORBIDDEN, "The Host header is not the dashboard's address."))?;
+        let host = single_header(request, header::HOST)
+            .filter(|host| self.is_dashboard_host(host) && request.uri.authority().is_none());
+        let host = host.ok_or(Rejection {
+            status: StatusCode::FORBIDDEN,
+            message: "The Host header is not the dashboard's address.",
+        })?;
         let is_socket = request.uri.path() == SOCKET_PATH;
-        let has_own_origin = single(request, header::ORIGIN)
+        let is_same_origin = single_header(request, header::ORIGIN)
             .and_then(|origin| origin.strip_prefix("http://"))
             == Some(host);
-        if !has_own_origin && (is_socket || request.headers.contains_key(header::ORIGIN)) {
-            return Err((
-                StatusCode::FORBIDDEN,
-                "The Origin header is not the dashboard's address.",
-            ));
+        if !is_same_origin && (is_socket || request.headers.contains_key(header::ORIGIN)) {
+            return Err(Rejection {
+                status: StatusCode::FORBIDDEN,
+                message: "The Origin header is not the dashboard's address.",
+            });
         }
         if request.method != Method::GET {
-            return Err((StatusCode::METHOD_NOT_ALLOWED, "Only GET is allowed."));
+            return Err(Rejection {
+                status: StatusCode::METHOD_NOT_ALLOWED,
+                message: "Only GET is allowed.",
+            });
         }
-        if parameter(request, "token").is_some_and(|token| is_secret(token, &self.token)) {
+        if query_parameter(request, "token").is_some_and(|token| matches_secret(token, &self.token))
+        {
             return Ok(if is_socket { Grant::Socket } else { Grant::File { set_cookie: true } });
         }
         let launch =
-            parameter(request, "launch").filter(|_| !is_socket && now < self.launch_expiry);
-        if launch.is_some_and(|given| {
-            self.launch_code.lock().take_if(|code| is_secret(given, code)).is_some()
+            query_parameter(request, "launch").filter(|_| !is_socket && now < self.launch_expiry);
+        if launch.is_some_and(|candidate| {
+            self.launch_code.lock().take_if(|code| matches_secret(candidate, code)).is_some()
         }) {
             return Ok(Grant::Launch);
         }
         if !is_socket && self.has_cookie(request) {
             return Ok(Grant::File { set_cookie: false });
         }
-        Err((
-            StatusCode::UNAUTHORIZED,
-            "The token is missing or wrong. Open the address that `kontiki dashboard` printed.",
-        ))
+        Err(Rejection {
+            status: StatusCode::UNAUTHORIZED,
+            message: "The token is missing or wrong. Open the address that `kontiki dashboard` \
+                      printed.",
+        })
     }
 }
 

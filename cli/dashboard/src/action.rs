@@ -18,14 +18,15 @@ use crate::socket::Output;
 pub struct Name(String);
 
 impl TryFrom<String> for Name {
-    type Error = String;
+    type Error = anyhow::Error;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self> {
         let is_alphanumeric =
             |character: char| character.is_ascii_lowercase() || character.is_ascii_digit();
         let is_valid = text.starts_with(is_alphanumeric)
-            && text.chars().all(|other| is_alphanumeric(other) || "-.".contains(other));
-        if is_valid { Ok(Self(text)) } else { Err(format!("{text:?} is not a valid name")) }
+            && text.chars().all(|character| is_alphanumeric(character) || "-.".contains(character));
+        ensure!(is_valid, "{text:?} is not a valid name");
+        Ok(Self(text))
     }
 }
 

@@ -19,17 +19,14 @@ impl ApiPath {
 }
 
 impl TryFrom<String> for ApiPath {
-    type Error = String;
+    type Error = anyhow::Error;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> anyhow::Result<Self> {
         let is_allowed = text
             .parse::<PathAndQuery>()
             .is_ok_and(|parsed| parsed.as_str() == text && is_readable(parsed.path()));
-        if is_allowed {
-            Ok(Self(text))
-        } else {
-            Err(format!("the dashboard does not read {text:?}"))
-        }
+        anyhow::ensure!(is_allowed, "the dashboard does not read {text:?}");
+        Ok(Self(text))
     }
 }
 
@@ -73,7 +70,7 @@ mod tests {
             "/api/v1/namespaces/a/pods/b/log?follow=true",
             "/apis/rbac.authorization.k8s.io/v1/clusterroles/system%3Anode",
         ];
-        let refused = [
+        let rejected = [
             "",
             "api/v1",
             "//example.invalid/api/v1",
@@ -90,7 +87,7 @@ mod tests {
             "/api/v1/namespaces/../nodes/a",
             "/apis/%2e%2e/%2e%2e/metrics",
         ];
-        for path in allowed.iter().chain(&refused) {
+        for path in allowed.iter().chain(&rejected) {
             assert_eq!(
                 ApiPath::try_from((*path).to_owned()).is_ok(),
                 allowed.contains(path),

@@ -24,7 +24,7 @@ use tokio::process::Command;
 
 use crate::{Options, api_path::ApiPath, local::LocalCluster};
 
-/// Deadline of a read that is not a stream.
+/// Timeout of a read that is not a stream.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
 const ERROR_BYTES_MAX: usize = 64 << 10;
@@ -36,7 +36,7 @@ pub struct Cluster {
     /// Set if the context refers to a local cluster and this process may control its nodes.
     pub local: Option<LocalCluster>,
     pub client: Client,
-    transport: Arc<Authorized>,
+    transport: Arc<AuthTransport>,
     /// The kubeconfig's server. `None` for a loopback address, because the other servers are then
     /// not directly reachable.
     remote_server: Option<String>,
@@ -45,14 +45,14 @@ pub struct Cluster {
 }
 
 /// Adds the bearer token and the impersonation headers to every request.
-struct Authorized {
+struct AuthTransport {
     https: HttpsTransport,
     headers: HeaderMap,
     plugin: Option<Arc<CredentialPlugin>>,
 }
 
 #[async_trait]
-impl Transport for Authorized {
+impl Transport for AuthTransport {
     async fn send(
         &self,
         mut request: Request<Bytes>,
@@ -65,14 +65,16 @@ impl Transport for Authorized {
     }
 }
 
-fn headers(config: &Config) -> Result<HeaderMap> {
-    let other = &config.impersonation;
+fn auth_headers(config: &Config) -> Result<HeaderMap> {
+    let impersonation = &config.impersonation;
     let mut pairs = vec![
-        ("impersonate-user".to_owned(), other.user.clone()),
-        ("impersonate-uid".to_owned(), other.uid.clone()),
+        ("impersonate-user".to_owned(), impersonation.user.clone()),
+        ("impersonate-uid".to_owned(), impersonation.uid.clone()),
     ];
-    pairs.extend(other.groups.iter().map(|group| ("impersonate-group".to_owned(), group.clone())));
-    for (key, value) in &other.extra {
+    pairs.extend(
+        impersonation.groups.iter().map(|group| ("impersonate-group".to_owned(), group.clone())),
+    );
+    for (key, value) in &impersonation.extra {
         pairs.push((
             format!("impersonate-extra-{}", utf8_percent_encode(key, NON_ALPHANUMERIC)),
             value.clone(),
@@ -109,12 +111,12 @@ impl Cluster {
             identity: config.identity.clone(),
             token_file: config.token_file.clone(),
         })?;
-        let transport = Arc::new(Authorized {
+        let transport = Arc::new(AuthTransport {
             https,
-            headers: headers(&config)?,
+            headers: auth_headers(&config)?,
             plugin: config.credential_plugin.clone(),
         });
-        let is_plain = config.impersonation.user.is_empty();
+        let is_not_impersonating = config.impersonation.user.is_empty();
         let operator = operator::Cluster::open(options.kubeconfig.as_deref()).ok();
         if let Some(operator) =
             operator.filter(|cluster| cluster.url == *server && !cluster.known_servers.is_empty())
@@ -124,7 +126,8 @@ impl Cluster {
                 .set_servers(&[vec![server.clone()], operator.known_servers].concat())?;
         }
         Ok(Self {
-            local: LocalCluster::of_context(&config.context, server).filter(|_| is_plain),
+            local: LocalCluster::for_context(&config.context, server)
+                .filter(|_| is_not_impersonating),
             client: Client::new(transport.clone(), &config.user_agent),
             transport,
             remote_server: config.discover_servers.then(|| server.clone()),
@@ -136,6 +139,7 @@ impl Cluster {
     }
 
     /// Starts a GET and returns its body. An error response becomes a [`Status`].
+    #[deprecated(note = "open=>get_stream")]
     pub async fn open(&self, path: &ApiPath, accept: &str) -> Result<ResponseBody> {
         let request =
             Request::get(path.as_str()).header(header::ACCEPT, accept).body(Bytes::new())?;
@@ -154,6 +158,7 @@ impl Cluster {
     }
 
     /// Reads one JSON response.
+    #[deprecated(note = "read=>get_json")]
     pub async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         let request = self.client.request(Method::GET, path.to_owned(), "", Bytes::new());
         Ok(serde_json::from_slice(

@@ -37,12 +37,12 @@ pub async fn status(cluster: &Cluster) -> Result<Value> {
             serde_json::to_value(Box::pin(status::report(&target)).await?)?
         }
     };
-    let problem = |one: &Value| {
-        let text = Problem::describe(text(one, "/message"), text(one, "/remedy"));
-        json!({ "kind": one["kind"], "text": text, "objects": one["objects"] })
+    let to_json = |problem: &Value| {
+        let text = Problem::describe(text(problem, "/message"), text(problem, "/remedy"));
+        json!({ "kind": problem["kind"], "text": text, "objects": problem["objects"] })
     };
     let problems: Vec<_> =
-        report["problems"].as_array().into_iter().flatten().map(problem).collect();
+        report["problems"].as_array().into_iter().flatten().map(to_json).collect();
     Ok(json!({
         "problems": problems,
         "processes": report["processes"],

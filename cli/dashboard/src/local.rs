@@ -34,7 +34,7 @@ pub struct LocalCluster {
 
 impl LocalCluster {
     /// The cluster for which `kontiki up` wrote this context, if it belongs to this user.
-    pub fn of_context(context: &str, server: &str) -> Option<Self> {
+    pub fn for_context(context: &str, server: &str) -> Option<Self> {
         let name = context.strip_prefix("kontiki-")?;
         let paths = Paths::new(name).ok()?;
         access::check_owner(&paths).ok()?;

@@ -26,8 +26,8 @@ use crate::{
 const CONNECTIONS_MAX: usize = 256;
 /// Timeout for reading request headers. It also closes idle connections.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-const TEXT: &str = "text/plain; charset=utf-8";
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+const TEXT_PLAIN: &str = "text/plain; charset=utf-8";
 
 /// Requires Trusted Types but allows no policy, so the browser rejects every assignment of markup
 /// to the DOM.
@@ -36,23 +36,48 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
                                        form-action 'none'; frame-ancestors 'none'; \
                                        require-trusted-types-for 'script'; trusted-types 'none'";
 
-/// Path, media type and content.
-const FILES: [(&str, &str, &[u8]); 5] = [
-    ("/", "text/html; charset=utf-8", include_bytes!("../web/index.html")),
-    ("/icon.svg", "image/svg+xml", include_bytes!("../web/icon.svg")),
-    ("/app.js", "text/javascript; charset=utf-8", include_bytes!("../web/dist/app.js")),
-    ("/app.css", "text/css; charset=utf-8", include_bytes!("../web/dist/app.css")),
-    ("/licenses.txt", TEXT, include_bytes!("../web/dist/licenses.txt")),
+struct StaticFile {
+    path: &'static str,
+    media_type: &'static str,
+    content: &'static [u8],
+}
+
+const FILES: [StaticFile; 5] = [
+    StaticFile {
+        path: "/",
+        media_type: "text/html; charset=utf-8",
+        content: include_bytes!("../web/index.html"),
+    },
+    StaticFile {
+        path: "/icon.svg",
+        media_type: "image/svg+xml",
+        content: include_bytes!("../web/icon.svg"),
+    },
+    StaticFile {
+        path: "/app.js",
+        media_type: "text/javascript; charset=utf-8",
+        content: include_bytes!("../web/dist/app.js"),
+    },
+    StaticFile {
+        path: "/app.css",
+        media_type: "text/css; charset=utf-8",
+        content: include_bytes!("../web/dist/app.css"),
+    },
+    StaticFile {
+        path: "/licenses.txt",
+        media_type: TEXT_PLAIN,
+        content: include_bytes!("../web/dist/licenses.txt"),
+    },
 ];
 
 type HttpResult = http::Result<Response<Full<Bytes>>>;
 
 /// Accepts connections forever.
 pub async fn run(listener: &TcpListener, access: &Arc<Access>, cluster: &Arc<Cluster>) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_RETRY).await;
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
         drop(stream.set_nodelay(true));
@@ -66,12 +91,12 @@ pub async fn run(listener: &TcpListener, access: &Arc<Access>, cluster: &Arc<Clu
         tokio::spawn(async move {
             // Ignore connection errors, which affect only this client.
             drop(connection.await);
-            drop(slot);
+            drop(permit);
         });
     }
 }
 
-fn response(status: StatusCode) -> Builder {
+fn response_builder(status: StatusCode) -> Builder {
     Response::builder()
         .status(status)
         .header(header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY)
@@ -82,25 +107,28 @@ fn response(status: StatusCode) -> Builder {
         .header("cross-origin-resource-policy", "same-origin")
 }
 
-fn refuse(status: StatusCode, text: &str) -> HttpResult {
-    response(status).header(header::CONTENT_TYPE, TEXT).body(format!("{text}\n").into())
+fn error_response(status: StatusCode, text: &str) -> HttpResult {
+    response_builder(status)
+        .header(header::CONTENT_TYPE, TEXT_PLAIN)
+        .body(format!("{text}\n").into())
 }
 
 fn respond(request: Request<Incoming>, access: &Access, cluster: &Arc<Cluster>) -> HttpResult {
     let (head, body) = request.into_parts();
     match access.check(&head, Instant::now()) {
-        Err((status, text)) => refuse(status, text),
-        Ok(Grant::Launch) => response(StatusCode::SEE_OTHER)
+        Err(rejection) => error_response(rejection.status, rejection.message),
+        Ok(Grant::Launch) => response_builder(StatusCode::SEE_OTHER)
             .header(header::LOCATION, access.url())
             .body(Full::default()),
         Ok(Grant::Socket) => upgrade(Request::from_parts(head, body), Arc::clone(cluster)),
         Ok(Grant::File { set_cookie }) => {
-            let Some((_, media_type, content)) =
-                FILES.into_iter().find(|(path, ..)| *path == head.uri.path())
+            let Some(StaticFile { media_type, content, .. }) =
+                FILES.into_iter().find(|file| file.path == head.uri.path())
             else {
-                return refuse(StatusCode::NOT_FOUND, "Not found.");
+                return error_response(StatusCode::NOT_FOUND, "Not found.");
             };
-            let mut builder = response(StatusCode::OK).header(header::CONTENT_TYPE, media_type);
+            let mut builder =
+                response_builder(StatusCode::OK).header(header::CONTENT_TYPE, media_type);
             if set_cookie {
                 builder = builder.header(header::SET_COOKIE, access.cookie());
             }
@@ -115,14 +143,14 @@ fn upgrade(request: Request<Incoming>, cluster: Arc<Cluster>) -> HttpResult {
         .get(header::SEC_WEBSOCKET_KEY)
         .map(|key| derive_accept_key(key.as_bytes()))
     else {
-        return refuse(StatusCode::BAD_REQUEST, "Expected a WebSocket handshake.");
+        return error_response(StatusCode::BAD_REQUEST, "Expected a WebSocket handshake.");
     };
     tokio::spawn(async move {
         if let Ok(upgraded) = hyper::upgrade::on(request).await {
             socket::serve(TokioIo::new(upgraded), cluster).await;
         }
     });
-    response(StatusCode::SWITCHING_PROTOCOLS)
+    response_builder(StatusCode::SWITCHING_PROTOCOLS)
         .header(header::CONNECTION, "upgrade")
         .header(header::UPGRADE, "websocket")
         .header(header::SEC_WEBSOCKET_ACCEPT, accept)

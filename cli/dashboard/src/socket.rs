@@ -36,7 +36,7 @@ const MESSAGE_BYTES_MAX: usize = 64 << 10;
 const REQUESTS_MAX: usize = 128;
 /// Capacity of the outgoing message queue. A full queue applies backpressure to reads from the API
 /// server.
-const QUEUE_LENGTH: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 
 #[derive(Deserialize)]
 struct Envelope {
@@ -63,18 +63,19 @@ impl Output {
     }
 
     async fn finish(self, result: Result<()>) {
-        let payload = result.err().map(|error| describe(&error).to_string()).unwrap_or_default();
+        let payload =
+            result.err().map(|error| error_payload(&error).to_string()).unwrap_or_default();
         // Fails only if the page has disconnected.
         drop(self.send(END, payload.as_bytes()).await);
     }
 }
 
 /// Builds the error payload, with the API server's status code, or 502 for any other failure.
-fn describe(error: &anyhow::Error) -> Value {
-    let from_client =
+fn error_payload(error: &anyhow::Error) -> Value {
+    let client_status =
         error.downcast_ref::<kontiki_client::Error>().and_then(kontiki_client::Error::status);
     let code =
-        from_client.or_else(|| error.downcast_ref::<Status>()).map_or(502, |status| status.code);
+        client_status.or_else(|| error.downcast_ref::<Status>()).map_or(502, |status| status.code);
     json!({ "code": code, "message": format!("{error:#}") })
 }
 
@@ -91,7 +92,7 @@ pub async fn serve(connection: impl AsyncRead + AsyncWrite + Unpin, cluster: Arc
         .max_frame_size(Some(MESSAGE_BYTES_MAX));
     let (mut sink, mut source) =
         WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await.split();
-    let (queue, mut queued) = mpsc::channel(QUEUE_LENGTH);
+    let (queue, mut queued) = mpsc::channel(QUEUE_CAPACITY);
     let write = async {
         while let Some(message) = queued.recv().await {
             if sink.send(message).await.is_err() {

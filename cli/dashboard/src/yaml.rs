@@ -3,7 +3,7 @@
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::Value;
 
-const HIDDEN: &str = "(hidden)";
+const REDACTED: &str = "(hidden)";
 
 /// Omits `managedFields`. `reveal` shows a Secret's text values decoded, as `stringData`.
 pub fn render(mut object: Value, reveal: bool) -> String {
@@ -12,7 +12,7 @@ pub fn render(mut object: Value, reveal: bool) -> String {
     }
     let is_secret = object["apiVersion"] == "v1" && object["kind"] == "Secret";
     if is_secret && reveal {
-        decode(&mut object);
+        decode_secret_data(&mut object);
     } else if is_secret {
         // Tools keep copies of the data in annotations, such as kubectl's last applied
         // configuration.
@@ -20,14 +20,14 @@ pub fn render(mut object: Value, reveal: bool) -> String {
             for (_, value) in
                 object.pointer_mut(pointer).and_then(Value::as_object_mut).into_iter().flatten()
             {
-                *value = HIDDEN.into();
+                *value = REDACTED.into();
             }
         }
     }
     kontiki_yaml::encode(&object)
 }
 
-fn decode(secret: &mut Value) {
+fn decode_secret_data(secret: &mut Value) {
     let Some(Value::Object(data)) = secret.as_object_mut().and_then(|fields| fields.remove("data"))
     else {
         return;
