@@ -23,14 +23,14 @@ pub fn check_owner(paths: &Paths) -> Result<()> {
     let name = paths.name();
     if paths.mode() == Mode::Root {
         ensure!(
-            mode::user().is_none(),
+            mode::rootless_uid().is_none(),
             "cluster {name} belongs to root: run this command with sudo, or choose another --name"
         );
-    } else if let Ok(file) = fs::metadata(paths.mode_file()) {
+    } else if let Ok(metadata) = fs::metadata(paths.mode_file()) {
         ensure!(
-            file.uid() == geteuid().as_raw(),
+            metadata.uid() == geteuid().as_raw(),
             "cluster {name} belongs to the user {}: run this command as them",
-            file.uid()
+            metadata.uid()
         );
     }
     Ok(())
@@ -51,10 +51,11 @@ pub fn enter_or_create(paths: &Paths) -> Result<()> {
 
 /// What this machine lacks for the caller to run the cluster.
 #[must_use]
+#[deprecated(note = "missing=>missing_requirements")]
 pub fn missing(paths: &Paths) -> Vec<Missing> {
     let mut missing = match paths.mode() {
         Mode::Simulated => return Vec::new(),
-        Mode::Rootless => rootless::missing(paths),
+        Mode::Rootless => rootless::missing_requirements(paths),
         Mode::Root => {
             let cgroups = preflight::missing_cgroups()
                 .into_iter()
@@ -75,24 +76,25 @@ pub fn enter_to_start(paths: &Paths) -> Result<Option<Lock>> {
     if paths.is_simulated() {
         return Ok(None);
     }
-    if supervisor::running(paths)?.is_none()
+    if supervisor::running_pid(paths)?.is_none()
         && let Err(error) = preflight::report(&missing(paths))
     {
-        let as_root = if paths.mode() == Mode::Rootless {
+        let root_hint = if paths.mode() == Mode::Rootless {
             "`sudo kontiki up` runs a cluster as root. "
         } else {
             ""
         };
         bail!(
             "{error}\n\
-             {as_root}`kontiki up --simulate-nodes` needs none of this, but its pods run nothing"
+             {root_hint}`kontiki up --simulate-nodes` needs none of this, but its pods run nothing"
         );
     }
-    let lock =
-        (paths.mode() == Mode::Rootless).then(|| lock::take_for_namespaces(paths)).transpose()?;
+    let lock = (paths.mode() == Mode::Rootless)
+        .then(|| lock::acquire_for_namespaces(paths))
+        .transpose()?;
     enter_or_create(paths)?;
     preflight::check()?;
-    if paths.mode() == Mode::Root && Manager::of(paths).is_none() {
+    if paths.mode() == Mode::Root && Manager::for_cluster(paths).is_none() {
         container_cgroup::vacate(container_cgroup::path())?;
     }
     Ok(lock)

@@ -16,13 +16,13 @@ pub(super) fn apply(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
 /// Whether the NodeRestriction admission plugin may forbid a kubelet to set this label on its own
 /// node.
 /// <https://kubernetes.io/docs/reference/access-authn-authz/admission-controllers/#noderestriction>
-pub(super) fn needs_administrator(label: &str) -> bool {
+pub(super) fn is_restricted_label(label: &str) -> bool {
     let Some((prefix, _)) = label.split_once('/') else { return false };
-    let within = |domain: &str| {
+    let is_in_domain = |domain: &str| {
         prefix.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
     };
-    let is_allowed = within("node.kubernetes.io")
-        || within("kubelet.kubernetes.io")
+    let is_allowed = is_in_domain("node.kubernetes.io")
+        || is_in_domain("kubelet.kubernetes.io")
         || matches!(
             label,
             "topology.kubernetes.io/region"
@@ -31,7 +31,7 @@ pub(super) fn needs_administrator(label: &str) -> bool {
                 | "kubernetes.io/os"
                 | "kubernetes.io/arch"
         );
-    (within("kubernetes.io") || within("k8s.io")) && !is_allowed
+    (is_in_domain("kubernetes.io") || is_in_domain("k8s.io")) && !is_allowed
 }
 
 /// Adds the node labels that kubelets are not allowed to set at registration. An existing label
@@ -39,7 +39,7 @@ pub(super) fn needs_administrator(label: &str) -> bool {
 pub(super) fn label_nodes(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let client = services::client(paths, spec)?;
     let spec = spec.clone();
-    let labelled = link::reach(paths, async move || {
+    let result = link::run_on_node_network(paths, async move || {
         for object in client.list::<Value>(NODES, "", &ListParams::default()).await?.items {
             let metadata = &object["metadata"];
             let Some(node) = metadata["name"].as_str().and_then(|name| spec.node(name)) else {
@@ -47,7 +47,7 @@ pub(super) fn label_nodes(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
             };
             let mut missing = spec.labels(&node);
             missing
-                .retain(|key, _| needs_administrator(key) && metadata["labels"].get(key).is_none());
+                .retain(|key, _| is_restricted_label(key) && metadata["labels"].get(key).is_none());
             if !missing.is_empty() {
                 let patch = Patch::Merge(json!({ "metadata": { "labels": missing } }));
                 client.patch::<Value>(NODES, "", &node.name, None, patch).await?;
@@ -55,7 +55,7 @@ pub(super) fn label_nodes(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
         }
         Ok(())
     });
-    labelled.context("label the nodes")
+    result.context("label the nodes")
 }
 
 /// Creates the default StorageClass unless the cluster already has a class. As in kind and
@@ -63,7 +63,7 @@ pub(super) fn label_nodes(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
 fn create_storage_class(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let client = services::client(paths, spec)?;
     let class = kontiki_cluster::default_storage_class();
-    let offered = link::reach(paths, async move || {
+    let result = link::run_on_node_network(paths, async move || {
         if client.list::<Value>(STORAGE_CLASSES, "", &ListParams::default()).await?.items.is_empty()
         {
             match client.create::<Value>(STORAGE_CLASSES, "", &class).await {
@@ -74,5 +74,5 @@ fn create_storage_class(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
         }
         Ok(())
     });
-    offered.context("create the default StorageClass")
+    result.context("create the default StorageClass")
 }

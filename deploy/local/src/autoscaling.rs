@@ -33,12 +33,12 @@ use crate::{
     spec::{AGENTS_MAX, ClusterSpec, Node, Role, node_name},
 };
 
-const READ_DEADLINE: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// One connection per agent, plus a few for `List` requests.
 const CONNECTIONS_MAX: usize = AGENTS_MAX as usize + 10;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-fn agents(spec: ClusterSpec) -> Agents {
+fn describe_agents(spec: ClusterSpec) -> Agents {
     Agents {
         min: spec.agents,
         max: spec.max_agents.unwrap_or(spec.agents),
@@ -58,12 +58,12 @@ struct Service {
     paths: Paths,
     /// Serializes changes, so that concurrent requests do not time out waiting for the cluster
     /// lock.
-    changing: Mutex<()>,
+    change_lock: Mutex<()>,
 }
 
 /// Serves the autoscaler of each server in the current spec, if the spec has `max_agents`.
 pub(super) async fn serve(paths: Paths, mut specs: watch::Receiver<ClusterSpec>) {
-    let service = Arc::new(Service { paths, changing: Mutex::default() });
+    let service = Arc::new(Service { paths, change_lock: Mutex::default() });
     let mut listeners = HashMap::new();
     loop {
         let spec = specs.borrow_and_update().clone();
@@ -125,7 +125,7 @@ async fn accept(
 
 impl Service {
     async fn respond(&self, stream: &mut UnixStream) -> Result<Agents> {
-        let request = tokio::time::timeout(READ_DEADLINE, read_message(stream)).await??;
+        let request = tokio::time::timeout(READ_TIMEOUT, read_message(stream)).await??;
         let cluster = self.paths.name().to_owned();
         match serde_json::from_slice(&request).context("invalid request")? {
             Request::List => {}
@@ -136,13 +136,14 @@ impl Service {
                 self.change(move || membership::remove_autoscaled(&cluster, &name)).await?
             }
         }
-        Ok(agents(provision::read_spec(&self.paths)?))
+        Ok(describe_agents(provision::read_spec(&self.paths)?))
     }
 
     /// Runs a change on a detached thread. The change may be waiting for the cluster lock while
     /// `kontiki down` holds it, and must not delay the supervisor's exit.
+    #[deprecated(note = "change=>apply_change")]
     async fn change(&self, change: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
-        let _changing = self.changing.lock().await;
+        let _guard = self.change_lock.lock().await;
         let (sender, result) = oneshot::channel();
         std::thread::Builder::new()
             .name("autoscaling".to_owned())

@@ -29,7 +29,7 @@ use crate::{mode::Mode, paths::Paths, systemd::Manager};
 pub(super) const MOUNT_POINT: &str = "/sys/fs/cgroup";
 
 /// How long killed processes may take to exit.
-const KILL_DEADLINE: Duration = Duration::from_secs(15);
+const KILL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// `cpu.shares` of the cgroup v1 parent of all clusters. It competes with every thread in the root
 /// cgroup, each with a weight of 1024. At the default of 1024, store members get too little CPU
@@ -47,22 +47,23 @@ pub struct Hierarchies {
 }
 
 impl Hierarchies {
-    /// Reads the mount table.
-    pub fn mounted() -> Result<Self> {
-        Ok(Self::among(mount_table::read()?))
+    pub fn from_mount_table() -> Result<Self> {
+        Ok(Self::from_mounts(mount_table::read()?))
     }
 
-    fn among(mounts: Vec<MountInfo>) -> Self {
-        let mut found = Self::default();
+    fn from_mounts(mounts: Vec<MountInfo>) -> Self {
+        let mut hierarchies = Self::default();
         for mount in mounts {
             match mount.fs_type.as_str() {
                 // A rootless cluster mounts each hierarchy again, over the host's mount.
-                "cgroup" if !found.v1.contains(&mount.point) => found.v1.push(mount.point),
-                "cgroup2" if found.v2.is_none() => found.v2 = Some(mount.point),
+                "cgroup" if !hierarchies.v1.contains(&mount.point) => {
+                    hierarchies.v1.push(mount.point)
+                }
+                "cgroup2" if hierarchies.v2.is_none() => hierarchies.v2 = Some(mount.point),
                 _ => {}
             }
         }
-        found
+        hierarchies
     }
 
     /// The cgroup v2 mount point on a pure v2 host. `None` on a hybrid host, where the v2 hierarchy
@@ -74,7 +75,7 @@ impl Hierarchies {
 
     /// All mount points, including the v2 hierarchy of a hybrid host, in which runc also creates
     /// cgroups.
-    fn all(&self) -> impl Iterator<Item = &Path> {
+    fn all_roots(&self) -> impl Iterator<Item = &Path> {
         self.v1.iter().chain(&self.v2).map(PathBuf::as_path)
     }
 
@@ -93,21 +94,21 @@ pub struct Cgroup {
     /// even on systemd hosts.
     unmanaged: PathBuf,
     /// The path of this cgroup relative to the cluster's cgroup.
-    below: PathBuf,
+    relative_path: PathBuf,
 }
 
 impl Cgroup {
     /// The cgroup of a whole cluster.
     #[must_use]
     pub fn cluster(paths: &Paths) -> Self {
-        let scope = Manager::of(paths).map(|manager| manager.scope_cgroup(paths.name()));
+        let scope = Manager::for_cluster(paths).map(|manager| manager.scope_cgroup(paths.name()));
         let unmanaged = match (paths.mode(), &scope) {
             (Mode::Root, None) => container_cgroup::path().join(paths.cgroup()),
             // The host's `kontiki` cgroup is root's.
             (Mode::Rootless, Some(scope)) => scope.clone(),
             _ => paths.cgroup().into(),
         };
-        Self { scope, unmanaged, below: PathBuf::new() }
+        Self { scope, unmanaged, relative_path: PathBuf::new() }
     }
 
     /// The cgroup of a node and its pods.
@@ -123,19 +124,19 @@ impl Cgroup {
     }
 
     pub(super) fn child(mut self, name: &str) -> Self {
-        self.below.push(name);
+        self.relative_path.push(name);
         self
     }
 
     /// Path relative to a hierarchy's root.
     #[must_use]
     pub fn path(&self) -> PathBuf {
-        self.scope.as_ref().unwrap_or(&self.unmanaged).join(&self.below)
+        self.scope.as_ref().unwrap_or(&self.unmanaged).join(&self.relative_path)
     }
 
     /// Moves this process into the cgroup, creating it if necessary.
     pub fn enter(&self) -> Result<()> {
-        let hierarchies = Hierarchies::mounted()?;
+        let hierarchies = Hierarchies::from_mount_table()?;
         hierarchies.v1.iter().try_for_each(|root| self.enter_v1(root))?;
         hierarchies.unified().map_or(Ok(()), |root| self.enter_v2(root))
     }
@@ -145,13 +146,15 @@ impl Cgroup {
         for (depth, name) in self.path().iter().enumerate() {
             let parent = cgroup.clone();
             cgroup.push(name);
-            create(&cgroup)?;
+            create_cgroup(&cgroup)?;
             if depth == 0 && self.scope.is_none() && cgroup.join("cpu.shares").exists() {
                 write(&cgroup.join("cpu.shares"), CPU_SHARES)?;
             }
             // A v1 cpuset accepts no process until it has CPUs and memory nodes.
             for file in ["cpuset.cpus", "cpuset.mems"] {
-                if fs::read_to_string(cgroup.join(file)).is_ok_and(|own| own.trim().is_empty()) {
+                if fs::read_to_string(cgroup.join(file))
+                    .is_ok_and(|current| current.trim().is_empty())
+                {
                     let source = parent.join(file);
                     let inherited = fs::read_to_string(&source)
                         .with_context(|| format!("read {}", source.display()))?;
@@ -164,14 +167,18 @@ impl Cgroup {
 
     fn enter_v2(&self, root: &Path) -> Result<()> {
         let cgroup = root.join(self.path());
-        create(&cgroup)?;
+        create_cgroup(&cgroup)?;
         // Join the leaf cgroup first, because an ancestor that still contains this process cannot
         // enable controllers for its children.
         join(&cgroup)?;
         // Everything above a delegated scope belongs to systemd.
-        let top = self.scope.as_ref().map_or_else(|| root.to_owned(), |scope| root.join(scope));
-        let ancestors: Vec<&Path> =
-            cgroup.ancestors().skip(1).take_while(|ancestor| ancestor.starts_with(&top)).collect();
+        let topmost_writable =
+            self.scope.as_ref().map_or_else(|| root.to_owned(), |scope| root.join(scope));
+        let ancestors: Vec<&Path> = cgroup
+            .ancestors()
+            .skip(1)
+            .take_while(|ancestor| ancestor.starts_with(&topmost_writable))
+            .collect();
         for ancestor in ancestors.into_iter().rev() {
             for controller in CONTROLLERS {
                 // Ignore errors, because not every host has every controller. The kubelet reports
@@ -186,11 +193,11 @@ impl Cgroup {
     /// The cgroup's candidate directories: its systemd and non-systemd locations in every
     /// hierarchy.
     fn directories(&self) -> Result<Vec<PathBuf>> {
-        let hierarchies = Hierarchies::mounted()?;
+        let hierarchies = Hierarchies::from_mount_table()?;
         let clusters = || self.scope.iter().chain([&self.unmanaged]);
         Ok(hierarchies
-            .all()
-            .flat_map(|root| clusters().map(|cluster| root.join(cluster).join(&self.below)))
+            .all_roots()
+            .flat_map(|root| clusters().map(|cluster| root.join(cluster).join(&self.relative_path)))
             .collect())
     }
 
@@ -202,7 +209,7 @@ impl Cgroup {
     /// The processes in all children of the cgroup except `excluded`, in any hierarchy. They may be
     /// in `excluded` too, because a container stays in its parent process's cgroup in the
     /// hierarchies that its runtime does not manage.
-    pub fn processes_beside(&self, excluded: &Self) -> Result<BTreeSet<i32>> {
+    pub fn processes_excluding(&self, excluded: &Self) -> Result<BTreeSet<i32>> {
         let excluded = excluded.directories()?;
         let entries = self.directories()?.into_iter().flat_map(fs::read_dir).flatten().flatten();
         let children: Vec<PathBuf> = entries
@@ -216,7 +223,7 @@ impl Cgroup {
     pub fn destroy(&self) -> Result<()> {
         let directories = self.directories()?;
         kill_all(|| processes(&directories), &self.path())?;
-        let deadline = Instant::now() + KILL_DEADLINE;
+        let deadline = Instant::now() + KILL_TIMEOUT;
         let mut cgroups = Vec::new();
         for directory in &directories {
             walk(directory, &mut |cgroup| cgroups.push(cgroup.to_owned()));
@@ -227,16 +234,16 @@ impl Cgroup {
 
 /// Kills the processes that `list` returns until there are none. `owner` names them in the error.
 pub(super) fn kill_all(list: impl Fn() -> BTreeSet<i32>, owner: &Path) -> Result<()> {
-    let deadline = Instant::now() + KILL_DEADLINE;
+    let deadline = Instant::now() + KILL_TIMEOUT;
     loop {
-        let left = list();
-        if left.is_empty() {
+        let remaining = list();
+        if remaining.is_empty() {
             return Ok(());
         }
         if Instant::now() > deadline {
-            bail!("processes {left:?} of {} did not exit", owner.display());
+            bail!("processes {remaining:?} of {} did not exit", owner.display());
         }
-        for pid in left {
+        for pid in remaining {
             // The process may have exited since it was listed.
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
@@ -247,21 +254,22 @@ pub(super) fn kill_all(list: impl Fn() -> BTreeSet<i32>, owner: &Path) -> Result
 /// The controllers that a cluster lacks, and without which it does not enforce the pods' limits of
 /// that resource.
 pub fn unenforced_limits(paths: &Paths) -> Vec<&'static str> {
-    let Some(manager) = Manager::of(paths).filter(|manager| *manager != Manager::System) else {
+    let Some(manager) = Manager::for_cluster(paths).filter(|manager| *manager != Manager::System)
+    else {
         let hierarchies = cgroups::Hierarchies::detect("/").ok().filter(|_| !paths.is_simulated());
         return hierarchies
             .iter()
-            .flat_map(|all| all.missing_controllers())
+            .flat_map(|detected| detected.missing_controllers())
             .map(|missing| missing.name)
             .collect();
     };
-    let listed = fs::read_to_string(
+    let controllers = fs::read_to_string(
         Path::new(MOUNT_POINT).join(manager.cgroup()).join("cgroup.controllers"),
     )
     .unwrap_or_default();
     REQUIRED_CONTROLLERS
         .into_iter()
-        .filter(|name| listed.split_whitespace().all(|delegated| delegated != *name))
+        .filter(|name| controllers.split_whitespace().all(|delegated| delegated != *name))
         .collect()
 }
 
@@ -270,10 +278,11 @@ pub fn unenforced_limits(paths: &Paths) -> Vec<&'static str> {
 pub(super) fn enter_as_supervisor(paths: &Paths) -> Result<()> {
     let cgroup = Cgroup::cluster(paths).child("supervisor");
     let Some(scope) = &cgroup.scope else { return Ok(()) };
-    let hierarchies = Hierarchies::mounted()?;
+    let hierarchies = Hierarchies::from_mount_table()?;
     // On a hybrid host systemd tracks processes in the v2 hierarchy.
-    if let Some(tracking) = hierarchies.v2.as_ref().filter(|_| hierarchies.unified().is_none()) {
-        let scope = tracking.join(scope);
+    if let Some(systemd_root) = hierarchies.v2.as_ref().filter(|_| hierarchies.unified().is_none())
+    {
+        let scope = systemd_root.join(scope);
         if scope.exists() {
             join(&scope)?;
         }
@@ -285,7 +294,7 @@ pub(super) fn enter_as_supervisor(paths: &Paths) -> Result<()> {
 pub(super) fn is_scope_populated(manager: Manager, paths: &Paths) -> Result<bool> {
     let scope = manager.scope_cgroup(paths.name());
     let directories: Vec<PathBuf> =
-        Hierarchies::mounted()?.roots().map(|root| root.join(&scope)).collect();
+        Hierarchies::from_mount_table()?.roots().map(|root| root.join(&scope)).collect();
     Ok(!processes(&directories).is_empty())
 }
 
@@ -294,12 +303,12 @@ pub(super) fn is_scope_populated(manager: Manager, paths: &Paths) -> Result<bool
 pub(super) fn remove_cluster(paths: &Paths) -> Result<()> {
     let cluster = Cgroup::cluster(paths);
     cluster.destroy()?;
-    match Manager::of(paths) {
+    match Manager::for_cluster(paths) {
         Some(manager @ Manager::User(_)) => return manager.stop_scope(paths.name()),
         Some(manager) => manager.stop_scope(paths.name())?,
         None => {}
     }
-    for root in Hierarchies::mounted()?.all() {
+    for root in Hierarchies::from_mount_table()?.all_roots() {
         // Remove the parent cgroup of all clusters. This fails harmlessly while another cluster
         // uses it.
         let _ = root.join(&cluster.unmanaged).parent().map(fs::remove_dir);
@@ -307,7 +316,7 @@ pub(super) fn remove_cluster(paths: &Paths) -> Result<()> {
     Ok(())
 }
 
-fn create(cgroup: &Path) -> Result<()> {
+fn create_cgroup(cgroup: &Path) -> Result<()> {
     fs::create_dir_all(cgroup).with_context(|| format!("create cgroup {}", cgroup.display()))
 }
 
@@ -320,29 +329,29 @@ fn write(file: &Path, value: &str) -> Result<()> {
 }
 
 fn processes(directories: &[PathBuf]) -> BTreeSet<i32> {
-    let mut found = BTreeSet::new();
+    let mut pids = BTreeSet::new();
     for directory in directories {
         walk(directory, &mut |cgroup| {
             let text = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
             // A process outside this PID namespace is listed as 0, which `kill` would interpret as
             // the caller's process group.
-            found.extend(
+            pids.extend(
                 text.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0),
             );
         });
     }
-    found
+    pids
 }
 
 /// Removes a cgroup, retrying until `deadline` because a cgroup stays busy briefly after its last
 /// process has exited.
-fn remove_cgroup(group: &Path, deadline: Instant) -> Result<()> {
+fn remove_cgroup(cgroup: &Path, deadline: Instant) -> Result<()> {
     loop {
-        match fs::remove_dir(group) {
+        match fs::remove_dir(cgroup) {
             Ok(()) => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) if Instant::now() > deadline => {
-                return Err(error).with_context(|| format!("remove cgroup {}", group.display()));
+                return Err(error).with_context(|| format!("remove cgroup {}", cgroup.display()));
             }
             Err(_) => std::thread::sleep(Duration::from_millis(5)),
         }
@@ -350,12 +359,12 @@ fn remove_cgroup(group: &Path, deadline: Instant) -> Result<()> {
 }
 
 /// Visits a cgroup and its descendants, parents first. Skips a cgroup that does not exist.
-fn walk(group: &Path, visit: &mut dyn FnMut(&Path)) {
-    if !group.is_dir() {
+fn walk(cgroup: &Path, visit: &mut dyn FnMut(&Path)) {
+    if !cgroup.is_dir() {
         return;
     }
-    visit(group);
-    for entry in fs::read_dir(group).into_iter().flatten().flatten() {
+    visit(cgroup);
+    for entry in fs::read_dir(cgroup).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             walk(&entry.path(), visit);
         }
@@ -371,18 +380,18 @@ mod tests {
         Cgroup {
             scope: scope.map(PathBuf::from),
             unmanaged: "kontiki/dev".into(),
-            below: "server-1/system".into(),
+            relative_path: "server-1/system".into(),
         }
     }
 
     #[test]
     fn v1_parent_cgroup_gets_increased_cpu_shares() {
         let root = tempfile::tempdir().unwrap();
-        let all = root.path().join("kontiki");
-        fs::create_dir(&all).unwrap();
-        fs::write(all.join("cpu.shares"), "1024").unwrap();
+        let all_roots = root.path().join("kontiki");
+        fs::create_dir(&all_roots).unwrap();
+        fs::write(all_roots.join("cpu.shares"), "1024").unwrap();
         system(None).enter_v1(root.path()).unwrap();
-        assert_eq!(fs::read_to_string(all.join("cpu.shares")).unwrap(), CPU_SHARES);
+        assert_eq!(fs::read_to_string(all_roots.join("cpu.shares")).unwrap(), CPU_SHARES);
     }
 
     #[test]
@@ -407,7 +416,7 @@ mod tests {
 
     #[test]
     fn hybrid_host_uses_cgroup_v1() {
-        let parse = |table: &str| Hierarchies::among(mount_table::parse(table.as_bytes()));
+        let parse = |table: &str| Hierarchies::from_mounts(mount_table::parse(table.as_bytes()));
         let hybrid = parse(
             "2 1 0:2 / /sys/fs/cgroup/cpu rw - cgroup x cpu\n\
              3 1 0:3 / /sys/fs/cgroup/unified rw - cgroup2 x rw\n",

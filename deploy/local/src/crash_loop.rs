@@ -14,6 +14,7 @@ use std::{
 };
 
 use anyhow::{Result, bail};
+use kontiki_backoff::Exponential;
 use kontiki_host::files::{PUBLIC, remove_if_exists, write_atomically};
 use nix::libc::{SIGKILL, SIGTERM};
 
@@ -24,11 +25,12 @@ use crate::{
 
 /// Initial and maximum restart delay. The maximum also bounds how long `up` takes to detect a crash
 /// loop.
-const RESTART_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
+const RESTART_BACKOFF: Exponential =
+    Exponential::new(Duration::from_millis(100), Duration::from_secs(3));
 /// If a process ran for at least this long, its restart delay and failure count are reset.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// Consecutive failures that make a crash loop.
-const FAILURES: u32 = 3;
+const CRASH_LOOP_THRESHOLD: u32 = 3;
 /// How much of the end of a log is searched for the error.
 const TAIL_BYTES: u64 = 16 * 1024;
 /// Log lines that are quoted when the process printed no error message.
@@ -38,28 +40,25 @@ const ERROR_PREFIX: &str = "kontiki: ";
 
 /// The restart history of one process.
 #[derive(Debug, Default)]
-pub(super) struct Backoff {
+pub(super) struct RestartTracker {
     restarts: u32,
     failures: u32,
 }
 
-impl Backoff {
+impl RestartTracker {
     /// Records an exit and returns the delay before the restart.
-    pub(super) fn exited(&mut self, ran_for: Duration, failed: bool) -> Duration {
-        if ran_for >= STABLE_AFTER {
+    pub(super) fn record_exit(&mut self, uptime: Duration, failed: bool) -> Duration {
+        if uptime >= STABLE_AFTER {
             *self = Self::default();
         }
-        let delay = RESTART_DELAY
-            .0
-            .saturating_mul(2_u32.saturating_pow(self.restarts))
-            .min(RESTART_DELAY.1);
+        let delay = RESTART_BACKOFF.delay(self.restarts);
         self.restarts = self.restarts.saturating_add(1);
         self.failures = if failed { self.failures.saturating_add(1) } else { 0 };
         delay
     }
 
     pub(super) fn is_crash_loop(&self) -> bool {
-        self.failures >= FAILURES
+        self.failures >= CRASH_LOOP_THRESHOLD
     }
 }
 
@@ -92,27 +91,28 @@ pub(super) fn check(paths: &Paths, nodes: &[Node]) -> Result<()> {
     }
 }
 
-/// The current size of a log: the offset from which [`logged_error`] reads the next run's output.
-pub(super) fn log_end(log: &Path) -> u64 {
+/// The current size of a log: the offset from which [`read_logged_error`] reads the next run's
+/// output.
+pub(super) fn log_size(log: &Path) -> u64 {
     fs::metadata(log).map_or(0, |metadata| metadata.len())
 }
 
-/// The fatal error that a process logged after offset `from`. Falls back to its exit status and
+/// The fatal error that a process logged after offset `offset`. Falls back to its exit status and
 /// last log lines.
-pub(super) fn logged_error(log: &Path, from: u64, status: ExitStatus) -> String {
+pub(super) fn read_logged_error(log: &Path, offset: u64, status: ExitStatus) -> String {
     let mut tail = Vec::new();
-    let start = from.max(log_end(log).saturating_sub(TAIL_BYTES));
+    let start = offset.max(log_size(log).saturating_sub(TAIL_BYTES));
     // Ignore an unreadable log: the exit status is still reported.
     let _ = File::open(log).and_then(|mut file| {
         file.seek(SeekFrom::Start(start)).and_then(|_| file.read_to_end(&mut tail))
     });
-    error_in(&String::from_utf8_lossy(&tail), status)
+    extract_error(&String::from_utf8_lossy(&tail), status)
 }
 
-fn error_in(output: &str, status: ExitStatus) -> String {
+fn extract_error(output: &str, status: ExitStatus) -> String {
     let lines: Vec<&str> = output.lines().filter(|line| !line.trim().is_empty()).collect();
     match lines.iter().rposition(|line| line.starts_with(ERROR_PREFIX)) {
-        Some(at) => lines[at..].join("\n").split_off(ERROR_PREFIX.len()),
+        Some(index) => lines[index..].join("\n").split_off(ERROR_PREFIX.len()),
         None => [&[status.to_string().as_str()], &lines[lines.len().saturating_sub(TAIL_LINES)..]]
             .concat()
             .join("\n  "),
@@ -123,7 +123,7 @@ fn error_in(output: &str, status: ExitStatus) -> String {
 mod tests {
     use super::*;
 
-    const AT_ONCE: Duration = Duration::ZERO;
+    const NO_UPTIME: Duration = Duration::ZERO;
 
     fn exit(code: i32) -> ExitStatus {
         ExitStatus::from_raw(code << 8)
@@ -131,28 +131,29 @@ mod tests {
 
     #[test]
     fn restart_delay_doubles_and_resets_after_a_stable_run() {
-        let mut backoff = Backoff::default();
-        let delays: Vec<Duration> = (0..100).map(|_| backoff.exited(AT_ONCE, true)).collect();
+        let mut backoff = RestartTracker::default();
+        let delays: Vec<Duration> =
+            (0..100).map(|_| backoff.record_exit(NO_UPTIME, true)).collect();
         assert_eq!(
             [delays[0], delays[1], delays[99]],
-            [RESTART_DELAY.0, RESTART_DELAY.0 * 2, RESTART_DELAY.1]
+            [RESTART_BACKOFF.initial, RESTART_BACKOFF.initial * 2, RESTART_BACKOFF.max]
         );
         assert!(backoff.is_crash_loop());
-        assert_eq!(backoff.exited(STABLE_AFTER, true), RESTART_DELAY.0);
+        assert_eq!(backoff.record_exit(STABLE_AFTER, true), RESTART_BACKOFF.initial);
         assert!(!backoff.is_crash_loop());
     }
 
     #[test]
     fn repeated_kills_are_not_a_crash_loop() {
-        let mut backoff = Backoff::default();
+        let mut backoff = RestartTracker::default();
         for status in [
             ExitStatus::from_raw(SIGKILL),
             exit(128 + SIGKILL),
             ExitStatus::from_raw(SIGTERM),
             exit(0),
         ] {
-            for _ in 0..FAILURES {
-                backoff.exited(AT_ONCE, is_failure(status));
+            for _ in 0..CRASH_LOOP_THRESHOLD {
+                backoff.record_exit(NO_UPTIME, is_failure(status));
             }
             assert!(!backoff.is_crash_loop(), "{status}");
         }
@@ -166,13 +167,13 @@ mod tests {
     #[test]
     fn reported_error_is_fatal_message_or_falls_back_to_log_tail() {
         assert_eq!(
-            error_in("INFO started\nkontiki: read /x: gone\n  twice\n", exit(1)),
+            extract_error("INFO started\nkontiki: read /x: gone\n  twice\n", exit(1)),
             "read /x: gone\n  twice"
         );
         assert_eq!(
-            error_in("error: unexpected argument\n\n", exit(2)),
+            extract_error("error: unexpected argument\n\n", exit(2)),
             "exit status: 2\n  error: unexpected argument"
         );
-        assert_eq!(error_in("", exit(1)), "exit status: 1");
+        assert_eq!(extract_error("", exit(1)), "exit status: 1");
     }
 }

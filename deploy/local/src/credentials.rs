@@ -14,7 +14,7 @@ use crate::{join, lock, paths::Paths, spec::ClusterSpec};
 
 /// The certificate with which the supervisor and the commands reach the API. A cluster that was
 /// last started by a release without revocations has only the administrator's.
-pub(crate) fn supervisor(paths: &Paths) -> Result<Arc<dyn ResolvesClientCert>> {
+pub(crate) fn supervisor_certificate(paths: &Paths) -> Result<Arc<dyn ResolvesClientCert>> {
     let pki = paths.pki();
     let stem = pki.join(if pki.join("supervisor.key").exists() { "supervisor" } else { "admin" });
     Ok(reloading_certificate(&(stem.with_extension("crt"), stem.with_extension("key")))?)
@@ -28,7 +28,7 @@ pub(crate) fn replace_revoked_administrator(paths: &Paths, spec: &ClusterSpec) -
         earliest = saved.earliest_not_before(ADMIN_USER).max(earliest);
     }
     let Some(earliest) = earliest else { return Ok(()) };
-    let _lock = lock::take(paths)?;
+    let _lock = lock::acquire(paths)?;
     let pki = paths.pki();
     if let Some(pair) =
         revocation::reissue_admin(&pki.join("admin.crt"), &Authority::read(&pki, "ca")?, earliest)?

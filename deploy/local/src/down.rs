@@ -14,13 +14,14 @@ use crate::{
     cgroup, faults, kubeconfig, link, lock,
     mode::{self, Mode},
     name_conflict, node_root,
-    paths::{DEFAULT_STATE, Paths},
+    paths::{DEFAULT_STATE_ROOT, Paths},
+    preserve,
     process_set::ProcessSet,
-    provision, salvage, shutdown, supervisor,
+    provision, shutdown, supervisor,
 };
 
 /// How long to wait for the supervisor to exit after a signal.
-const SUPERVISOR_DEADLINE: Duration = Duration::from_secs(10);
+const SUPERVISOR_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of `kontiki down`.
 #[derive(Debug)]
@@ -37,6 +38,7 @@ pub enum Outcome {
 
 /// What happens to a cluster's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[deprecated(note = "Data=>DataPolicy")]
 pub enum Data {
     /// The containers are killed.
     Delete,
@@ -48,26 +50,26 @@ pub enum Data {
 pub fn run(name: &str, data: Data) -> Result<Outcome> {
     let paths = Paths::new(name)?;
     // Such a caller is not in a cluster's namespaces, and would look at root's cgroups.
-    if mode::user().is_some() && !paths.root().exists() {
+    if mode::rootless_uid().is_some() && !paths.root().exists() {
         return Ok(Outcome::NotFound);
     }
-    let left = remove(&paths, data)?;
-    if mode::user().is_none() {
+    let outcome = remove(&paths, data)?;
+    if mode::rootless_uid().is_none() {
         remove_shared_directories(&paths);
     }
-    Ok(left)
+    Ok(outcome)
 }
 
 fn remove(paths: &Paths, data: Data) -> Result<Outcome> {
-    let _lock = lock::take(paths)?;
+    let _lock = lock::acquire(paths)?;
     name_conflict::check(paths)?;
-    let exists = paths.parts().iter().any(|part| part.exists())
+    let exists = paths.parts().iter().any(|path| path.exists())
         || !ProcessSet::cluster(paths).processes()?.is_empty();
     let _agents = match data {
         Data::Keep { stop_timeout } => shutdown::stop_all_containers(paths, stop_timeout)?,
         Data::Delete => Vec::new(),
     };
-    stop_supervisor(paths, SUPERVISOR_DEADLINE)?;
+    stop_supervisor(paths, SUPERVISOR_EXIT_TIMEOUT)?;
     if paths.is_simulated() {
         ProcessSet::cluster(paths).destroy()?;
     } else {
@@ -90,8 +92,8 @@ fn remove(paths: &Paths, data: Data) -> Result<Outcome> {
 /// Removes the directories that all clusters share, if they are empty. Removing a directory that is
 /// in use fails harmlessly.
 fn remove_shared_directories(paths: &Paths) {
-    if paths.root().parent() == Some(Path::new(DEFAULT_STATE)) {
-        let _ = Path::new(DEFAULT_STATE).ancestors().take(2).try_for_each(fs::remove_dir);
+    if paths.root().parent() == Some(Path::new(DEFAULT_STATE_ROOT)) {
+        let _ = Path::new(DEFAULT_STATE_ROOT).ancestors().take(2).try_for_each(fs::remove_dir);
     }
     // Remove the network namespace directory if it is empty. `ip netns add` or the next `up`
     // recreates and remounts it.
@@ -106,11 +108,11 @@ fn remove_shared_directories(paths: &Paths) {
 
 /// Sends SIGTERM, then SIGKILL. A surviving supervisor would keep the ports, and could not be found
 /// once its lock file is deleted.
-fn stop_supervisor(paths: &Paths, deadline: Duration) -> Result<()> {
+fn stop_supervisor(paths: &Paths, timeout: Duration) -> Result<()> {
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
-        if let Some(pid) = supervisor::running(paths)? {
-            faults::send(pid, signal).context("stop the supervisor")?;
-            supervisor::wait_until_gone(paths, deadline);
+        if let Some(pid) = supervisor::running_pid(paths)? {
+            faults::send_signal(pid, signal).context("stop the supervisor")?;
+            supervisor::wait_for_exit(paths, timeout);
         }
     }
     Ok(())
@@ -119,16 +121,16 @@ fn stop_supervisor(paths: &Paths, deadline: Duration) -> Result<()> {
 /// Removes the cluster's files, then its directory if it is empty. The state directory is
 /// configurable, so a directory with the cluster's name may also contain the user's own files.
 fn remove_data(paths: &Paths) -> Result<Outcome> {
-    for node in salvage::entries(&paths.nodes())? {
-        salvage::backups(paths, &node.file_name().to_string_lossy())?;
+    for node in preserve::entries(&paths.nodes())? {
+        preserve::backups(paths, &node.file_name().to_string_lossy())?;
     }
-    for part in paths.parts() {
+    for path in paths.parts() {
         let removed =
-            if part.is_dir() { fs::remove_dir_all(&part) } else { fs::remove_file(&part) };
+            if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         if let Err(error) = removed
             && error.kind() != ErrorKind::NotFound
         {
-            return Err(error).with_context(|| format!("remove {}", part.display()));
+            return Err(error).with_context(|| format!("remove {}", path.display()));
         }
     }
     Ok(match fs::remove_dir(paths.root()) {
@@ -157,22 +159,22 @@ mod tests {
     #[test]
     fn remove_data_keeps_unrelated_files() {
         let directory = tempfile::tempdir().unwrap();
-        let paths = Paths::below(directory.path(), "c").unwrap();
+        let paths = Paths::in_state_root(directory.path(), "c").unwrap();
         let spec = ClusterSpec::new("c", 1, 0, 1);
-        provision::provision(&paths, &spec, None, &lock::take(&paths).unwrap()).unwrap();
-        let mine = paths.root().join("notes");
+        provision::provision(&paths, &spec, None, &lock::acquire(&paths).unwrap()).unwrap();
+        let user_file = paths.root().join("notes");
         for file in [
             paths.supervisor_lock(),
             paths.supervisor_log(),
             paths.created_mount_points(),
-            mine.clone(),
+            user_file.clone(),
         ] {
             fs::write(file, "x").unwrap();
         }
         assert!(matches!(remove_data(&paths).unwrap(), Outcome::DirectoryKept(..)));
-        assert!(mine.exists());
+        assert!(user_file.exists());
         assert_eq!(fs::read_dir(paths.root()).unwrap().count(), 1);
-        fs::remove_file(mine).unwrap();
+        fs::remove_file(user_file).unwrap();
         assert!(matches!(remove_data(&paths).unwrap(), Outcome::Removed));
         assert!(!paths.root().exists());
     }
@@ -180,31 +182,31 @@ mod tests {
     #[test]
     fn same_named_cluster_in_another_state_directory_is_not_stopped() {
         name_conflict::tests::with_name_conflict(|_, other| {
-            let refused = remove(other, Data::Delete).unwrap_err().to_string();
-            assert!(refused.contains("is running from another state directory"), "{refused}");
+            let error = remove(other, Data::Delete).unwrap_err().to_string();
+            assert!(error.contains("is running from another state directory"), "{error}");
         });
     }
 
     #[test]
     fn supervisor_that_ignores_sigterm_is_killed() {
         let directory = tempfile::tempdir().unwrap();
-        let paths = Paths::below(directory.path(), "c").unwrap();
+        let paths = Paths::in_state_root(directory.path(), "c").unwrap();
         fs::create_dir(paths.root()).unwrap();
         let script = "trap '' TERM; echo; read line";
-        let mut deaf = Command::new("sh")
+        let mut unresponsive = Command::new("sh")
             .args(["-c", script])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        deaf.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
-        fs::write(paths.supervisor_lock(), deaf.id().to_string()).unwrap();
+        unresponsive.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        fs::write(paths.supervisor_lock(), unresponsive.id().to_string()).unwrap();
         let _held = Flock::lock(
             File::open(paths.supervisor_lock()).unwrap(),
             FlockArg::LockExclusiveNonblock,
         )
         .unwrap();
         stop_supervisor(&paths, Duration::ZERO).unwrap();
-        assert_eq!(deaf.wait().unwrap().signal(), Some(Signal::SIGKILL as i32));
+        assert_eq!(unresponsive.wait().unwrap().signal(), Some(Signal::SIGKILL as i32));
     }
 }

@@ -29,15 +29,15 @@ use crate::{
     paths::Paths,
     process_set::ProcessSet,
     provision,
-    shutdown::{self, Agent, Reason},
+    shutdown::{self, Agent, StopReason},
     simulated,
     spec::Node,
 };
 
 /// Timeout for a node's own processes to exit, in addition to the kubelet's shutdown. The node is
 /// then killed.
-const STOP_DEADLINE: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Name of the nftables table for network faults.
 const TABLE: &str = "kontiki-isolated";
 
@@ -46,25 +46,25 @@ const TABLE: &str = "kontiki-isolated";
 pub struct Percent(u16);
 
 impl Percent {
-    const WHOLE: u16 = 10_000;
+    const HUNDRED_PERCENT: u16 = 10_000;
 
     /// Whether `part / total` is at most this percentage.
     #[must_use]
-    pub fn covers(self, part: usize, total: usize) -> bool {
-        part * usize::from(Self::WHOLE) <= total * usize::from(self.0)
+    pub fn allows(self, part: usize, total: usize) -> bool {
+        part * usize::from(Self::HUNDRED_PERCENT) <= total * usize::from(self.0)
     }
 }
 
 impl FromStr for Percent {
-    type Err = String;
+    type Err = anyhow::Error;
 
     /// The percent sign is required, because `0.05` is ambiguous.
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self> {
         let number = text.strip_suffix('%').and_then(|number| number.parse::<f64>().ok());
         let number = number.filter(|number| *number == 0.0 || (0.01..=100.0).contains(number));
         number
             .map(|number| Self((number * 100.0).round() as u16))
-            .ok_or_else(|| format!("{text:?} is not 0% or a percentage from 0.01% to 100%"))
+            .with_context(|| format!("{text:?} is not 0% or a percentage from 0.01% to 100%"))
     }
 }
 
@@ -115,39 +115,53 @@ pub enum Action {
 }
 
 /// Applies `action` to a node.
+#[deprecated(note = "act=>apply")]
 pub fn act(cluster: &str, node: &str, action: Action) -> Result<()> {
     act_within(cluster, node, action, shutdown::TIMEOUT)
 }
 
-/// Like [`act`], with a limit on the time that [`Action::Stop`] gives the node's containers.
+/// Like [`apply`], with a limit on the time that [`Action::Stop`] gives the node's containers.
+#[deprecated(note = "act_within=>apply_with_stop_timeout")]
 pub fn act_within(cluster: &str, node: &str, action: Action, stop_timeout: Duration) -> Result<()> {
     let paths = Paths::new(cluster)?;
     let spec = provision::read_spec(&paths)?;
     let node = spec.find_node(node)?;
     name_conflict::check(&paths)?;
     match action {
-        Action::Stop => stop(&paths, &node, Reason::Maintenance, stop_timeout),
+        Action::Stop => stop(&paths, &node, StopReason::Maintenance, stop_timeout),
         Action::Start => start(&paths, &node),
         // Without a PID namespace, the node's other processes would survive its init.
-        Action::Kill if paths.is_simulated() => send_all(&paths, &node, Signal::SIGKILL),
-        Action::Kill => send(init(&paths, &node)?, Signal::SIGKILL),
+        Action::Kill if paths.is_simulated() => {
+            signal_all_processes(&paths, &node, Signal::SIGKILL)
+        }
+        Action::Kill => send_signal(require_init_pid(&paths, &node)?, Signal::SIGKILL),
         Action::PowerCut => cut_power(&paths, &node),
-        Action::RestartAgent => send_to(&paths, &node, &["agent"], Signal::SIGTERM),
-        Action::Crash => send_to(&paths, &node, node.role.processes(), Signal::SIGKILL),
-        Action::Pause => send_all(&paths, &node, Signal::SIGSTOP),
-        Action::Resume => send_all(&paths, &node, Signal::SIGCONT),
-        Action::Isolate => in_network(&paths, &node, rules("drop", "drop")),
-        Action::OneWay(Direction::Inbound) => in_network(&paths, &node, rules("drop", "accept")),
-        Action::OneWay(Direction::Outbound) => in_network(&paths, &node, rules("accept", "drop")),
+        Action::RestartAgent => {
+            signal_kontiki_processes(&paths, &node, &["agent"], Signal::SIGTERM)
+        }
+        Action::Crash => {
+            signal_kontiki_processes(&paths, &node, node.role.processes(), Signal::SIGKILL)
+        }
+        Action::Pause => signal_all_processes(&paths, &node, Signal::SIGSTOP),
+        Action::Resume => signal_all_processes(&paths, &node, Signal::SIGCONT),
+        Action::Isolate => apply_nft_script(&paths, &node, filter_script("drop", "drop")),
+        Action::OneWay(Direction::Inbound) => {
+            apply_nft_script(&paths, &node, filter_script("drop", "accept"))
+        }
+        Action::OneWay(Direction::Outbound) => {
+            apply_nft_script(&paths, &node, filter_script("accept", "drop"))
+        }
         // Drop only inbound packets: an outbound drop returns an error to the sending process,
         // unlike real packet loss.
-        Action::Loss(share) => in_network(&paths, &node, rules(&random_drop(share), "accept")),
-        Action::Rejoin => in_network(&paths, &node, without_rules()),
+        Action::Loss(percent) => {
+            apply_nft_script(&paths, &node, filter_script(&random_drop(percent), "accept"))
+        }
+        Action::Rejoin => apply_nft_script(&paths, &node, delete_table_script()),
     }
 }
 
 /// PID of a node's init, if the node is running.
-pub fn running(paths: &Paths, node: &Node) -> Option<i32> {
+pub fn init_pid(paths: &Paths, node: &Node) -> Option<i32> {
     let init = fs::read_to_string(paths.init_pid(&node.name)).ok()?.trim().parse().ok()?;
     // PIDs are reused, so check that the process belongs to the node.
     ProcessSet::system(paths, &node.name).contains(init).then_some(init)
@@ -158,7 +172,7 @@ pub fn running(paths: &Paths, node: &Node) -> Option<i32> {
 pub fn is_paused(pid: i32) -> bool {
     // The state follows the command name, which is in parentheses and may contain any character.
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(')').is_some_and(|(_, after)| after.trim_start().starts_with('T'))
+    stat.rsplit_once(')').is_some_and(|(_, rest)| rest.trim_start().starts_with('T'))
 }
 
 /// Whether a node is marked as stopped, so that the supervisor does not restart it.
@@ -169,8 +183,8 @@ pub fn is_stopped(paths: &Paths, node: &Node) -> bool {
 /// Removes the stop marker, so that the supervisor starts the node.
 pub fn start(paths: &Paths, node: &Node) -> Result<()> {
     // An interrupted stop may have left the node frozen.
-    if is_stopped(paths, node) && running(paths, node).is_some_and(is_paused) {
-        stop(paths, node, Reason::Restart, shutdown::TIMEOUT)?;
+    if is_stopped(paths, node) && init_pid(paths, node).is_some_and(is_paused) {
+        stop(paths, node, StopReason::Restart, shutdown::TIMEOUT)?;
     }
     remove_if_exists(&paths.stopped(&node.name))
 }
@@ -182,27 +196,32 @@ pub(super) fn mark_stopped(paths: &Paths, node: &Node) -> Result<()> {
 }
 
 /// Shuts a node down gracefully and marks it as stopped. Its containers get at most `timeout`.
-pub(super) fn stop(paths: &Paths, node: &Node, reason: Reason, timeout: Duration) -> Result<()> {
+pub(super) fn stop(
+    paths: &Paths,
+    node: &Node,
+    reason: StopReason,
+    timeout: Duration,
+) -> Result<()> {
     mark_stopped(paths, node)?;
     let agent = shutdown::stop_containers(paths, node, reason, timeout)?;
     if !matches!(agent, Agent::Suspended(_)) {
         shutdown::thaw(paths, node)?;
     }
-    let end = Instant::now() + grace_period::shutdown_grace(paths, &node.name) + STOP_DEADLINE;
-    while let Some(init) = running(paths, node) {
-        let late = Instant::now().saturating_duration_since(end);
-        if late > STOP_DEADLINE {
+    let deadline = Instant::now() + grace_period::shutdown_grace(paths, &node.name) + STOP_TIMEOUT;
+    while let Some(init) = init_pid(paths, node) {
+        let overdue = Instant::now().saturating_duration_since(deadline);
+        if overdue > STOP_TIMEOUT {
             bail!("{} did not stop in time", node.name);
         }
         // Repeat the signal: a newly started init does not handle it yet.
-        send(init, if late.is_zero() { Signal::SIGTERM } else { Signal::SIGKILL })?;
-        std::thread::sleep(POLL);
+        send_signal(init, if overdue.is_zero() { Signal::SIGTERM } else { Signal::SIGKILL })?;
+        std::thread::sleep(POLL_INTERVAL);
     }
     shutdown::sync(paths)
 }
 
 fn cut_power(paths: &Paths, node: &Node) -> Result<()> {
-    let init = init(paths, node)?;
+    let init = require_init_pid(paths, node)?;
     mark_stopped(paths, node)?;
     // Detach the link first, because the kernel closes the connections of a killed process.
     if !paths.is_simulated()
@@ -210,31 +229,34 @@ fn cut_power(paths: &Paths, node: &Node) -> Result<()> {
     {
         return remove_if_exists(&paths.stopped(&node.name)).and(Err(error));
     }
-    send(init, Signal::SIGKILL)?;
+    send_signal(init, Signal::SIGKILL)?;
     ProcessSet::node(paths, &node.name).destroy()
 }
 
 /// The network namespace of a running node.
 pub(super) fn network_namespace(paths: &Paths, node: &Node) -> Result<PathBuf> {
-    Ok(format!("/proc/{}/ns/net", init(paths, node)?).into())
+    Ok(format!("/proc/{}/ns/net", require_init_pid(paths, node)?).into())
 }
 
 /// Whether `node` currently avoids `peer` for new connections, for example during flap damping
 /// after earlier faults.
-pub(super) fn avoids(paths: &Paths, node: &Node, peer: &str) -> Result<bool> {
-    let text = fs::read(format!("/proc/{}/root/run/kontiki/{AVOIDED_FILE}", init(paths, node)?))
-        .unwrap_or_default();
-    Ok(serde_json::from_slice::<serde_json::Value>(&text).is_ok_and(|avoided| {
-        avoided["names"].as_array().is_some_and(|names| names.contains(&peer.into()))
+pub(super) fn considers_unreachable(paths: &Paths, node: &Node, peer: &str) -> Result<bool> {
+    let text = fs::read(format!(
+        "/proc/{}/root/run/kontiki/{AVOIDED_FILE}",
+        require_init_pid(paths, node)?
+    ))
+    .unwrap_or_default();
+    Ok(serde_json::from_slice::<serde_json::Value>(&text).is_ok_and(|unreachable_nodes| {
+        unreachable_nodes["names"].as_array().is_some_and(|names| names.contains(&peer.into()))
     }))
 }
 
-fn init(paths: &Paths, node: &Node) -> Result<i32> {
-    running(paths, node).with_context(|| format!("{} is not running", node.name))
+fn require_init_pid(paths: &Paths, node: &Node) -> Result<i32> {
+    init_pid(paths, node).with_context(|| format!("{} is not running", node.name))
 }
 
 /// Signals a process. Succeeds if it has already exited.
-pub(super) fn send(pid: i32, signal: Signal) -> Result<()> {
+pub(super) fn send_signal(pid: i32, signal: Signal) -> Result<()> {
     match kill(Pid::from_raw(pid), signal) {
         Ok(()) | Err(Errno::ESRCH) => Ok(()),
         Err(error) => Err(error).with_context(|| format!("send {signal} to process {pid}")),
@@ -242,51 +264,64 @@ pub(super) fn send(pid: i32, signal: Signal) -> Result<()> {
 }
 
 /// The node's Kontiki processes that run one of `subcommands`.
-pub(super) fn own_processes(paths: &Paths, node: &Node, subcommands: &[&str]) -> Result<Vec<i32>> {
-    let is_ours = |pid: &i32| {
-        let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        let subcommand = line
+pub(super) fn kontiki_processes(
+    paths: &Paths,
+    node: &Node,
+    subcommands: &[&str],
+) -> Result<Vec<i32>> {
+    let matches_subcommand = |pid: &i32| {
+        let cmdline = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        let subcommand = cmdline
             .split('\0')
             .nth(1)
-            .map(|word| if word == simulated::SUBCOMMAND { "agent" } else { word });
-        subcommand.is_some_and(|word| subcommands.contains(&word))
+            .map(|argument| if argument == simulated::SUBCOMMAND { "agent" } else { argument });
+        subcommand.is_some_and(|argument| subcommands.contains(&argument))
     };
-    Ok(ProcessSet::system(paths, &node.name).processes()?.into_iter().filter(is_ours).collect())
+    Ok(ProcessSet::system(paths, &node.name)
+        .processes()?
+        .into_iter()
+        .filter(matches_subcommand)
+        .collect())
 }
 
-fn send_to(paths: &Paths, node: &Node, subcommands: &[&str], signal: Signal) -> Result<()> {
-    let processes = own_processes(paths, node, subcommands)?;
+fn signal_kontiki_processes(
+    paths: &Paths,
+    node: &Node,
+    subcommands: &[&str],
+    signal: Signal,
+) -> Result<()> {
+    let processes = kontiki_processes(paths, node, subcommands)?;
     if processes.is_empty() {
         bail!("no Kontiki process is running on {}", node.name);
     }
-    processes.into_iter().try_for_each(|pid| send(pid, signal))
+    processes.into_iter().try_for_each(|pid| send_signal(pid, signal))
 }
 
-fn send_all(paths: &Paths, node: &Node, signal: Signal) -> Result<()> {
+fn signal_all_processes(paths: &Paths, node: &Node, signal: Signal) -> Result<()> {
     let processes = ProcessSet::node(paths, &node.name).processes()?;
     if processes.is_empty() {
         bail!("{} is not running", node.name);
     }
-    processes.into_iter().try_for_each(|pid| send(pid, signal))
+    processes.into_iter().try_for_each(|pid| send_signal(pid, signal))
 }
 
 /// An nftables script that deletes the table if it exists.
-fn without_rules() -> String {
+fn delete_table_script() -> String {
     format!("table inet {TABLE} {{}}\ndelete table inet {TABLE}\n")
 }
 
 /// An nftables statement that drops packets at random. It uses `numgen` because many kernels lack
 /// netem. 100% is a special case, because nft rejects a bound that equals the modulus.
-fn random_drop(share: Percent) -> String {
-    match share.0 {
-        Percent::WHOLE => "drop".to_owned(),
-        bound => format!("numgen random mod {} < {bound} drop", Percent::WHOLE),
+fn random_drop(percent: Percent) -> String {
+    match percent.0 {
+        Percent::HUNDRED_PERCENT => "drop".to_owned(),
+        bound => format!("numgen random mod {} < {bound} drop", Percent::HUNDRED_PERCENT),
     }
 }
 
 /// An nftables script that applies the `inbound` and `outbound` statements to the node's link
 /// interface.
-fn rules(inbound: &str, outbound: &str) -> String {
+fn filter_script(inbound: &str, outbound: &str) -> String {
     let chain = |name: &str, hook: &str, priority: i32, interface: &str, statement: &str| {
         format!(
             "chain {name} {{ type filter hook {hook} priority {priority}; {interface} \
@@ -295,10 +330,10 @@ fn rules(inbound: &str, outbound: &str) -> String {
     };
     let inbound = chain("inbound", "prerouting", -400, "iifname", inbound);
     let outbound = chain("outbound", "postrouting", 400, "oifname", outbound);
-    format!("{}table inet {TABLE} {{\n{inbound}{outbound}}}\n", without_rules())
+    format!("{}table inet {TABLE} {{\n{inbound}{outbound}}}\n", delete_table_script())
 }
 
-fn in_network(paths: &Paths, node: &Node, rules: String) -> Result<()> {
+fn apply_nft_script(paths: &Paths, node: &Node, rules: String) -> Result<()> {
     if paths.is_simulated() {
         bail!(
             "cluster {} has simulated nodes, which share this machine's network; use `kontiki \
@@ -331,7 +366,7 @@ mod tests {
 
     #[test]
     fn isolation_drops_inbound_and_outbound_packets() {
-        let rules = rules("drop", "drop");
+        let rules = filter_script("drop", "drop");
         assert!(
             rules.contains("hook prerouting") && rules.contains("iifname \"eth0\" drop"),
             "{rules}"

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Interval in milliseconds at which orphans are reaped and the supervisor is checked.
-const POLL: u16 = 500;
+const POLL_INTERVAL_MS: u16 = 500;
 
 /// Receives the signals that stop the cluster.
 pub struct Foreground(SignalFd);
@@ -45,7 +45,7 @@ impl Foreground {
     pub fn run(&self, paths: &Paths, stop_timeout: Duration) -> Result<()> {
         let stop = || down::run(paths.name(), Data::Keep { stop_timeout }).map(drop);
         loop {
-            match poll(&mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)], POLL) {
+            match poll(&mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)], POLL_INTERVAL_MS) {
                 Ok(_) | Err(Errno::EINTR) => {}
                 Err(error) => return Err(error).context("wait for signals"),
             }
@@ -55,12 +55,12 @@ impl Foreground {
             while waitpid(None, Some(WaitPidFlag::WNOHANG))
                 .is_ok_and(|status| status != WaitStatus::StillAlive)
             {}
-            if supervisor::running(paths)?.is_some() {
+            if supervisor::running_pid(paths)?.is_some() {
                 continue;
             }
             // `down` and an upgrade hold the lock while there is no supervisor.
-            let Some(lock) = lock::try_take(paths) else { continue };
-            if supervisor::running(paths)?.is_some() {
+            let Some(lock) = lock::try_acquire(paths) else { continue };
+            if supervisor::running_pid(paths)?.is_some() {
                 continue;
             }
             if ProcessSet::cluster(paths).processes()?.is_empty() {

@@ -48,16 +48,16 @@ pub(super) mod service_ports;
 pub mod services;
 
 /// Interval between readiness probes of each server.
-const PROBE_PERIOD: Duration = Duration::from_millis(250);
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for connecting to a server or node.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before the next backend is tried in parallel.
-const HEAD_START: Duration = Duration::from_millis(20);
+const CONNECT_ATTEMPT_DELAY: Duration = Duration::from_millis(20);
 /// How long a client waits while no server is ready before its connection is closed.
-const READY_DEADLINE: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a server may be unready, while another is ready, before its connections are closed. Its
 /// clients then reconnect to a ready server instead of hanging on a paused or partitioned one.
-const LOST_AFTER: Duration = Duration::from_secs(2);
+const FAILOVER_DELAY: Duration = Duration::from_secs(2);
 /// Capacity of the channels that pass accepted connections and UDP listeners to the link thread.
 const PENDING_MAX: usize = 256;
 /// Listen backlog; the default of `net.core.somaxconn`.
@@ -75,7 +75,7 @@ enum Target {
 }
 
 /// A connection accepted on the host, to be forwarded into the cluster.
-struct Accepted {
+struct AcceptedConnection {
     stream: std::net::TcpStream,
     target: Target,
 }
@@ -98,7 +98,7 @@ impl Forwarder {
 
 /// Listens with a large backlog. Rust's default of 128 overflows when a few hundred clients connect
 /// at once.
-fn listen_at(address: SocketAddr) -> std::io::Result<TcpListener> {
+fn bind_listener(address: SocketAddr) -> std::io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
@@ -128,7 +128,7 @@ pub struct Listeners {
 /// Binds the API's port and the ports that are mapped to single nodes. Fails if one is in use.
 pub fn listen(spec: &ClusterSpec) -> Result<Listeners> {
     let address = SocketAddr::from((spec.listen.unwrap_or(spec.settings.api_address), spec.port));
-    let api = listen_at(address).map_err(|error| match error.kind() {
+    let api = bind_listener(address).map_err(|error| match error.kind() {
         std::io::ErrorKind::AddrNotAvailable => {
             anyhow!("this machine lacks the address {}: set --listen to another", address.ip())
         }
@@ -154,7 +154,7 @@ pub fn listen(spec: &ClusterSpec) -> Result<Listeners> {
             } else {
                 listeners
                     .tcp
-                    .push((listen_at(address).with_context(context)?, Target::Node(target)));
+                    .push((bind_listener(address).with_context(context)?, Target::Node(target)));
             }
         }
     }
@@ -169,69 +169,82 @@ pub fn start(
     cancel: &CancellationToken,
 ) -> Forwarder {
     let (sender, receiver) = mpsc::channel(PENDING_MAX);
-    let (doors_sender, doors) = mpsc::channel(PENDING_MAX);
+    let (udp_listener_sender, udp_listeners) = mpsc::channel(PENDING_MAX);
     let mapped = listeners
         .udp
         .into_iter()
         .map(|(socket, node)| UdpListener::to_node(socket, node, cancel.clone()))
         .collect();
-    let (entrances_sender, entrances) = watch::channel(ForwardedPorts::default());
-    let (served_sender, served) = watch::channel(ingress::Served::new());
+    let (ports_sender, forwarded_ports) = watch::channel(ForwardedPorts::default());
+    let (ingress_nodes_sender, ingress_nodes) = watch::channel(ingress::NodesByPort::new());
     let public = public_addresses(specs.borrow().listen);
     let ingress = tokio::spawn(ingress::listen(
         paths.clone(),
         public.clone(),
-        served.clone(),
-        entrances.clone(),
+        ingress_nodes.clone(),
+        forwarded_ports.clone(),
         sender.clone(),
     ));
-    let channels =
-        service_ports::LinkChannels { connections: sender.clone(), udp_listeners: doors_sender };
+    let channels = service_ports::LinkChannels {
+        connections: sender.clone(),
+        udp_listeners: udp_listener_sender,
+    };
     let service_ports = tokio::spawn(service_ports::listen(
         paths.clone(),
-        entrances.clone(),
+        forwarded_ports.clone(),
         channels,
         cancel.clone(),
     ));
     let spec = specs.borrow().clone();
     let paths = paths.clone();
     let stop = cancel.clone();
-    let (places_sender, places) = watch::channel(Arc::new(Backends::of(&paths, &spec)));
+    let (backends_sender, backends) = watch::channel(Arc::new(Backends::from_spec(&paths, &spec)));
     let link = tokio::task::spawn_blocking(move || {
-        let result = link::reach(&paths.clone(), async move || {
+        let result = link::run_on_node_network(&paths.clone(), async move || {
             let transport = services::transport(&paths, spec.api_servers())?;
             let client = Client::new(transport.clone(), services::USER_AGENT);
-            let members = backends::follow(&paths, specs, places_sender, &transport);
-            let members = async { stop.run_until_cancelled(members).await.unwrap_or(Ok(())) };
-            let nodes = ingress::watch_nodes(client.clone(), served_sender, stop.clone());
-            let follow = services::watch_services(
+            let watch_spec = backends::watch_spec(&paths, specs, backends_sender, &transport);
+            let watch_spec = async { stop.run_until_cancelled(watch_spec).await.unwrap_or(Ok(())) };
+            let nodes = ingress::watch_nodes(client.clone(), ingress_nodes_sender, stop.clone());
+            let watch_services = services::watch_services(
                 &paths,
                 client,
                 Range { api_port: spec.port },
                 &public,
-                entrances_sender,
+                ports_sender,
                 stop.clone(),
             );
-            let follow = async {
+            let watch_services = async {
                 // No Service of a simulated cluster responds, so none gets a port of the host.
                 if !paths.is_simulated() {
-                    tokio::join!(follow, nodes);
+                    tokio::join!(watch_services, nodes);
                 }
                 anyhow::Ok(())
             };
-            let datagrams =
-                datagrams::serve(mapped, doors, places.clone(), entrances.clone(), stop.clone());
-            let connections =
-                connect_all(&paths, &places, receiver, entrances, served, stop.clone());
-            tokio::try_join!(connections, datagrams, follow, members).map(|_| ())
+            let datagrams = datagrams::serve(
+                mapped,
+                udp_listeners,
+                backends.clone(),
+                forwarded_ports.clone(),
+                stop.clone(),
+            );
+            let connections = forward_connections(
+                &paths,
+                &backends,
+                receiver,
+                forwarded_ports,
+                ingress_nodes,
+                stop.clone(),
+            );
+            tokio::try_join!(connections, datagrams, watch_services, watch_spec).map(|_| ())
         });
         if let Err(error) = result {
             tracing::error!("forwarder: {error:#}");
         }
     });
-    let begin =
+    let spawn_accept_loop =
         |(listener, target)| tokio::spawn(accept(listener, target, sender.clone(), cancel.clone()));
-    let mut tasks: Vec<_> = listeners.tcp.into_iter().map(begin).collect();
+    let mut tasks: Vec<_> = listeners.tcp.into_iter().map(spawn_accept_loop).collect();
     tasks.extend([link, ingress, service_ports]);
     Forwarder { tasks }
 }
@@ -240,7 +253,7 @@ pub fn start(
 async fn accept(
     listener: TcpListener,
     target: Target,
-    sender: mpsc::Sender<Accepted>,
+    sender: mpsc::Sender<AcceptedConnection>,
     cancel: CancellationToken,
 ) {
     loop {
@@ -256,7 +269,7 @@ async fn accept(
                 continue;
             }
         };
-        if sender.send(Accepted { stream, target }).await.is_err() {
+        if sender.send(AcceptedConnection { stream, target }).await.is_err() {
             return;
         }
     }
@@ -264,35 +277,35 @@ async fn accept(
 
 /// Servers that are ready, in the order in which connections are spread over them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Ready(Vec<Ipv4Addr>);
+struct ReadyServers(Vec<Ipv4Addr>);
 
-async fn connect_all(
+async fn forward_connections(
     paths: &Paths,
-    places: &CurrentBackends,
-    mut receiver: mpsc::Receiver<Accepted>,
-    entrances: watch::Receiver<ForwardedPorts>,
-    served: watch::Receiver<ingress::Served>,
+    backends: &CurrentBackends,
+    mut receiver: mpsc::Receiver<AcceptedConnection>,
+    forwarded_ports: watch::Receiver<ForwardedPorts>,
+    ingress_nodes: watch::Receiver<ingress::NodesByPort>,
     cancel: CancellationToken,
 ) -> Result<()> {
-    let (ready_sender, ready) = watch::channel(Ready::default());
-    let probes = probe_all(Probe::new(paths)?, places, ready_sender, cancel.clone());
+    let (ready_sender, ready) = watch::channel(ReadyServers::default());
+    let probes = probe_servers(Probe::new(paths)?, backends, ready_sender, cancel.clone());
     let connections = async {
-        let mut turn = 0_usize;
+        let mut rotation = 0_usize;
         while let Some(accepted) =
             tokio::select! { next = receiver.recv() => next, () = cancel.cancelled() => None }
         {
-            turn = turn.wrapping_add(1);
-            let is_spread = match accepted.target {
-                Target::NodePort(port) => entrances.borrow().spread.contains(&port),
+            rotation = rotation.wrapping_add(1);
+            let is_round_robin = match accepted.target {
+                Target::NodePort(port) => forwarded_ports.borrow().round_robin.contains(&port),
                 Target::Ingress(_) => false,
                 Target::Api | Target::Node(_) => true,
             };
-            let turn = if is_spread { turn } else { 0 };
-            let backends = match accepted.target {
-                Target::Ingress(port) => ingress::backends(&served.borrow(), port),
-                _ => Arc::clone(&places.borrow()),
+            let rotation = if is_round_robin { rotation } else { 0 };
+            let targets = match accepted.target {
+                Target::Ingress(port) => ingress::backends(&ingress_nodes.borrow(), port),
+                _ => Arc::clone(&backends.borrow()),
             };
-            tokio::spawn(forward(accepted, ready.clone(), backends, turn));
+            tokio::spawn(forward(accepted, ready.clone(), targets, rotation));
         }
     };
     tokio::join!(probes, connections);
@@ -301,79 +314,79 @@ async fn connect_all(
 
 /// Probes all servers periodically. The probes run concurrently, so that their timeouts do not add
 /// up.
-async fn probe_all(
+async fn probe_servers(
     probe: Probe,
-    places: &CurrentBackends,
-    ready: watch::Sender<Ready>,
+    backends: &CurrentBackends,
+    ready: watch::Sender<ReadyServers>,
     cancel: CancellationToken,
 ) {
     loop {
-        let current = Arc::clone(&places.borrow());
+        let current = Arc::clone(&backends.borrow());
         let servers = &current.servers;
-        let answers = servers
+        let results = servers
             .iter()
             .map(|server| probe.is_ready(SocketAddr::from((*server, current.api_port))));
-        let answers = futures::future::join_all(answers).await;
-        let now: Vec<_> = servers
+        let results = futures::future::join_all(results).await;
+        let ready_servers: Vec<_> = servers
             .iter()
-            .zip(answers)
+            .zip(results)
             .filter(|(_, is_ready)| *is_ready)
             .map(|(server, _)| *server)
             .collect();
-        ready.send_if_modified(|before| {
-            let changed = before.0 != now;
+        ready.send_if_modified(|published| {
+            let changed = published.0 != ready_servers;
             if changed {
-                tracing::info!(servers = ?now, "ready servers changed");
-                before.0.clone_from(&now);
+                tracing::info!(servers = ?ready_servers, "ready servers changed");
+                published.0.clone_from(&ready_servers);
             }
             changed
         });
         tokio::select! {
             () = cancel.cancelled() => return,
-            () = tokio::time::sleep(PROBE_PERIOD) => {}
+            () = tokio::time::sleep(PROBE_INTERVAL) => {}
         }
     }
 }
 
 async fn forward(
-    accepted: Accepted,
-    ready: watch::Receiver<Ready>,
-    places: Arc<Backends>,
-    turn: usize,
+    accepted: AcceptedConnection,
+    ready: watch::Receiver<ReadyServers>,
+    backends: Arc<Backends>,
+    rotation: usize,
 ) {
-    let Accepted { stream, target } = accepted;
+    let AcceptedConnection { stream, target } = accepted;
     let candidates = match target {
-        Target::Api => return forward_to_server(stream, ready, &places, turn).await,
+        Target::Api => return forward_to_server(stream, ready, &backends, rotation).await,
         Target::Node(address) => vec![address],
-        Target::NodePort(port) | Target::Ingress(port) => places.at(port, turn),
+        Target::NodePort(port) | Target::Ingress(port) => backends.node_addresses(port, rotation),
     };
-    if let Some(far) = connect_first(candidates).await {
-        proxy(stream, far).await;
+    if let Some(upstream) = connect_first(candidates).await {
+        proxy(stream, upstream).await;
     }
 }
 
 /// Hands an API connection over to a ready server, and closes it if that server is lost.
 async fn forward_to_server(
     client: std::net::TcpStream,
-    mut ready: watch::Receiver<Ready>,
-    places: &Backends,
-    turn: usize,
+    mut ready: watch::Receiver<ReadyServers>,
+    backends: &Backends,
+    rotation: usize,
 ) {
     let wait = ready.wait_for(|ready| !ready.0.is_empty());
-    let mut servers = match tokio::time::timeout(READY_DEADLINE, wait).await {
+    let mut servers = match tokio::time::timeout(READY_TIMEOUT, wait).await {
         Ok(Ok(ready)) => ready.0.clone(),
         _ => return,
     };
-    let first = turn % servers.len();
+    let first = rotation % servers.len();
     servers.rotate_left(first);
     for server in &servers {
-        let Some(socket) = places.handover.get(server) else { continue };
-        if let Ok(Ok(given)) =
-            tokio::time::timeout(CONNECT_DEADLINE, Handover::send(&client, socket)).await
+        let Some(socket) = backends.handover.get(server) else { continue };
+        if let Ok(Ok(handover)) =
+            tokio::time::timeout(CONNECT_TIMEOUT, Handover::send(&client, socket)).await
         {
             tokio::select! {
-                () = given.closed() => {}
-                () = lost(Some(IpAddr::from(*server)), ready) => {
+                () = handover.closed() => {}
+                () = wait_for_failover(Some(IpAddr::from(*server)), ready) => {
                     // The connection may already be closed.
                     let _ = client.shutdown(Shutdown::Both);
                 }
@@ -382,53 +395,53 @@ async fn forward_to_server(
         }
     }
     // No server accepted the handover; fall back to proxying over TCP.
-    let Some(far) = connect_first(
-        servers.into_iter().map(|server| SocketAddr::from((server, places.api_port))).collect(),
+    let Some(upstream) = connect_first(
+        servers.into_iter().map(|server| SocketAddr::from((server, backends.api_port))).collect(),
     )
     .await
     else {
         return;
     };
-    let server = far.peer_addr().map(|address| address.ip());
+    let server = upstream.peer_addr().map(|address| address.ip());
     tokio::select! {
-        () = proxy(client, far) => {}
-        () = lost(server.ok(), ready) => {}
+        () = proxy(client, upstream) => {}
+        () = wait_for_failover(server.ok(), ready) => {}
     }
 }
 
 /// Returns the first successful connection. Attempts overlap, because with
 /// `externalTrafficPolicy: Local` a node without an endpoint silently drops packets.
 async fn connect_first(candidates: Vec<SocketAddr>) -> Option<TcpStream> {
-    let tries = candidates.into_iter().zip(0_u32..).map(|(candidate, number)| async move {
-        tokio::time::sleep(HEAD_START * number).await;
-        tokio::time::timeout(CONNECT_DEADLINE, TcpStream::connect(candidate)).await.ok()?.ok()
+    let attempts = candidates.into_iter().zip(0_u32..).map(|(candidate, position)| async move {
+        tokio::time::sleep(CONNECT_ATTEMPT_DELAY * position).await;
+        tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(candidate)).await.ok()?.ok()
     });
-    let mut tries: FuturesUnordered<_> = tries.collect();
-    while let Some(tried) = tries.next().await {
-        if tried.is_some() {
-            return tried;
+    let mut attempts: FuturesUnordered<_> = attempts.collect();
+    while let Some(result) = attempts.next().await {
+        if result.is_some() {
+            return result;
         }
     }
     None
 }
 
 /// Copies data in both directions until both are closed.
-async fn proxy(client: std::net::TcpStream, mut far: TcpStream) {
-    let Ok(mut near) = TcpStream::from_std(client) else { return };
+async fn proxy(client: std::net::TcpStream, mut upstream: TcpStream) {
+    let Ok(mut downstream) = TcpStream::from_std(client) else { return };
     // Best effort: `TCP_NODELAY` only affects latency.
-    let _ = (near.set_nodelay(true), far.set_nodelay(true));
+    let _ = (downstream.set_nodelay(true), upstream.set_nodelay(true));
     // Either side may reset the connection; the error is not worth reporting.
-    let _ = tokio::io::copy_bidirectional(&mut near, &mut far).await;
+    let _ = tokio::io::copy_bidirectional(&mut downstream, &mut upstream).await;
 }
 
-/// Completes once `server` has been unready for [`LOST_AFTER`] while another server is ready.
-async fn lost(server: Option<IpAddr>, mut ready: watch::Receiver<Ready>) {
-    let is_elsewhere = |ready: &Ready| {
-        !ready.0.is_empty() && !ready.0.iter().any(|one| Some(IpAddr::from(*one)) == server)
+/// Completes once `server` has been unready for [`FAILOVER_DELAY`] while another server is ready.
+async fn wait_for_failover(server: Option<IpAddr>, mut ready: watch::Receiver<ReadyServers>) {
+    let should_fail_over = |ready: &ReadyServers| {
+        !ready.0.is_empty() && !ready.0.iter().any(|address| Some(IpAddr::from(*address)) == server)
     };
-    while ready.wait_for(is_elsewhere).await.is_ok() {
-        let back = ready.wait_for(|ready| !is_elsewhere(ready));
-        match tokio::time::timeout(LOST_AFTER, back).await {
+    while ready.wait_for(should_fail_over).await.is_ok() {
+        let recovered = ready.wait_for(|ready| !should_fail_over(ready));
+        match tokio::time::timeout(FAILOVER_DELAY, recovered).await {
             Ok(Ok(_)) => {}
             Ok(Err(_)) => break,
             Err(_) => return,
@@ -447,8 +460,8 @@ mod tests {
 
     #[tokio::test]
     async fn connect_first_skips_backends_that_refuse() {
-        let closed = listen_at((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-        let open = listen_at((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let closed = bind_listener((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let open = bind_listener((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let candidates = [&closed, &open].map(|listener| listener.local_addr().unwrap());
         drop(closed);
         assert_eq!(
@@ -461,20 +474,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn server_is_lost_only_if_it_stays_unready_while_another_is_ready() {
-        let (sender, ready) = watch::channel(Ready(SERVERS.to_vec()));
-        let mut ending = tokio::spawn(lost(Some(SERVERS[0].into()), ready));
+        let (sender, ready) = watch::channel(ReadyServers(SERVERS.to_vec()));
+        let mut ending = tokio::spawn(wait_for_failover(Some(SERVERS[0].into()), ready));
         let still = async |ending: &mut JoinHandle<()>| {
-            tokio::time::timeout(LOST_AFTER * 3 / 4, ending).await.is_err()
+            tokio::time::timeout(FAILOVER_DELAY * 3 / 4, ending).await.is_err()
         };
         assert!(still(&mut ending).await && still(&mut ending).await);
-        sender.send_replace(Ready(vec![]));
+        sender.send_replace(ReadyServers(vec![]));
         assert!(still(&mut ending).await && still(&mut ending).await, "no other server is ready");
-        sender.send_replace(Ready(vec![SERVERS[1]]));
+        sender.send_replace(ReadyServers(vec![SERVERS[1]]));
         assert!(still(&mut ending).await);
-        sender.send_replace(Ready(SERVERS.to_vec()));
+        sender.send_replace(ReadyServers(SERVERS.to_vec()));
         assert!(still(&mut ending).await, "the server became ready again");
-        sender.send_replace(Ready(vec![SERVERS[1]]));
+        sender.send_replace(ReadyServers(vec![SERVERS[1]]));
         assert!(still(&mut ending).await);
-        tokio::time::timeout(LOST_AFTER, ending).await.unwrap().unwrap();
+        tokio::time::timeout(FAILOVER_DELAY, ending).await.unwrap().unwrap();
     }
 }

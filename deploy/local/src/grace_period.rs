@@ -13,22 +13,22 @@ const MARGIN: Duration = Duration::from_secs(8);
 /// because the kubelet cannot start with it.
 pub fn shutdown_grace(paths: &Paths, node: &str) -> Duration {
     let text = fs::read_to_string(paths.kubelet_config(node)).unwrap_or_default();
-    from_settings(&text)
+    shutdown_grace_from_config(&text)
 }
 
 /// The limits that the user has set on the pods' grace periods in a shutdown.
 pub fn configured_periods(paths: &Paths, node: &str) -> Vec<shutdown::Period> {
-    periods_in(&fs::read_to_string(paths.kubelet_config(node)).unwrap_or_default())
+    parse_periods(&fs::read_to_string(paths.kubelet_config(node)).unwrap_or_default())
 }
 
-fn periods_in(text: &str) -> Vec<shutdown::Period> {
+fn parse_periods(text: &str) -> Vec<shutdown::Period> {
     // Releases before 0.4.0 wrote these values for every node, so they are not the user's choice.
     let generated = shutdown::periods(Duration::from_secs(20), Duration::from_secs(5));
     let periods = Configuration::parse(text).map(|configuration| configuration.shutdown);
     periods.ok().filter(|periods| *periods != generated).unwrap_or_default()
 }
 
-fn from_settings(text: &str) -> Duration {
+fn shutdown_grace_from_config(text: &str) -> Duration {
     let Ok(Configuration { shutdown: periods, .. }) = Configuration::parse(text) else {
         return Duration::ZERO;
     };
@@ -42,20 +42,20 @@ mod tests {
     #[test]
     fn only_periods_that_the_user_has_set_limit_a_stop() {
         for text in ["", "[", "shutdownGracePeriod: 20s\nshutdownGracePeriodCriticalPods: 5s"] {
-            assert_eq!(periods_in(text), [], "{text}");
+            assert_eq!(parse_periods(text), [], "{text}");
         }
         assert_eq!(
-            shutdown::total(&periods_in("shutdownGracePeriod: 20s")),
+            shutdown::total(&parse_periods("shutdownGracePeriod: 20s")),
             Duration::from_secs(20)
         );
     }
 
     #[test]
     fn shutdown_grace_includes_endpoint_withdrawal_and_pod_termination() {
-        assert_eq!(from_settings(""), shutdown::WITHDRAWAL_MAX + MARGIN);
-        assert_eq!(from_settings("shutdownGracePeriod: some"), Duration::ZERO);
+        assert_eq!(shutdown_grace_from_config(""), shutdown::WITHDRAWAL_MAX + MARGIN);
+        assert_eq!(shutdown_grace_from_config("shutdownGracePeriod: some"), Duration::ZERO);
         assert_eq!(
-            from_settings("shutdownGracePeriod: 20s"),
+            shutdown_grace_from_config("shutdownGracePeriod: 20s"),
             Duration::from_secs(20) + 2 * shutdown::WITHDRAWAL_MAX + MARGIN
         );
     }

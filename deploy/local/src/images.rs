@@ -30,6 +30,7 @@ fn imported_list(paths: &Paths) -> PathBuf {
 }
 
 /// Records the IDs of imported images, so that nodes added later also receive them.
+#[deprecated(note = "note_imported=>record_imported")]
 pub fn note_imported<'a>(paths: &Paths, ids: impl Iterator<Item = &'a str>) -> Result<()> {
     let path = imported_list(paths);
     let lines = ids.flat_map(|id| [id, "\n"]).collect::<String>();
@@ -84,16 +85,19 @@ pub fn share_layers(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
 }
 
 /// The images of all nodes. With containerd, only the imported ones.
-pub struct ClusterImages(Paths, ClusterSpec);
+pub struct ClusterImages {
+    paths: Paths,
+    spec: ClusterSpec,
+}
 
 impl ClusterImages {
     pub fn open(cluster: &str) -> Result<Self> {
         let paths = Paths::new(cluster)?;
-        provision::read_spec(&paths).map(|spec| Self(paths, spec))
+        provision::read_spec(&paths).map(|spec| Self { paths, spec })
     }
 
     fn stores(&self) -> Result<Vec<ImageStore>> {
-        stores(&self.0, &self.1)
+        stores(&self.paths, &self.spec)
             .iter()
             .map(|directory| ImageStore::open(directory).context("open the image store"))
             .collect()
@@ -102,8 +106,8 @@ impl ClusterImages {
 
 impl Images for ClusterImages {
     fn stored(&self) -> Result<Vec<ImageRecord>> {
-        if self.1.runtime == Runtime::Containerd {
-            return containerd::images::list(&self.0);
+        if self.spec.runtime == Runtime::Containerd {
+            return containerd::images::list(&self.paths);
         }
         Ok(self
             .stores()?
@@ -114,14 +118,14 @@ impl Images for ClusterImages {
     }
 
     fn delete(&self, id: &str) -> Result<()> {
-        if self.1.runtime == Runtime::Containerd {
-            return containerd::images::remove(&self.0, &self.1, id);
+        if self.spec.runtime == Runtime::Containerd {
+            return containerd::images::remove(&self.paths, &self.spec, id);
         }
         Ok(self.stores()?.iter().try_for_each(|store| store.remove(id))?)
     }
 
     fn pods(&self) -> Result<Vec<serde_json::Value>> {
-        processes::query(&processes::observe(self.0.name())?, async |client| {
+        processes::query(&processes::observe(self.paths.name())?, async |client| {
             list_pods(client, String::new()).await
         })
     }

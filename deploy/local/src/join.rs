@@ -13,7 +13,7 @@ use kontiki_host::files::{SECRET, remove_if_exists, write_atomically};
 use crate::{
     link,
     paths::Paths,
-    spec::{ClusterSpec, Formation, Node, Role},
+    spec::{BootstrapMode, ClusterSpec, Node, Role},
 };
 
 /// Lifetime of a join token. Tokens are normally deleted after use, so this matters only if the
@@ -21,13 +21,15 @@ use crate::{
 pub const TOKEN_TTL: Duration = Duration::from_hours(1);
 
 /// Runs an operation in the link namespace, with a server's admin kubeconfig.
-pub(super) fn operate<T: Send + 'static>(
+pub(super) fn run_as_admin<T: Send + 'static>(
     paths: &Paths,
     server: &Node,
     operation: impl AsyncFnOnce(Cluster) -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let kubeconfig = paths.admin_kubeconfig(&server.name);
-    link::reach(paths, async move || operation(Cluster::open(Some(&kubeconfig))?).await)
+    link::run_on_node_network(paths, async move || {
+        operation(Cluster::open(Some(&kubeconfig))?).await
+    })
 }
 
 /// The directory that holds a node's `node.json` and `pki`: `server` on a server node, and `agent`
@@ -54,7 +56,7 @@ fn is_simulated_agent(paths: &Paths, node: &Node) -> bool {
 ///
 /// If the first server's state was wiped and another server is still a member, the first server
 /// also joins, so that it does not create a second cluster.
-pub(super) fn entry_server(paths: &Paths, spec: &ClusterSpec, node: &Node) -> Option<Node> {
+pub(super) fn join_server(paths: &Paths, spec: &ClusterSpec, node: &Node) -> Option<Node> {
     let servers = spec.server_nodes();
     let mut members: Vec<&Node> =
         servers.iter().filter(|server| has_joined(paths, server)).collect();
@@ -65,15 +67,15 @@ pub(super) fn entry_server(paths: &Paths, spec: &ClusterSpec, node: &Node) -> Op
 }
 
 fn has_token(paths: &Paths, node: &Node) -> bool {
-    let written = fs::metadata(paths.token(&node.name)).and_then(|file| file.modified());
-    written.is_ok_and(|time| time.elapsed().unwrap_or_default() < TOKEN_TTL / 2)
+    let modified_at = fs::metadata(paths.token(&node.name)).and_then(|file| file.modified());
+    modified_at.is_ok_and(|time| time.elapsed().unwrap_or_default() < TOKEN_TTL / 2)
 }
 
 fn needs_token(paths: &Paths, spec: &ClusterSpec, node: &Node) -> bool {
-    spec.formation == Formation::Join
+    spec.bootstrap_mode == BootstrapMode::Join
         && !has_joined(paths, node)
         && !has_token(paths, node)
-        && entry_server(paths, spec, node).is_some()
+        && join_server(paths, spec, node).is_some()
 }
 
 /// Whether the credentials that a node's `server` or `agent` process needs to start exist.
@@ -83,12 +85,12 @@ pub(super) fn has_credentials(
     node: &Node,
     process: &str,
 ) -> bool {
-    match (spec.formation, node.role, process) {
-        (Formation::Explicit, ..) => true,
-        (Formation::Join, Role::Server, "agent") => kubelet_certificate(paths, node).exists(),
-        // `entry_server` cannot be used here, because this runs inside a node, which cannot read
+    match (spec.bootstrap_mode, node.role, process) {
+        (BootstrapMode::Explicit, ..) => true,
+        (BootstrapMode::Join, Role::Server, "agent") => kubelet_certificate(paths, node).exists(),
+        // `join_server` cannot be used here, because this runs inside a node, which cannot read
         // other nodes' directories.
-        (Formation::Join, ..) => {
+        (BootstrapMode::Join, ..) => {
             has_joined(paths, node) || has_token(paths, node) || has_seeded_keys(paths, node)
         }
     }
@@ -100,7 +102,7 @@ fn has_seeded_keys(paths: &Paths, node: &Node) -> bool {
 }
 
 /// The nodes of a role that wait for a token.
-pub(super) fn without_token(paths: &Paths, spec: &ClusterSpec, role: Role) -> Vec<Node> {
+pub(super) fn nodes_needing_token(paths: &Paths, spec: &ClusterSpec, role: Role) -> Vec<Node> {
     spec.nodes()
         .into_iter()
         .filter(|node| node.role == role && needs_token(paths, spec, node))
@@ -112,7 +114,7 @@ pub(super) fn without_token(paths: &Paths, spec: &ClusterSpec, role: Role) -> Ve
 pub(super) fn issue_token(paths: &Paths, server: &Node, nodes: Vec<Node>) -> Result<()> {
     let Some(role) = nodes.first().map(|node| node.role) else { return Ok(()) };
     let role = if role == Role::Server { protocol::Role::Server } else { protocol::Role::Agent };
-    let token = operate(paths, server, async move |cluster| {
+    let token = run_as_admin(paths, server, async move |cluster| {
         cluster.create_token(role, Some(TOKEN_TTL)).await
     });
     let token = token.context("create a join token")?.to_string();
@@ -128,7 +130,7 @@ pub(super) fn delete_tokens(paths: &Paths, server: &Node, nodes: &[Node]) -> Res
         files.iter().filter_map(|file| fs::read_to_string(file).ok()).collect();
     tokens.dedup();
     for token in tokens {
-        operate(paths, server, async move |cluster| cluster.discard_token(&token).await)
+        run_as_admin(paths, server, async move |cluster| cluster.discard_token(&token).await)
             .context("delete a join token")?;
     }
     files.iter().try_for_each(|file| remove_if_exists(file))
@@ -147,10 +149,10 @@ pub(super) fn assign_names(
         node.role == Role::Agent && (has_joined(paths, node) || !has_token(paths, node))
     };
     for agent in nodes.into_iter().filter(|node| {
-        spec.formation == Formation::Join && !paths.is_simulated() && is_settled(node)
+        spec.bootstrap_mode == BootstrapMode::Join && !paths.is_simulated() && is_settled(node)
     }) {
         let directory = state_directory(paths, &agent);
-        operate(paths, server, async move |cluster| {
+        run_as_admin(paths, server, async move |cluster| {
             cluster.assign_name(&agent.name, agent.address.into(), &directory).await
         })?;
     }

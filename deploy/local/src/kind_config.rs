@@ -36,7 +36,9 @@ use self::{
     patches::Documents,
     report::Report,
 };
-use crate::spec::{AGENTS_MAX, Extras, IpFamily, Request, Role, SERVERS_MAX, Settings, node_name};
+use crate::spec::{
+    AGENTS_MAX, IpFamily, NodeExtras, Request, Role, SERVERS_MAX, Settings, node_name,
+};
 
 const API_VERSION: &str = "kind.x-k8s.io/v1alpha4";
 
@@ -54,7 +56,7 @@ pub struct KindCluster {
     /// The IP family, if the file has one.
     pub ip_family: Option<IpFamily>,
     /// Per-node settings, by node name.
-    pub extras: BTreeMap<String, Extras>,
+    pub extras: BTreeMap<String, NodeExtras>,
     /// Cluster-wide settings.
     pub settings: Settings,
     /// Registry settings in the format of k3s' `registries.yaml`, by node name. TLS files are named
@@ -91,10 +93,10 @@ impl KindCluster {
 }
 
 /// The intermediate state of one node during translation.
-struct Translated {
+struct NodeState {
     name: String,
     role: Role,
-    extras: Extras,
+    extras: NodeExtras,
     /// The kubeadm documents with the cluster-wide and per-node patches applied.
     documents: Documents,
 }
@@ -111,49 +113,54 @@ pub fn parse(text: &str) -> Result<KindCluster> {
          {API_VERSION}"
     );
     let mut report = Report::default();
-    report.unknown_fields("", &file.others);
-    let mut wanted = KindCluster {
+    report.reject_unknown_fields("", &file.unknown_fields);
+    let mut cluster = KindCluster {
         name: file.name.take().filter(|name| !name.is_empty()),
         ..KindCluster::default()
     };
-    features::gates("featureGates", &file.feature_gates, &mut report);
-    features::runtime_config("runtimeConfig", &file.runtime_config, &mut report);
-    networking::translate(&file.networking.take().unwrap_or_default(), &mut wanted, &mut report);
-    let mut nodes = nodes(&mut file, &mut wanted, &mut report);
+    features::check_gates("featureGates", &file.feature_gates, &mut report);
+    features::check_runtime_config("runtimeConfig", &file.runtime_config, &mut report);
+    networking::translate(&file.networking.take().unwrap_or_default(), &mut cluster, &mut report);
+    let mut nodes = translate_nodes(&mut file, &mut cluster, &mut report);
     node::check_port_conflicts(&nodes, &mut report);
-    kubeadm(&mut nodes, &mut wanted, &mut report);
-    networking::validate(&wanted, &mut report);
+    translate_kubeadm(&mut nodes, &mut cluster, &mut report);
+    networking::validate(&cluster, &mut report);
     let containerd = containerd::translate(&file, &mut report);
     for node in nodes {
         let registries = containerd.registries(&node.extras.mounts, &mut report);
-        wanted.registries.extend(registries.map(|registries| (node.name.clone(), registries)));
-        if node.extras != Extras::default() {
-            wanted.extras.insert(node.name, node.extras);
+        cluster.registries.extend(registries.map(|registries| (node.name.clone(), registries)));
+        if node.extras != NodeExtras::default() {
+            cluster.extras.insert(node.name, node.extras);
         }
     }
-    wanted.notes = report.finish()?;
-    Ok(wanted)
+    cluster.notes = report.finish()?;
+    Ok(cluster)
 }
 
 /// Names and counts the nodes, and applies the kubeadm patches for each.
-fn nodes(file: &mut File, wanted: &mut KindCluster, report: &mut Report) -> Vec<Translated> {
+fn translate_nodes(
+    file: &mut File,
+    cluster: &mut KindCluster,
+    report: &mut Report,
+) -> Vec<NodeState> {
     let mut shared = Documents::default();
     shared.patch("", &file.kubeadm_config_patches, &file.kubeadm_json_patches, report);
-    let listed = file.nodes.take().filter(|nodes| !nodes.is_empty()).unwrap_or_else(|| vec![None]);
+    let configured =
+        file.nodes.take().filter(|nodes| !nodes.is_empty()).unwrap_or_else(|| vec![None]);
     let mut nodes = Vec::new();
-    for (index, node) in listed.into_iter().enumerate() {
+    for (index, node) in configured.into_iter().enumerate() {
         let node: Node = node.unwrap_or_default();
-        let field: _ = format!("nodes[{index}]");
+        let field = format!("nodes[{index}]");
         let (role, count, limit) = match node.role.as_deref().unwrap_or_default() {
-            "control-plane" | "" => (Role::Server, &mut wanted.servers, SERVERS_MAX),
-            "worker" => (Role::Agent, &mut wanted.agents, AGENTS_MAX),
+            "control-plane" | "" => (Role::Server, &mut cluster.servers, SERVERS_MAX),
+            "worker" => (Role::Agent, &mut cluster.agents, AGENTS_MAX),
             other => {
-                report.refuse(&format!("{field}.role {other}"), "use control-plane or worker");
+                report.reject(&format!("{field}.role {other}"), "use control-plane or worker");
                 continue;
             }
         };
         if *count == limit {
-            report.refuse(&field, format!("at most {limit} nodes can have this role"));
+            report.reject(&field, format!("at most {limit} nodes can have this role"));
             continue;
         }
         *count += 1;
@@ -165,15 +172,15 @@ fn nodes(file: &mut File, wanted: &mut KindCluster, report: &mut Report) -> Vec<
             report,
         );
         documents.note_unused(&shared, role == Role::Server && *count == 1, &field, report);
-        nodes.push(Translated {
+        nodes.push(NodeState {
             name: node_name(role, *count),
             role,
             extras: node::translate(node, &field, report),
             documents,
         });
     }
-    if wanted.servers == 0 {
-        report.refuse("nodes", "at least one needs the role control-plane");
+    if cluster.servers == 0 {
+        report.reject("nodes", "at least one needs the role control-plane");
     }
     // The sort is stable, so the file's first control-plane node ends up at index 0.
     nodes.sort_by_key(|node| node.role != Role::Server);
@@ -182,13 +189,13 @@ fn nodes(file: &mut File, wanted: &mut KindCluster, report: &mut Report) -> Vec<
 
 /// Translates the kubeadm documents. As with kubeadm, the first server's documents configure the
 /// cluster and every kubelet.
-fn kubeadm(nodes: &mut [Translated], wanted: &mut KindCluster, report: &mut Report) {
+fn translate_kubeadm(nodes: &mut [NodeState], cluster: &mut KindCluster, report: &mut Report) {
     let Some(first) = nodes.first().map(|node| node.documents.clone()) else { return };
-    cluster_configuration::translate(&first.cluster, nodes, wanted, report);
-    cluster_configuration::kube_proxy(&first.kube_proxy, report);
+    cluster_configuration::translate(&first.cluster, nodes, cluster, report);
+    cluster_configuration::translate_kube_proxy(&first.kube_proxy, report);
     for (index, node) in nodes.iter_mut().enumerate() {
         let mut configuration = first.kubelet.clone();
-        json_patch::merge(&mut configuration, &node.documents.own_kubelet);
+        json_patch::merge(&mut configuration, &node.documents.node_kubelet_patch);
         let (kind, document) = if index == 0 {
             (patches::INIT, &node.documents.init)
         } else {
@@ -198,11 +205,11 @@ fn kubeadm(nodes: &mut [Translated], wanted: &mut KindCluster, report: &mut Repo
             kind,
             document,
             &mut node.extras,
-            &mut wanted.settings,
+            &mut cluster.settings,
             &mut configuration,
             report,
         );
         node.extras.schedulable &= node.role == Role::Server;
-        kubelet::translate(&configuration, &wanted.settings, &mut node.extras, report);
+        kubelet::translate(&configuration, &cluster.settings, &mut node.extras, report);
     }
 }

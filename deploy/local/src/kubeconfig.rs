@@ -29,7 +29,7 @@ pub struct Access<'a> {
     /// URL of the API server.
     pub server: &'a str,
     /// Certificate of the cluster's CA, PEM.
-    pub authority: &'a str,
+    pub ca_pem: &'a str,
     /// The user's certificate and key.
     pub user: &'a Pair,
 }
@@ -37,8 +37,9 @@ pub struct Access<'a> {
 /// The file that kubectl would write to: the first entry of `$KUBECONFIG`, or else
 /// `~/.kube/config`.
 pub fn default_path() -> Result<PathBuf> {
-    let listed = std::env::var_os("KUBECONFIG").unwrap_or_default();
-    if let Some(first) = std::env::split_paths(&listed).find(|path| !path.as_os_str().is_empty()) {
+    let path_list = std::env::var_os("KUBECONFIG").unwrap_or_default();
+    if let Some(first) = std::env::split_paths(&path_list).find(|path| !path.as_os_str().is_empty())
+    {
         return Ok(first);
     }
     let home = std::env::var_os("HOME")
@@ -53,9 +54,9 @@ pub fn check(path: &Path) -> Result<()> {
 
 /// Adds or replaces a cluster's entries and makes its context the current one.
 pub fn merge_into(path: &Path, access: &Access<'_>) -> Result<()> {
-    let cluster = Cluster::new(access.server, access.authority);
+    let cluster = Cluster::new(access.server, access.ca_pem);
     let user = User::with_certificate(&access.user.certificate, &access.user.kubeconfig_key());
-    change(path, LOCK_DEADLINE, |config| {
+    update(path, LOCK_DEADLINE, |config| {
         let inserted = config.insert(access.context, cluster, user);
         inserted.map_err(|error| anyhow!("{error}; move it away or set KUBECONFIG to another file"))
     })
@@ -64,35 +65,35 @@ pub fn merge_into(path: &Path, access: &Access<'_>) -> Result<()> {
 /// Removes a cluster's entries. A file without them is not rewritten, and a missing file is not
 /// created.
 pub fn remove_from(path: &Path, context: &str) -> Result<()> {
-    change_existing(path, |config| config.remove(context))
+    update_existing(path, |config| config.remove(context))
 }
 
 /// Replaces the CA and the client certificate in a cluster's entries, if the file has them. Keeps
 /// the current context.
 pub(crate) fn refresh(path: &Path, context: &str, ca: &str, user: &Pair) -> Result<()> {
-    change_existing(path, |config| {
+    update_existing(path, |config| {
         config.replace_certificates(context, ca, &user.certificate, &user.kubeconfig_key())
     })
 }
 
-/// Like [`change`], but neither locks nor creates anything if `edit` has no effect.
-fn change_existing(path: &Path, edit: impl Fn(&mut Document)) -> Result<()> {
+/// Like [`update`], but neither locks nor creates anything if `edit` has no effect.
+fn update_existing(path: &Path, edit: impl Fn(&mut Document)) -> Result<()> {
     let before = read(path)?;
     let mut after = before.clone();
     edit(&mut after);
     if after == before {
         return Ok(());
     }
-    change(path, LOCK_DEADLINE, |config| {
+    update(path, LOCK_DEADLINE, |config| {
         edit(config);
         Ok(())
     })
 }
 
-fn change(
+fn update(
     path: &Path,
-    deadline: Duration,
-    change: impl FnOnce(&mut Document) -> Result<()>,
+    timeout: Duration,
+    edit: impl FnOnce(&mut Document) -> Result<()>,
 ) -> Result<()> {
     // Write to the target of a symlink, so that the link is preserved.
     let file = fs::canonicalize(path)
@@ -102,15 +103,15 @@ fn change(
     let directory = file.parent().context("the kubeconfig path is not a file")?;
     create_directory_for(directory, owner)
         .with_context(|| format!("create {}", directory.display()))?;
-    let _lock = Lock::take(path, deadline)?;
+    let _lock = Lock::take(path, timeout)?;
     let before = read(&file)?;
     let mut after = before.clone();
-    change(&mut after)?;
+    edit(&mut after)?;
     if before == after {
         return Ok(());
     }
     let text = after.to_yaml();
-    if fs::metadata(&file).is_ok_and(|found| !found.is_file()) {
+    if fs::metadata(&file).is_ok_and(|metadata| !metadata.is_file()) {
         // Never replace a special file, such as `KUBECONFIG=/dev/null`.
         return fs::write(&file, text).with_context(|| format!("write {}", file.display()));
     }
@@ -121,13 +122,13 @@ fn change(
 /// read it.
 fn owner(file: &Path) -> Owner {
     // After `sudo -u USER`, these variables name someone else.
-    let number = |name: &str| {
-        std::env::var(name).ok().filter(|_| crate::mode::user().is_none())?.parse().ok()
+    let id_from_env = |name: &str| {
+        std::env::var(name).ok().filter(|_| crate::mode::rootless_uid().is_none())?.parse().ok()
     };
     match fs::metadata(file) {
-        Ok(found) => (found.uid(), found.gid()),
-        Err(_) => number("SUDO_UID")
-            .zip(number("SUDO_GID"))
+        Ok(metadata) => (metadata.uid(), metadata.gid()),
+        Err(_) => id_from_env("SUDO_UID")
+            .zip(id_from_env("SUDO_GID"))
             .unwrap_or_else(|| (geteuid().as_raw(), getegid().as_raw())),
     }
 }
@@ -141,7 +142,7 @@ fn create_directory_for(directory: &Path, (user, group): Owner) -> io::Result<()
     match fs::create_dir(directory) {
         // Another command created it concurrently.
         Err(error) if error.kind() == ErrorKind::AlreadyExists && directory.is_dir() => Ok(()),
-        made => made.and_then(|()| chown(directory, Some(user), Some(group))),
+        created => created.and_then(|()| chown(directory, Some(user), Some(group))),
     }
 }
 
@@ -166,7 +167,7 @@ mod tests {
         Access {
             context: "kontiki-dev",
             server: "https://127.0.0.1:6443",
-            authority: "ca",
+            ca_pem: "ca",
             user: pair,
         }
     }
@@ -175,15 +176,15 @@ mod tests {
     fn down_removes_only_what_up_added() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config");
-        let theirs = "{apiVersion: v1, kind: Config, current-context: '', preferences: {colors: \
-                      true}, clusters: [{name: work}], contexts: [{name: work}], users: [{name: \
-                      work, user: {exec: {command: login}}}]}";
-        fs::write(&path, theirs).unwrap();
+        let foreign_config = "{apiVersion: v1, kind: Config, current-context: '', preferences: \
+                              {colors: true}, clusters: [{name: work}], contexts: [{name: work}], \
+                              users: [{name: work, user: {exec: {command: login}}}]}";
+        fs::write(&path, foreign_config).unwrap();
         merge_into(&path, &access(&Pair { certificate: "crt".into(), key: "key".into() })).unwrap();
         let (cluster, _) = Kubeconfig::parse(&fs::read(&path).unwrap()).unwrap().resolve().unwrap();
         assert_eq!(cluster.server, "https://127.0.0.1:6443");
         remove_from(&path, "kontiki-dev").unwrap();
-        assert_eq!(read(&path).unwrap(), Document::parse(theirs).unwrap());
+        assert_eq!(read(&path).unwrap(), Document::parse(foreign_config).unwrap());
     }
 
     #[test]
@@ -198,8 +199,8 @@ mod tests {
         let pair = Pair { certificate: "crt".into(), key: "key".into() };
         merge_into(&link, &access(&pair)).unwrap();
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
-        let found = fs::metadata(&file).unwrap();
-        assert_eq!((found.uid(), found.gid(), found.mode() & 0o777), (1000, 1001, SECRET));
+        let metadata = fs::metadata(&file).unwrap();
+        assert_eq!((metadata.uid(), metadata.gid(), metadata.mode() & 0o777), (1000, 1001, SECRET));
         assert!(fs::read_to_string(&file).unwrap().contains("kontiki-dev"));
     }
 
@@ -217,7 +218,8 @@ mod tests {
     fn concurrent_merges_keep_all_entries() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("new/config");
-        let names: Vec<String> = (0..8).map(|number| format!("kontiki-{number}")).collect();
+        let names: Vec<String> =
+            (0..8).map(|id_from_env| format!("kontiki-{id_from_env}")).collect();
         let pair = Pair { certificate: "crt".into(), key: "key".into() };
         let start = std::sync::Barrier::new(names.len());
         std::thread::scope(|scope| {
@@ -233,8 +235,8 @@ mod tests {
             names.len()
         );
         fs::write(directory.path().join("new/config.lock"), "").unwrap();
-        let refused = change(&path, Duration::ZERO, |_| Ok(())).unwrap_err().to_string();
-        assert!(refused.contains("config.lock exists"), "{refused}");
+        let error = update(&path, Duration::ZERO, |_| Ok(())).unwrap_err().to_string();
+        assert!(error.contains("config.lock exists"), "{error}");
     }
 
     #[test]

@@ -58,7 +58,7 @@ pub fn run(cluster: &str, node: &str, open_files: Option<u64>) -> Result<ExitCod
 /// sees it.
 fn isolate(paths: &Paths, node: &str) -> Result<PathBuf> {
     let mut cgroup_root = Cgroup::node(paths, node).path();
-    if Hierarchies::mounted()?.unified().is_some() {
+    if Hierarchies::from_mount_table()?.unified().is_some() {
         // The kubelet and libcontainer enable controllers from the root cgroup down, so make the
         // node's cgroup the root of a new cgroup namespace.
         Cgroup::node(paths, node).enter()?;

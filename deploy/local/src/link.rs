@@ -39,7 +39,7 @@ const INTERFACE_NAME_MAX: usize = 15;
 /// ARP and NDP retransmission interval in milliseconds; the kernel's default is 1000. Nodes that
 /// start together send their first request before the neighbour is up, and packets are queued until
 /// a retry succeeds.
-const NEIGHBOUR_RETRY: &str = "50";
+const NEIGHBOUR_RETRY_MS: &str = "50";
 
 /// Shortens the neighbour retransmission interval of an interface in this thread's namespace. A
 /// failure, for example in a container with read-only sysctls, is only logged because it merely
@@ -48,7 +48,7 @@ fn shorten_neighbour_retry(interface: &str, ip_family: IpFamily) {
     for address in ip_family.on_link(LINK_ADDRESS) {
         let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
         let setting = format!("/proc/sys/net/{family}/neigh/{interface}/retrans_time_ms");
-        if let Err(error) = fs::write(&setting, NEIGHBOUR_RETRY) {
+        if let Err(error) = fs::write(&setting, NEIGHBOUR_RETRY_MS) {
             tracing::info!(
                 setting,
                 %error,
@@ -60,7 +60,7 @@ fn shorten_neighbour_retry(interface: &str, ip_family: IpFamily) {
 
 /// Runs `work` where it reaches the cluster's nodes: in the link namespace, or for a simulated
 /// cluster on the host. Blocks.
-pub fn reach<T: Send + 'static>(
+pub fn run_on_node_network<T: Send + 'static>(
     paths: &Paths,
     work: impl AsyncFnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
@@ -73,13 +73,13 @@ pub fn reach<T: Send + 'static>(
     }
 }
 
-/// Whether [`reach`] is possible.
+/// Whether [`run_on_node_network`] is possible.
 pub fn is_up(paths: &Paths) -> bool {
     paths.is_simulated() || is_pinned(&paths.link())
 }
 
 /// Checks that the kernel supports the IP family.
-pub fn check(ip_family: IpFamily) -> Result<()> {
+pub fn check_ip_family(ip_family: IpFamily) -> Result<()> {
     if ip_family == IpFamily::Dual && !Path::new("/proc/net/if_inet6").exists() {
         bail!(
             "--ip-family dual: this machine's kernel was started without IPv6 (ipv6.disable=1); \
@@ -134,19 +134,18 @@ pub fn remove(path: &Path) -> Result<()> {
 /// Whether the link namespace is mounted at `path`. Uses `statfs`, because the mount table also
 /// lists shadowed mounts.
 pub fn is_pinned(path: &Path) -> bool {
-    statfs(path).is_ok_and(|found| found.filesystem_type() == NSFS_MAGIC)
+    statfs(path).is_ok_and(|stats| stats.filesystem_type() == NSFS_MAGIC)
 }
 
 /// Makes the network namespace directory a shared mount point. Otherwise a later `ip netns add`
 /// would bind-mount the directory over itself and shadow the namespaces pinned in it.
-fn share(directory: &Path) -> Result<()> {
-    let nothing = None::<&str>;
-    let shared =
-        || mount(nothing, directory, nothing, MsFlags::MS_SHARED | MsFlags::MS_REC, nothing);
+fn make_shared_mount(directory: &Path) -> Result<()> {
+    let none = None::<&str>;
+    let shared = || mount(none, directory, none, MsFlags::MS_SHARED | MsFlags::MS_REC, none);
     if shared().is_ok() {
         return Ok(());
     }
-    mount(Some(directory), directory, nothing, MsFlags::MS_BIND | MsFlags::MS_REC, nothing)
+    mount(Some(directory), directory, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)
         .and_then(|()| shared())
         .with_context(|| format!("make {} a shared mount (needs root)", directory.display()))
 }
@@ -155,8 +154,8 @@ fn share(directory: &Path) -> Result<()> {
 fn pin(path: &Path) -> Result<()> {
     let directory = path.parent().context("the namespace's path has no directory")?;
     fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
-    if mode::user().is_none() {
-        share(directory)?;
+    if mode::rootless_uid().is_none() {
+        make_shared_mount(directory)?;
     }
     File::create(path).with_context(|| format!("create {}", path.display()))?;
     let path = path.to_owned();
@@ -201,18 +200,18 @@ pub fn detach(path: &Path, node: &str) -> Result<()> {
 
 /// Connects this process's network namespace to the link: called by a node's init.
 pub fn attach(path: &Path, node: &str, address: Ipv4Addr, ip_family: IpFamily) -> Result<()> {
-    let own = File::open("/proc/self/ns/net").context("open this network namespace")?;
+    let node_namespace = File::open("/proc/self/ns/net").context("open this network namespace")?;
     let name = port_name(node);
     // Nodes start concurrently, so the peer interface needs a unique name until it is moved into
     // the node.
-    let far_name = format!("to-{:08x}", u32::from(address));
+    let peer_name = format!("to-{:08x}", u32::from(address));
     inside(path, async move |handle| {
         // Delete the interface from the node's previous run, which may still exist because the
         // kernel removes it asynchronously.
-        if let Ok(left) = index_of(&handle, &name).await {
-            drop(handle.link().del(left).execute().await);
+        if let Ok(stale_index) = index_of(&handle, &name).await {
+            drop(handle.link().del(stale_index).execute().await);
         }
-        let pair = LinkVeth::new(&name, &far_name).build();
+        let pair = LinkVeth::new(&name, &peer_name).build();
         handle
             .link()
             .add(pair)
@@ -220,16 +219,21 @@ pub fn attach(path: &Path, node: &str, address: Ipv4Addr, ip_family: IpFamily) -
             .await
             .with_context(|| format!("create interface {name}"))?;
         let bridge = index_of(&handle, BRIDGE).await?;
-        let near = index_of(&handle, &name).await?;
-        let far = index_of(&handle, &far_name).await?;
-        let near = LinkUnspec::new_with_index(near).controller(bridge).up().build();
-        handle.link().set(near).execute().await.context("attach to the bridge")?;
-        let far = LinkUnspec::new_with_index(far)
+        let port_index = index_of(&handle, &name).await?;
+        let peer_index = index_of(&handle, &peer_name).await?;
+        let bridge_port = LinkUnspec::new_with_index(port_index).controller(bridge).up().build();
+        handle.link().set(bridge_port).execute().await.context("attach to the bridge")?;
+        let node_interface = LinkUnspec::new_with_index(peer_index)
             .name(INTERFACE.to_owned())
             .address(hardware_address(address).to_vec())
-            .setns_by_fd(own.as_raw_fd())
+            .setns_by_fd(node_namespace.as_raw_fd())
             .build();
-        handle.link().set(far).execute().await.context("move the interface into the node")
+        handle
+            .link()
+            .set(node_interface)
+            .execute()
+            .await
+            .context("move the interface into the node")
     })?;
     on_thread(move || {
         with_netlink(async |handle| {

@@ -32,7 +32,7 @@ pub fn clusters() -> Result<Vec<Entry>> {
         };
         let paths = entries
             .flatten()
-            .filter_map(|entry| Paths::below(root, entry.file_name().to_str()?).ok());
+            .filter_map(|entry| Paths::in_state_root(root, entry.file_name().to_str()?).ok());
         clusters.extend(paths.filter(|paths| paths.spec().exists()).map(|paths| entry(&paths)));
     }
     clusters.sort_by(|left, right| left.name.cmp(&right.name));
@@ -50,11 +50,11 @@ fn entry(paths: &Paths) -> Entry {
 /// A process cannot enter the namespaces of several rootless clusters to look at their cgroups.
 fn is_running(paths: &Paths, node: &Node) -> bool {
     if paths.mode() != Mode::Rootless {
-        return faults::running(paths, node).is_some();
+        return faults::init_pid(paths, node).is_some();
     }
     let init = fs::read_to_string(paths.init_pid(&node.name)).unwrap_or_default();
-    let line = fs::read_to_string(format!("/proc/{}/cmdline", init.trim())).unwrap_or_default();
-    line.split('\0').skip(1).take(5).eq([
+    let cmdline = fs::read_to_string(format!("/proc/{}/cmdline", init.trim())).unwrap_or_default();
+    cmdline.split('\0').skip(1).take(5).eq([
         "node-init",
         "--cluster",
         paths.name(),

@@ -20,21 +20,21 @@ use crate::{
     lock::{self, Lock},
     name_conflict,
     paths::Paths,
+    preserve,
     process_set::ProcessSet,
     provision,
     readiness::Waiter,
-    salvage,
-    shutdown::{self, Reason},
-    spec::{ClusterSpec, Formation, Node, Role},
+    shutdown::{self, StopReason},
+    spec::{BootstrapMode, ClusterSpec, Node, Role},
     supervisor,
 };
 
 /// Timeout for the agents to discover the remaining servers. They poll every five seconds.
-const LEARN_DEADLINE: Duration = Duration::from_secs(15);
-const POLL: Duration = Duration::from_millis(50);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A running cluster that is locked for a membership change.
-struct Change {
+struct MembershipChange {
     paths: Paths,
     spec: ClusterSpec,
     lock: Lock,
@@ -42,15 +42,15 @@ struct Change {
 
 /// Policy for removing a node whose local volumes have data.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Volumes {
+enum VolumePolicy {
     /// Fail the removal. Used for removals that the user did not request explicitly.
-    Refuse,
-    Salvage,
+    Reject,
+    Preserve,
 }
 
 /// Adds a node and returns it once it is Ready. A node that does not become Ready is removed again.
 pub fn add(cluster: &str, role: Role) -> Result<Node> {
-    let change = Change::begin(cluster)?;
+    let change = MembershipChange::lock(cluster)?;
     let (spec, node) = change.spec.with_node(role)?;
     add_node(change, spec, node, None)
 }
@@ -58,23 +58,25 @@ pub fn add(cluster: &str, role: Role) -> Result<Node> {
 /// Like [`add`], but for an agent that the cluster autoscaler requested. The agent joins with
 /// `token`.
 pub(super) fn add_autoscaled(cluster: &str, name: &str, token: &str) -> Result<()> {
-    let change = Change::begin(cluster)?;
+    let change = MembershipChange::lock(cluster)?;
     let (spec, node) = change.spec.with_autoscaled_agent(name)?;
     add_node(change, spec, node, Some(token)).map(drop)
 }
 
 /// Removes an agent if it exists and the cluster autoscaler added it.
 pub(super) fn remove_autoscaled(cluster: &str, name: &str) -> Result<()> {
-    let change = Change::begin(cluster)?;
+    let change = MembershipChange::lock(cluster)?;
     change
         .spec
         .node(name)
         .filter(|_| change.spec.autoscaled.contains(name))
-        .map_or(Ok(()), |node| change.remove(&node, Volumes::Refuse, shutdown::TIMEOUT).map(drop))
+        .map_or(Ok(()), |node| {
+            change.remove(&node, VolumePolicy::Reject, shutdown::TIMEOUT).map(drop)
+        })
 }
 
 fn add_node(
-    mut change: Change,
+    mut change: MembershipChange,
     spec: ClusterSpec,
     node: Node,
     token: Option<&str>,
@@ -85,7 +87,7 @@ fn add_node(
     provision::add_node(&change.paths, &spec, &node, &server, &change.lock)?;
     change.spec = spec;
     let Err(error) = change.admit(&node, &server, token) else { return Ok(node) };
-    Err(match change.remove(&node, Volumes::Refuse, shutdown::TIMEOUT) {
+    Err(match change.remove(&node, VolumePolicy::Reject, shutdown::TIMEOUT) {
         Ok(_) => error.context(format!("{} was not added", node.name)),
         Err(cleanup) => {
             anyhow!(
@@ -101,18 +103,18 @@ fn add_node(
 /// running it again. Returns messages that report where the node's volumes and backups were
 /// preserved.
 pub fn remove(cluster: &str, node: &str, stop_timeout: Duration) -> Result<Vec<String>> {
-    let change = Change::begin(cluster)?;
-    change.remove(&change.spec.find_node(node)?, Volumes::Salvage, stop_timeout)
+    let change = MembershipChange::lock(cluster)?;
+    change.remove(&change.spec.find_node(node)?, VolumePolicy::Preserve, stop_timeout)
 }
 
 /// Makes a server whose data has diverged set it aside and copy the cluster's state, and waits
 /// until the server is ready.
 pub fn resync(cluster: &str, node: &str) -> Result<()> {
-    let Change { paths, spec, lock: _lock } = Change::begin(cluster)?;
+    let MembershipChange { paths, spec, lock: _lock } = MembershipChange::lock(cluster)?;
     let node = spec.find_node(node)?;
     ensure!(node.role == Role::Server, "{} is not a server", node.name);
     ensure!(
-        spec.formation == Formation::Join,
+        spec.bootstrap_mode == BootstrapMode::Join,
         "cluster {cluster} has fixed members; restore it from a snapshot"
     );
     let others: Vec<Node> =
@@ -122,7 +124,7 @@ pub fn resync(cluster: &str, node: &str) -> Result<()> {
     let name = node.name.clone();
     let resync =
         async move |cluster: Cluster| cluster.resync_member(&name, |line| output::line(line)).await;
-    join::operate(&paths, &waiter.any_server(&others)?, resync)?;
+    join::run_as_admin(&paths, &waiter.any_server(&others)?, resync)?;
     waiter.servers(&[node])
 }
 
@@ -131,10 +133,10 @@ pub fn readmit(cluster: &str, node: &str) -> Result<()> {
     let paths = Paths::new(cluster)?;
     let spec = provision::read_spec(&paths)?;
     let node = spec.find_node(node)?;
-    if !join::without_token(&paths, &spec, node.role).contains(&node) {
+    if !join::nodes_needing_token(&paths, &spec, node.role).contains(&node) {
         return Ok(());
     }
-    let change = Change::begin(cluster)?;
+    let change = MembershipChange::lock(cluster)?;
     let server = change.ready_server(&node)?;
     // The settings of the server that created the cluster would create another one.
     provision::update_nodes(&paths, &change.spec, None, &change.lock)?;
@@ -142,15 +144,15 @@ pub fn readmit(cluster: &str, node: &str) -> Result<()> {
     join::issue_token(&paths, &server, vec![node])
 }
 
-impl Change {
-    fn begin(cluster: &str) -> Result<Self> {
+impl MembershipChange {
+    fn lock(cluster: &str) -> Result<Self> {
         let paths = Paths::new(cluster)?;
         // Check that the cluster exists first, because taking the lock would create the state
         // directory.
         provision::read_spec(&paths)?;
-        let lock = lock::take(&paths)?;
+        let lock = lock::acquire(&paths)?;
         name_conflict::check(&paths)?;
-        let is_running = supervisor::running(&paths)?.is_some();
+        let is_running = supervisor::running_pid(&paths)?.is_some();
         ensure!(
             is_running,
             "cluster {cluster} is not running; `kontiki up --name {cluster}` starts it"
@@ -188,40 +190,47 @@ impl Change {
         addons::label_nodes(&self.paths, &self.spec)
     }
 
-    fn remove(&self, node: &Node, policy: Volumes, stop_timeout: Duration) -> Result<Vec<String>> {
+    fn remove(
+        &self,
+        node: &Node,
+        policy: VolumePolicy,
+        stop_timeout: Duration,
+    ) -> Result<Vec<String>> {
         let Self { paths, lock, .. } = self;
         let remaining = self.spec.without_node(node)?;
         let server = self.ready_server(node)?;
         let name = node.name.clone();
         let address = node.address.into();
-        let volumes =
-            join::operate(paths, &server, async move |cluster| cluster.volumes_on(&name).await)?;
-        if policy == Volumes::Refuse
+        let volumes = join::run_as_admin(paths, &server, async move |cluster| {
+            cluster.volumes_on(&name).await
+        })?;
+        if policy == VolumePolicy::Reject
             && let Some(volume) =
-                volumes.iter().find(|volume| salvage::has_volume(paths, &node.name, volume))
+                volumes.iter().find(|volume| preserve::has_volume(paths, &node.name, volume))
         {
             bail!("it holds {volume}");
         }
         if node.role == Role::Server {
             self.wait_for_server_discovery(&remaining)?;
-            join::operate(paths, &server, async move |cluster| {
+            join::run_as_admin(paths, &server, async move |cluster| {
                 cluster.remove_member_at(address).await
             })?;
         }
         fs::create_dir_all(paths.node(&node.name))
             .with_context(|| format!("create the directory of {}", node.name))?;
-        faults::stop(paths, node, Reason::Maintenance, stop_timeout)?;
+        faults::stop(paths, node, StopReason::Maintenance, stop_timeout)?;
         ProcessSet::node(paths, &node.name).destroy()?;
         let name = node.name.clone();
-        let released =
-            join::operate(paths, &server, async move |cluster| cluster.release_name(&name).await);
+        let released = join::run_as_admin(paths, &server, async move |cluster| {
+            cluster.release_name(&name).await
+        });
         released.with_context(|| {
             format!("{} is stopped, but its Node was not deleted; run the command again", node.name)
         })?;
-        let mut report = salvage::volumes(paths, &node.name, &volumes)?;
+        let mut report = preserve::volumes(paths, &node.name, &volumes)?;
         report.extend(
-            salvage::backups(paths, &node.name)?
-                .map(|kept| format!("its backups are kept in {}", kept.display())),
+            preserve::backups(paths, &node.name)?
+                .map(|directory| format!("its backups are kept in {}", directory.display())),
         );
         provision::remove_node(paths, &remaining, lock)?;
         self.remove_files(node).map(|()| report)
@@ -232,25 +241,25 @@ impl Change {
     fn wait_for_server_discovery(&self, remaining: &ClusterSpec) -> Result<()> {
         let servers: Vec<IpAddr> =
             remaining.server_nodes().iter().map(|server| server.address.into()).collect();
-        let end = Instant::now() + LEARN_DEADLINE;
+        let deadline = Instant::now() + DISCOVERY_TIMEOUT;
         for agent in remaining
             .nodes()
             .iter()
             .filter(|node| node.role == Role::Agent && !self.paths.is_simulated())
         {
-            while faults::running(&self.paths, agent).is_some() {
-                let known = kontiki_cluster::operator::nodes::known_servers(
+            while faults::init_pid(&self.paths, agent).is_some() {
+                let known_servers = kontiki_cluster::operator::nodes::known_servers(
                     &join::state_directory(&self.paths, agent),
                 )?;
-                if known.iter().any(|server| servers.contains(server)) {
+                if known_servers.iter().any(|server| servers.contains(server)) {
                     break;
                 }
                 ensure!(
-                    Instant::now() < end,
+                    Instant::now() < deadline,
                     "{} knows none of the other servers; stop it, or repair it first",
                     agent.name
                 );
-                std::thread::sleep(POLL);
+                std::thread::sleep(POLL_INTERVAL);
             }
         }
         Ok(())

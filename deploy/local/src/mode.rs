@@ -29,8 +29,8 @@ impl Mode {
     }
 
     /// The mode of a new cluster with real nodes.
-    pub(crate) fn of_caller() -> Self {
-        if user().is_some() { Self::Rootless } else { Self::Root }
+    pub(crate) fn for_current_user() -> Self {
+        if rootless_uid().is_some() { Self::Rootless } else { Self::Root }
     }
 
     /// The mode that a file records. Root's clusters have no such file.
@@ -42,7 +42,7 @@ impl Mode {
 
 /// The ordinary user for whom this process works, or `None` for root. The first call must precede
 /// entering a user namespace.
-pub(crate) fn user() -> Option<u32> {
+pub(crate) fn rootless_uid() -> Option<u32> {
     static USER: LazyLock<Option<u32>> = LazyLock::new(|| match geteuid().as_raw() {
         0 => std::env::var(USER_VARIABLE).ok()?.parse().ok(),
         user => Some(user),

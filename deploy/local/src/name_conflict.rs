@@ -15,7 +15,7 @@ use anyhow::{Result, bail};
 
 use crate::{
     faults,
-    paths::{Paths, STATE},
+    paths::{Paths, STATE_VARIABLE},
     process_set, provision, supervisor,
 };
 
@@ -24,12 +24,12 @@ use crate::{
 pub fn check(paths: &Paths) -> Result<()> {
     let name = paths.name();
     for directory in state_directories(name) {
-        let other = Paths::below(&directory, name)?;
-        if other.root() != paths.root() && runs(&other) && !runs(paths) {
+        let other = Paths::in_state_root(&directory, name)?;
+        if other.root() != paths.root() && is_running(&other) && !is_running(paths) {
             let directory = directory.display();
             bail!(
-                "cluster {name} is running from another state directory: set {STATE}={directory}, \
-                 or choose another --name"
+                "cluster {name} is running from another state directory: set \
+                 {STATE_VARIABLE}={directory}, or choose another --name"
             );
         }
     }
@@ -39,26 +39,26 @@ pub fn check(paths: &Paths) -> Result<()> {
 /// The state directories found in the environment of the processes of clusters named `name`.
 fn state_directories(name: &str) -> BTreeSet<PathBuf> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes.filter_map(|process| state_directory_of(&process.path(), name)).collect()
+    processes.filter_map(|process| read_state_directory(&process.path(), name)).collect()
 }
 
 /// The state directory in a process's environment, if the process belongs to cluster `name`. The
 /// supervisor and each node's launcher and init are recognized by the command line
 /// `kontiki COMMAND --cluster NAME`.
-fn state_directory_of(process: &Path, name: &str) -> Option<PathBuf> {
-    let line = fs::read_to_string(process.join("cmdline")).ok()?;
-    if !line.split('\0').skip(2).take(2).eq(["--cluster", name]) {
+fn read_state_directory(process: &Path, name: &str) -> Option<PathBuf> {
+    let cmdline = fs::read_to_string(process.join("cmdline")).ok()?;
+    if !cmdline.split('\0').skip(2).take(2).eq(["--cluster", name]) {
         return None;
     }
-    process_set::variable(process, STATE)
+    process_set::read_environment_path(process, STATE_VARIABLE)
 }
 
 /// Whether a cluster is running according to its own files. If its directory is gone, its leftover
 /// processes do not count as a conflict.
-fn runs(paths: &Paths) -> bool {
+fn is_running(paths: &Paths) -> bool {
     let nodes = provision::read_spec(paths).map(|spec| spec.nodes()).unwrap_or_default();
-    matches!(supervisor::running(paths), Ok(Some(_)))
-        || nodes.iter().any(|node| faults::running(paths, node).is_some())
+    matches!(supervisor::running_pid(paths), Ok(Some(_)))
+        || nodes.iter().any(|node| faults::init_pid(paths, node).is_some())
 }
 
 #[cfg(test)]
@@ -75,24 +75,24 @@ pub mod tests {
 
     use super::*;
 
-    /// Calls `look` with two clusters of the same name: the first has a running supervisor, and the
-    /// second is in an empty state directory.
-    pub fn with_name_conflict(look: impl FnOnce(&Paths, &Paths)) {
+    /// Calls `check_conflict` with two clusters of the same name: the first has a running
+    /// supervisor, and the second is in an empty state directory.
+    pub fn with_name_conflict(check_conflict: impl FnOnce(&Paths, &Paths)) {
         let name = format!("c{}", rand::random::<u32>());
         let first = tempfile::tempdir().unwrap();
         let second = tempfile::tempdir().unwrap();
-        let running = Paths::below(first.path(), &name).unwrap();
+        let running = Paths::in_state_root(first.path(), &name).unwrap();
         fs::create_dir(running.root()).unwrap();
         fs::write(first.path().join("supervise"), "echo; read line").unwrap();
         let mut command = Command::new("sh");
         command
             .args(["supervise", "--cluster", running.name()])
-            .env(STATE, first.path())
+            .env(STATE_VARIABLE, first.path())
             .current_dir(first.path());
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
         let _held = hold(&running, child.id());
-        look(&running, &Paths::below(second.path(), &name).unwrap());
+        check_conflict(&running, &Paths::in_state_root(second.path(), &name).unwrap());
         // `wait` closes the child's stdin, which makes it exit.
         child.wait().unwrap();
     }
@@ -106,12 +106,15 @@ pub mod tests {
     fn name_conflicts_while_running_from_another_state_directory() {
         with_name_conflict(|running, other| {
             let directory = running.root().parent().unwrap();
-            let refused = check(other).unwrap_err().to_string();
-            assert!(refused.contains(&format!("{STATE}={}", directory.display())), "{refused}");
+            let error = check(other).unwrap_err().to_string();
+            assert!(
+                error.contains(&format!("{STATE_VARIABLE}={}", directory.display())),
+                "{error}"
+            );
             check(running).unwrap();
-            let way = other.root().with_file_name("way");
-            symlink(directory, &way).unwrap();
-            check(&Paths::below(&way, running.name()).unwrap()).unwrap();
+            let remedy = other.root().with_file_name("way");
+            symlink(directory, &remedy).unwrap();
+            check(&Paths::in_state_root(&remedy, running.name()).unwrap()).unwrap();
             fs::remove_dir_all(running.root()).unwrap();
             check(other).unwrap();
         });

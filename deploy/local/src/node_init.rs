@@ -30,7 +30,7 @@ use nix::{
 
 use crate::{
     containerd::{self, NodeSetup},
-    crash_loop::{self, Backoff},
+    crash_loop::{self, RestartTracker},
     egress, grace_period, join,
     launch::this_program,
     link, node_root,
@@ -40,12 +40,12 @@ use crate::{
 };
 
 /// Timeout for the node's processes to exit on shutdown. It starts after the pods' grace period.
-const STOP_GRACE: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the init checks whether a process's token or certificate has arrived.
-const CREDENTIALS_POLL: Duration = Duration::from_millis(10);
+const CREDENTIALS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Environment variables that are removed because they would override a node's settings. For
 /// `kontiki up`, `KONTIKI_SERVERS` means the number of servers.
-const HIDDEN_VARIABLES: [&str; 4] =
+const REMOVED_VARIABLES: [&str; 4] =
     ["KONTIKI_SERVERS", "KONTIKI_CLUSTER_INIT", "KONTIKI_JOIN", "KONTIKI_TOKEN"];
 /// An environment variable of a node's processes. It marks their output as a log file, which must
 /// not receive a secret.
@@ -53,7 +53,7 @@ pub const OUTPUT_IS_LOG: &str = "KONTIKI_OUTPUT_IS_LOG";
 /// The process that runs the pods.
 const AGENT: &str = "agent";
 /// The additional processes of a node that runs containerd.
-const CONTAINERD: [&str; 2] = [containerd::PROCESS, containerd::IMPORT_PROCESS];
+const CONTAINERD_PROCESSES: [&str; 2] = [containerd::PROCESS, containerd::IMPORT_PROCESS];
 /// A symlink to the running binary, which is not otherwise present in the node's file system. The
 /// symlink's file name becomes the process name.
 const PROGRAM: &str = "/run/kontiki-init/kontiki";
@@ -74,7 +74,7 @@ pub struct Options {
 }
 
 /// The node that this process is the init of.
-struct Machine {
+struct NodeContext {
     paths: Paths,
     spec: ClusterSpec,
     node: Node,
@@ -85,29 +85,29 @@ struct Machine {
 struct NodeProcess {
     name: &'static str,
     child: Option<Child>,
-    started: Instant,
+    started_at: Instant,
     /// Where the output of the current run starts in the log.
     log_start: u64,
-    backoff: Backoff,
+    backoff: RestartTracker,
     start_at: Option<Instant>,
 }
 
 /// The phase of the node's shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum ShutdownPhase {
     /// Not shutting down.
-    Up,
+    Running,
     /// The agent is terminating the pods, with this deadline. The other processes keep running.
-    Pods(Instant),
+    TerminatingPods(Instant),
     /// All processes have received SIGTERM and must exit by this deadline.
-    Processes(Instant),
+    StoppingProcesses(Instant),
 }
 
-impl Stage {
+impl ShutdownPhase {
     fn deadline(self) -> Option<Instant> {
         match self {
-            Self::Up => None,
-            Self::Pods(at) | Self::Processes(at) => Some(at),
+            Self::Running => None,
+            Self::TerminatingPods(deadline) | Self::StoppingProcesses(deadline) => Some(deadline),
         }
     }
 }
@@ -118,9 +118,9 @@ pub fn run(options: Options) -> Result<ExitCode> {
     let paths = Paths::new(&cluster)?;
     let spec = provision::read_spec(&paths)?;
     let node = spec.node(&node).with_context(|| format!("cluster {cluster} has no node {node}"))?;
-    let machine = Machine { paths, spec, node, cgroup_root };
-    if !machine.paths.is_simulated() {
-        prepare(&machine, &setting_mounts)?;
+    let context = NodeContext { paths, spec, node, cgroup_root };
+    if !context.paths.is_simulated() {
+        prepare(&context, &setting_mounts)?;
     }
     let mut signals = SigSet::empty();
     for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT] {
@@ -129,11 +129,11 @@ pub fn run(options: Options) -> Result<ExitCode> {
     signals.thread_block().context("block signals")?;
     let signals = SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
         .context("open a signalfd")?;
-    supervise(&machine, &signals)
+    supervise(&context, &signals)
 }
 
-fn prepare(machine: &Machine, setting_mounts: &[Mount]) -> Result<()> {
-    let Machine { paths, spec, node, .. } = machine;
+fn prepare(context: &NodeContext, setting_mounts: &[Mount]) -> Result<()> {
+    let NodeContext { paths, spec, node, .. } = context;
     link::attach(&paths.link(), &node.name, node.address, spec.ip_family)?;
     sethostname(&node.name).context("set the host name")?;
     let enable =
@@ -155,72 +155,82 @@ fn prepare(machine: &Machine, setting_mounts: &[Mount]) -> Result<()> {
     symlink("/proc/self/exe", PROGRAM).with_context(|| format!("create the link {PROGRAM}"))
 }
 
-fn supervise(machine: &Machine, signals: &SignalFd) -> Result<ExitCode> {
-    let Machine { paths, spec, node, .. } = machine;
-    let runtime = if spec.runtime == Runtime::Containerd { CONTAINERD.as_slice() } else { &[] };
+fn supervise(context: &NodeContext, signals: &SignalFd) -> Result<ExitCode> {
+    let NodeContext { paths, spec, node, .. } = context;
+    let runtime =
+        if spec.runtime == Runtime::Containerd { CONTAINERD_PROCESSES.as_slice() } else { &[] };
     let names = [runtime, node.role.processes()].concat();
     let now = Instant::now();
     let new = |name: &&'static str| NodeProcess {
         name,
         child: None,
-        started: now,
+        started_at: now,
         log_start: 0,
-        backoff: Backoff::default(),
+        backoff: RestartTracker::default(),
         start_at: Some(now),
     };
-    let mut parts: Vec<NodeProcess> = names.iter().map(new).collect();
-    let mut stage = Stage::Up;
+    let mut processes: Vec<NodeProcess> = names.iter().map(new).collect();
+    let mut phase = ShutdownPhase::Running;
     loop {
         let now = Instant::now();
-        let runs = |name: Option<&str>| {
-            parts
-                .iter()
-                .any(|part| part.child.is_some() && name.is_none_or(|name| part.name == name))
+        let is_running = |name: Option<&str>| {
+            processes.iter().any(|process| {
+                process.child.is_some() && name.is_none_or(|name| process.name == name)
+            })
         };
-        match stage {
-            Stage::Up => {
-                let is_importing = parts.iter().any(|part| part.name == containerd::IMPORT_PROCESS);
-                for part in
-                    parts.iter_mut().filter(|part| part.start_at.is_some_and(|at| at <= now))
+        match phase {
+            ShutdownPhase::Running => {
+                let is_importing =
+                    processes.iter().any(|process| process.name == containerd::IMPORT_PROCESS);
+                for process in processes
+                    .iter_mut()
+                    .filter(|process| process.start_at.is_some_and(|deadline| deadline <= now))
                 {
-                    start(part, machine, is_importing, now);
+                    start(process, context, is_importing, now);
                 }
             }
-            Stage::Pods(at) if now >= at || !runs(Some(AGENT)) => {
-                signal_all(&parts, Signal::SIGTERM);
-                stage = Stage::Processes(now + STOP_GRACE);
+            ShutdownPhase::TerminatingPods(deadline)
+                if now >= deadline || !is_running(Some(AGENT)) =>
+            {
+                signal_all(&processes, Signal::SIGTERM);
+                phase = ShutdownPhase::StoppingProcesses(now + STOP_TIMEOUT);
             }
-            Stage::Processes(at) if now >= at || !runs(None) => return Ok(ExitCode::SUCCESS),
-            Stage::Pods(_) | Stage::Processes(_) => {}
+            ShutdownPhase::StoppingProcesses(deadline) if now >= deadline || !is_running(None) => {
+                return Ok(ExitCode::SUCCESS);
+            }
+            ShutdownPhase::TerminatingPods(_) | ShutdownPhase::StoppingProcesses(_) => {}
         }
-        wait(signals, &parts, stage)?;
+        wait(signals, &processes, phase)?;
         while let Some(signal) = signals.read_signal().context("read a signal")? {
-            if signal.ssi_signo != Signal::SIGCHLD as u32 && stage == Stage::Up {
+            if signal.ssi_signo != Signal::SIGCHLD as u32 && phase == ShutdownPhase::Running {
                 let agent: Vec<&NodeProcess> =
-                    parts.iter().filter(|part| part.name == AGENT).collect();
+                    processes.iter().filter(|process| process.name == AGENT).collect();
                 signal_all(agent, Signal::SIGPWR);
-                stage =
-                    Stage::Pods(Instant::now() + grace_period::shutdown_grace(paths, &node.name));
+                phase = ShutdownPhase::TerminatingPods(
+                    Instant::now() + grace_period::shutdown_grace(paths, &node.name),
+                );
             }
         }
-        reap(&mut parts, machine)?;
+        reap(&mut processes, context)?;
     }
 }
 
-fn signal_all<'a>(parts: impl IntoIterator<Item = &'a NodeProcess>, signal: Signal) {
-    for child in parts.into_iter().filter_map(|part| part.child.as_ref()) {
+fn signal_all<'a>(processes: impl IntoIterator<Item = &'a NodeProcess>, signal: Signal) {
+    for child in processes.into_iter().filter_map(|process| process.child.as_ref()) {
         // The process may have exited already.
-        let _ = kill(pid_of(child), signal);
+        let _ = kill(child_pid(child), signal);
     }
 }
 
-fn wait(signals: &SignalFd, parts: &[NodeProcess], stage: Stage) -> Result<()> {
+fn wait(signals: &SignalFd, processes: &[NodeProcess], phase: ShutdownPhase) -> Result<()> {
     // No process is started during shutdown.
-    let starts = parts.iter().filter_map(|part| part.start_at.filter(|_| stage == Stage::Up));
-    let next = starts.chain(stage.deadline()).min();
-    let timeout = next.map_or(PollTimeout::NONE, |at| {
-        let left = at.saturating_duration_since(Instant::now()) + Duration::from_millis(1);
-        PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX)
+    let starts = processes
+        .iter()
+        .filter_map(|process| process.start_at.filter(|_| phase == ShutdownPhase::Running));
+    let next = starts.chain(phase.deadline()).min();
+    let timeout = next.map_or(PollTimeout::NONE, |time| {
+        let remaining = time.saturating_duration_since(Instant::now()) + Duration::from_millis(1);
+        PollTimeout::try_from(remaining).unwrap_or(PollTimeout::MAX)
     });
     match poll(&mut [PollFd::new(signals.as_fd(), PollFlags::POLLIN)], timeout) {
         Ok(_) | Err(Errno::EINTR) => Ok(()),
@@ -230,42 +240,43 @@ fn wait(signals: &SignalFd, parts: &[NodeProcess], stage: Stage) -> Result<()> {
 
 /// Starts a process or schedules a retry. Never fails, because an exit of the init would kill every
 /// container.
-fn start(part: &mut NodeProcess, machine: &Machine, is_importing: bool, now: Instant) {
+fn start(process: &mut NodeProcess, context: &NodeContext, is_importing: bool, now: Instant) {
     let has_credentials =
-        || join::has_credentials(&machine.paths, &machine.spec, &machine.node, part.name);
-    if (part.name == AGENT && is_importing)
-        || !(CONTAINERD.contains(&part.name) || has_credentials())
+        || join::has_credentials(&context.paths, &context.spec, &context.node, process.name);
+    if (process.name == AGENT && is_importing)
+        || !(CONTAINERD_PROCESSES.contains(&process.name) || has_credentials())
     {
-        part.start_at = Some(now + CREDENTIALS_POLL);
+        process.start_at = Some(now + CREDENTIALS_POLL_INTERVAL);
         return;
     }
-    part.started = now;
-    part.log_start = crash_loop::log_end(&machine.paths.node_log(&machine.node.name, part.name));
-    match spawn(part.name, machine) {
+    process.started_at = now;
+    process.log_start =
+        crash_loop::log_size(&context.paths.node_log(&context.node.name, process.name));
+    match spawn(process.name, context) {
         Ok(child) => {
-            part.child = Some(child);
-            part.start_at = None;
+            process.child = Some(child);
+            process.start_at = None;
         }
         Err(error) => {
-            eprintln!("cannot start {}: {error:#}", part.name);
-            schedule_restart(part, machine, Some(format!("{error:#}")));
+            eprintln!("cannot start {}: {error:#}", process.name);
+            schedule_restart(process, context, Some(format!("{error:#}")));
         }
     }
 }
 
-fn spawn(name: &str, machine: &Machine) -> Result<Child> {
-    let Machine { paths, spec, node, cgroup_root } = machine;
+fn spawn(name: &str, context: &NodeContext) -> Result<Child> {
+    let NodeContext { paths, spec, node, cgroup_root } = context;
     let log = open_log(&paths.node_log(&node.name, name))?;
-    let errors = log.try_clone().context("duplicate the log's file descriptor")?;
+    let stderr = log.try_clone().context("duplicate the log's file descriptor")?;
     let mut command =
         Command::new(if paths.is_simulated() { this_program() } else { PROGRAM.into() });
     if !paths.is_simulated() {
         egress::configure_process(spec, name, &mut command);
     }
-    for variable in HIDDEN_VARIABLES {
+    for variable in REMOVED_VARIABLES {
         command.env_remove(variable);
     }
-    if CONTAINERD.contains(&name) {
+    if CONTAINERD_PROCESSES.contains(&name) {
         command.args(["node-containerd", "--cluster", paths.name(), "--node", &node.name]);
         command.args((name == containerd::IMPORT_PROCESS).then_some("--load-images"));
     } else if name == AGENT && paths.is_simulated() {
@@ -289,53 +300,55 @@ fn spawn(name: &str, machine: &Machine) -> Result<Child> {
         .current_dir("/")
         .stdin(Stdio::null())
         .stdout(log)
-        .stderr(errors)
+        .stderr(stderr)
         .spawn()
         .with_context(|| format!("start the {name}"))
 }
 
 /// Reaps exited processes: the init's own children and orphans that were reparented to PID 1.
-fn reap(parts: &mut Vec<NodeProcess>, machine: &Machine) -> Result<()> {
+fn reap(processes: &mut Vec<NodeProcess>, context: &NodeContext) -> Result<()> {
     loop {
-        let ended = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+        let wait_status = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
             Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => return Ok(()),
-            Ok(ended) => ended,
+            Ok(wait_status) => wait_status,
             Err(Errno::EINTR) => continue,
             Err(error) => return Err(error).context("reap processes"),
         };
-        let (pid, status) = match ended {
+        let (pid, status) = match wait_status {
             WaitStatus::Exited(pid, code) => (pid, ExitStatus::from_raw(code << 8)),
             WaitStatus::Signaled(pid, signal, _) => (pid, ExitStatus::from_raw(signal as i32)),
             _ => continue,
         };
         // Never restart the image import: it logs any image that fails to load, and such a failure
         // must not prevent the node from starting.
-        parts.retain(|part| {
-            part.name != containerd::IMPORT_PROCESS || part.child.as_ref().map(pid_of) != Some(pid)
+        processes.retain(|process| {
+            process.name != containerd::IMPORT_PROCESS
+                || process.child.as_ref().map(child_pid) != Some(pid)
         });
-        if let Some(part) =
-            parts.iter_mut().find(|part| part.child.as_ref().map(pid_of) == Some(pid))
+        if let Some(process) =
+            processes.iter_mut().find(|process| process.child.as_ref().map(child_pid) == Some(pid))
         {
-            eprintln!("{} exited: {ended:?}", part.name);
-            let log = machine.paths.node_log(&machine.node.name, part.name);
+            eprintln!("{} exited: {wait_status:?}", process.name);
+            let log = context.paths.node_log(&context.node.name, process.name);
             let error = crash_loop::is_failure(status)
-                .then(|| crash_loop::logged_error(&log, part.log_start, status));
-            schedule_restart(part, machine, error);
+                .then(|| crash_loop::read_logged_error(&log, process.log_start, status));
+            schedule_restart(process, context, error);
         }
     }
 }
 
 /// Schedules a restart with backoff and reports a crash loop. `error` is `None` if the exit was not
 /// a failure.
-fn schedule_restart(part: &mut NodeProcess, machine: &Machine, error: Option<String>) {
-    part.child = None;
-    part.start_at =
-        Some(Instant::now() + part.backoff.exited(part.started.elapsed(), error.is_some()));
-    if let Some(error) = error.filter(|_| part.backoff.is_crash_loop())
+fn schedule_restart(process: &mut NodeProcess, context: &NodeContext, error: Option<String>) {
+    process.child = None;
+    process.start_at = Some(
+        Instant::now() + process.backoff.record_exit(process.started_at.elapsed(), error.is_some()),
+    );
+    if let Some(error) = error.filter(|_| process.backoff.is_crash_loop())
         && let Err(error) = crash_loop::report(
-            &machine.paths,
-            &machine.node.name,
-            &format!("the {}", part.name),
+            &context.paths,
+            &context.node.name,
+            &format!("the {}", process.name),
             &error,
         )
     {
@@ -343,6 +356,6 @@ fn schedule_restart(part: &mut NodeProcess, machine: &Machine, error: Option<Str
     }
 }
 
-fn pid_of(child: &Child) -> Pid {
+fn child_pid(child: &Child) -> Pid {
     Pid::from_raw(i32::try_from(child.id()).unwrap_or(i32::MAX))
 }

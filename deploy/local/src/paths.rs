@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 
 use crate::{
     mode::{self, Mode},
@@ -16,25 +16,24 @@ use crate::{
 const SOCKET_PATH_BYTES_MAX: usize = 107;
 
 /// Environment variable that overrides the state directory.
-pub const STATE: &str = "KONTIKI_STATE";
+pub const STATE_VARIABLE: &str = "KONTIKI_STATE";
 
-/// Directory of root's local clusters unless [`STATE`] is set.
-pub const DEFAULT_STATE: &str = "/var/lib/kontiki/clusters";
+/// Directory of root's local clusters unless [`STATE_VARIABLE`] is set.
+pub const DEFAULT_STATE_ROOT: &str = "/var/lib/kontiki/clusters";
 
-/// The directory of the caller's local clusters; [`STATE`] overrides it.
+/// The directory of the caller's local clusters; [`STATE_VARIABLE`] overrides it.
 pub fn state_root() -> Result<PathBuf> {
-    state_root_of(std::env::var_os(STATE))
+    resolve_state_root(std::env::var_os(STATE_VARIABLE))
 }
 
 /// Returns an absolute path, because the supervisor and the nodes have a different working
 /// directory than the user.
-fn state_root_of(variable: Option<OsString>) -> Result<PathBuf> {
+fn resolve_state_root(variable: Option<OsString>) -> Result<PathBuf> {
     match variable.filter(|path| !path.is_empty()) {
-        Some(path) => {
-            std::path::absolute(&path).with_context(|| format!("{STATE} {}", path.display()))
-        }
-        None if mode::user().is_some() => user_state_root(),
-        None => Ok(DEFAULT_STATE.into()),
+        Some(path) => std::path::absolute(&path)
+            .with_context(|| format!("{STATE_VARIABLE} {}", path.display())),
+        None if mode::rootless_uid().is_some() => user_state_root(),
+        None => Ok(DEFAULT_STATE_ROOT.into()),
     }
 }
 
@@ -46,7 +45,7 @@ fn user_state_root() -> Result<PathBuf> {
     let data = absolute("XDG_DATA_HOME").or_else(|| Some(absolute("HOME")?.join(".local/share")));
     Ok(data
         .with_context(|| {
-            format!("neither XDG_DATA_HOME nor HOME is set: set {STATE} to a directory")
+            format!("neither XDG_DATA_HOME nor HOME is set: set {STATE_VARIABLE} to a directory")
         })?
         .join("kontiki/clusters"))
 }
@@ -54,9 +53,10 @@ fn user_state_root() -> Result<PathBuf> {
 /// The directories in which a cluster is looked up: the caller's, and for an ordinary user then
 /// root's.
 pub fn state_roots() -> Result<Vec<PathBuf>> {
-    let is_default = std::env::var_os(STATE).is_none_or(|path| path.is_empty());
-    let of_root = (is_default && mode::user().is_some()).then(|| DEFAULT_STATE.into());
-    Ok([state_root()?].into_iter().chain(of_root).collect())
+    let is_default = std::env::var_os(STATE_VARIABLE).is_none_or(|path| path.is_empty());
+    let system_root =
+        (is_default && mode::rootless_uid().is_some()).then(|| DEFAULT_STATE_ROOT.into());
+    Ok([state_root()?].into_iter().chain(system_root).collect())
 }
 
 /// The directories and files of one cluster.
@@ -71,22 +71,21 @@ impl Paths {
     /// Fails for an invalid cluster name. An empty name or `..` would resolve to unrelated files,
     /// which `kontiki down` would delete.
     pub fn new(name: &str) -> Result<Self> {
-        let mut found = state_roots()?
+        let mut candidates = state_roots()?
             .iter()
-            .map(|directory| Self::below(directory, name))
+            .map(|directory| Self::in_state_root(directory, name))
             .collect::<Result<Vec<_>>>()?;
-        let existing = found.iter().position(|paths| paths.spec().exists());
-        Ok(found.swap_remove(existing.unwrap_or(0)))
+        let existing = candidates.iter().position(|paths| paths.spec().exists());
+        Ok(candidates.swap_remove(existing.unwrap_or(0)))
     }
 
     /// Like [`Self::new`], in the given state directory.
-    pub fn below(directory: &Path, name: &str) -> Result<Self> {
-        if let Err(error) = check_name(name) {
-            bail!(error);
-        }
+    pub fn in_state_root(directory: &Path, name: &str) -> Result<Self> {
+        check_name(name)?;
         let paths = Self { root: directory.join(name), name: name.to_owned(), mode: Mode::Root };
-        let unrecorded = if paths.spec().exists() { Mode::Root } else { Mode::of_caller() };
-        Ok(Self { mode: Mode::read(&paths.mode_file()).unwrap_or(unrecorded), ..paths })
+        let default_mode =
+            if paths.spec().exists() { Mode::Root } else { Mode::for_current_user() };
+        Ok(Self { mode: Mode::read(&paths.mode_file()).unwrap_or(default_mode), ..paths })
     }
 
     /// The mode of the cluster, or that which a new one would have.
@@ -103,7 +102,7 @@ impl Paths {
     /// The paths of a cluster that is about to be created, with or without simulated nodes.
     #[must_use]
     pub fn for_new_cluster(self, is_simulated: bool) -> Self {
-        Self { mode: if is_simulated { Mode::Simulated } else { Mode::of_caller() }, ..self }
+        Self { mode: if is_simulated { Mode::Simulated } else { Mode::for_current_user() }, ..self }
     }
 
     /// The state directory that contains the cluster's directory.
@@ -138,6 +137,7 @@ impl Paths {
     /// The entries of the cluster's directory in deletion order: derived files before their
     /// sources.
     #[must_use]
+    #[deprecated(note = "parts=>owned_entries")]
     pub fn parts(&self) -> [PathBuf; 15] {
         [
             self.nodes(),
@@ -184,6 +184,7 @@ impl Paths {
 
     /// The volumes of removed nodes, and the servers' data from before a restore.
     #[must_use]
+    #[deprecated(note = "kept=>preserved_data")]
     pub fn kept(&self) -> PathBuf {
         self.root.join("kept")
     }
@@ -191,6 +192,7 @@ impl Paths {
     /// The backups of removed servers. It is outside the cluster's directory, under a name that no
     /// cluster can have.
     #[must_use]
+    #[deprecated(note = "kept_backups=>preserved_backups")]
     pub fn kept_backups(&self) -> PathBuf {
         self.root.with_file_name(format!("{}_backups", self.name))
     }
@@ -305,13 +307,14 @@ impl Paths {
 
     /// Log of one of a node's processes: `server` or `agent`.
     #[must_use]
-    pub fn node_log(&self, node: &str, part: &str) -> PathBuf {
-        self.node(node).join(format!("{part}.log"))
+    pub fn node_log(&self, node: &str, process: &str) -> PathBuf {
+        self.node(node).join(format!("{process}.log"))
     }
 
     /// Unix socket on which a server receives connections accepted on the host; `None` if the path
     /// would be too long.
     #[must_use]
+    #[deprecated(note = "handover=>handover_socket")]
     pub fn handover(&self, node: &str) -> Option<PathBuf> {
         Some(self.node(node).join("api.sock"))
             .filter(|path| path.as_os_str().len() <= SOCKET_PATH_BYTES_MAX)
@@ -331,12 +334,14 @@ impl Paths {
 
     /// File with the error of a node's process that keeps exiting.
     #[must_use]
+    #[deprecated(note = "crash_loop=>crash_loop_report")]
     pub fn crash_loop(&self, node: &str) -> PathBuf {
         self.node(node).join("crash-loop")
     }
 
     /// File that keeps a node from being started.
     #[must_use]
+    #[deprecated(note = "stopped=>stop_marker")]
     pub fn stopped(&self, node: &str) -> PathBuf {
         self.node(node).join("stopped")
     }
@@ -371,18 +376,18 @@ mod tests {
     #[test]
     fn invalid_cluster_names_are_rejected() {
         for name in ["", ".", "..", "a/b", "/", "../c", "-a", "A"] {
-            let refused = Paths::below(Path::new("/state"), name).unwrap_err().to_string();
-            assert!(refused.contains("--name"), "{name:?}: {refused}");
+            let error = Paths::in_state_root(Path::new("/state"), name).unwrap_err().to_string();
+            assert!(error.contains("--name"), "{name:?}: {error}");
         }
-        let paths = Paths::below(Path::new("/state"), "c").unwrap();
+        let paths = Paths::in_state_root(Path::new("/state"), "c").unwrap();
         assert_eq!((paths.root(), paths.cgroup().as_str()), (Path::new("/state/c"), "kontiki/c"));
     }
 
     #[test]
     fn state_root_is_absolute() {
         let here = std::env::current_dir().unwrap();
-        assert_eq!(state_root_of(Some("./state".into())).unwrap(), here.join("state"));
-        assert_eq!(state_root_of(Some("/state".into())).unwrap(), Path::new("/state"));
-        assert_eq!(state_root_of(Some("".into())).unwrap(), state_root_of(None).unwrap());
+        assert_eq!(resolve_state_root(Some("./state".into())).unwrap(), here.join("state"));
+        assert_eq!(resolve_state_root(Some("/state".into())).unwrap(), Path::new("/state"));
+        assert_eq!(resolve_state_root(Some("".into())).unwrap(), resolve_state_root(None).unwrap());
     }
 }

@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use nix::fcntl::{Flock, FlockArg};
 
 /// The PID of the file's process, if it is running.
-pub fn owner(path: &Path) -> Result<Option<i32>> {
+pub fn owner_pid(path: &Path) -> Result<Option<i32>> {
     let Ok(mut file) = File::open(path) else {
         return Ok(None);
     };
@@ -27,7 +27,7 @@ pub fn owner(path: &Path) -> Result<Option<i32>> {
 
 /// Makes this process the file's owner for as long as the lock lives. `None` if another process
 /// owns it.
-pub fn take(path: &Path) -> Result<Option<Flock<File>>> {
+pub fn acquire(path: &Path) -> Result<Option<Flock<File>>> {
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
     let file = file.with_context(|| format!("open {}", path.display()))?;
     let Ok(mut lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else {
@@ -50,11 +50,11 @@ mod tests {
     fn shared_lock_holder_is_not_reported_as_owner() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("pid");
-        let held = take(&path).unwrap();
-        assert_eq!(owner(&path).unwrap(), i32::try_from(std::process::id()).ok());
-        drop(held);
+        let lock = acquire(&path).unwrap();
+        assert_eq!(owner_pid(&path).unwrap(), i32::try_from(std::process::id()).ok());
+        drop(lock);
         let _shared =
             Flock::lock(File::open(&path).unwrap(), FlockArg::LockSharedNonblock).unwrap();
-        assert_eq!(owner(&path).unwrap(), None);
+        assert_eq!(owner_pid(&path).unwrap(), None);
     }
 }

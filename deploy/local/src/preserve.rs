@@ -58,15 +58,15 @@ pub(super) fn has_volume(paths: &Paths, node: &str, volume: &NodeVolume) -> bool
     volume_directory(paths, node).join(&volume.name).exists()
 }
 
-/// Moves all of a node's volume directories to `kept`, even if they have no PersistentVolume.
-/// Returns messages that report the new location of each of `volumes`.
+/// Moves all of a node's volume directories to `destination`, even if they have no
+/// PersistentVolume. Returns messages that report the new location of each of `volumes`.
 pub(super) fn volumes(paths: &Paths, node: &str, volumes: &[NodeVolume]) -> Result<Vec<String>> {
-    let kept = new_directory(paths, node);
+    let destination = new_directory(paths, node);
     let directories = entries(&volume_directory(paths, node))?;
-    directories.iter().try_for_each(|entry| move_into(&entry.path(), &kept))?;
+    directories.iter().try_for_each(|entry| move_into(&entry.path(), &destination))?;
     let mut lines = Vec::new();
     for volume in volumes {
-        let directory = kept.join(&volume.name);
+        let directory = destination.join(&volume.name);
         if directory.exists() {
             lines.push(format!(
                 "{volume} has lost its node; its files are kept in {}",
@@ -74,15 +74,16 @@ pub(super) fn volumes(paths: &Paths, node: &str, volumes: &[NodeVolume]) -> Resu
             ));
         } else {
             // Another provisioner's data may be anywhere in the node's file system.
-            move_into(&paths.node_file_system(node), &kept)?;
+            move_into(&paths.node_file_system(node), &destination)?;
             lines.push(format!(
                 "{volume} has lost its node, whose file system is kept in {}",
-                kept.display()
+                destination.display()
             ));
         }
     }
     if volumes.is_empty() && !directories.is_empty() {
-        lines.push(format!("the files of its former volumes are kept in {}", kept.display()));
+        lines
+            .push(format!("the files of its former volumes are kept in {}", destination.display()));
     }
     if paths.mode() == Mode::Rootless && !lines.is_empty() {
         lines.push(
@@ -97,14 +98,14 @@ pub(super) fn volumes(paths: &Paths, node: &str, volumes: &[NodeVolume]) -> Resu
 /// Copies a server's backups, each with its secret, to a directory that outlives the cluster.
 /// Returns that directory, or `None` if there were no backups.
 pub(super) fn backups(paths: &Paths, node: &str) -> Result<Option<PathBuf>> {
-    let kept = paths.kept_backups();
+    let destination = paths.kept_backups();
     let mut backups = entries(&paths.node(node).join("backups"))?;
     backups.retain(|entry| entry.path().extension().is_some_and(|extension| extension == "backup"));
     // There are none if the server uses `--backup-secret-file`.
     let secrets = secret::files(&paths.node(node).join("server"))?;
     for backup in &backups {
-        create_private(&kept)?;
-        let copy = kept.join(backup.file_name());
+        create_private(&destination)?;
+        let copy = destination.join(backup.file_name());
         if let Some(secret) = secrets
             .iter()
             .find(|secret| secrets.len() == 1 || secret::decrypts(secret, &backup.path()))
@@ -120,5 +121,5 @@ pub(super) fn backups(paths: &Paths, node: &str) -> Result<Option<PathBuf>> {
     if backups.is_empty() {
         return Ok(None);
     }
-    sync_file_system(&kept).map(|()| Some(kept))
+    sync_file_system(&destination).map(|()| Some(destination))
 }

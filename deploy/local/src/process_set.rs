@@ -55,7 +55,7 @@ impl ProcessSet {
     pub fn processes(&self) -> Result<BTreeSet<i32>> {
         match self {
             Self::Cgroup(cgroup) => cgroup.processes(),
-            Self::Marked(directory) => Ok(marked(directory)),
+            Self::Marked(directory) => Ok(marked_processes(directory)),
         }
     }
 
@@ -72,28 +72,28 @@ impl ProcessSet {
     pub fn destroy(&self) -> Result<()> {
         match self {
             Self::Cgroup(cgroup) => cgroup.destroy(),
-            Self::Marked(directory) => cgroup::kill_all(|| marked(directory), directory),
+            Self::Marked(directory) => cgroup::kill_all(|| marked_processes(directory), directory),
         }
     }
 }
 
-fn marked(directory: &Path) -> BTreeSet<i32> {
+fn marked_processes(directory: &Path) -> BTreeSet<i32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let processes = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     processes.filter(|pid| is_marked(*pid, directory)).collect()
 }
 
 fn is_marked(pid: i32, directory: &Path) -> bool {
-    variable(Path::new(&format!("/proc/{pid}")), NODE_VARIABLE)
+    read_environment_path(Path::new(&format!("/proc/{pid}")), NODE_VARIABLE)
         .is_some_and(|node| node.starts_with(directory))
 }
 
 /// A path in the initial environment of the process with this `/proc` directory.
-pub(super) fn variable(process: &Path, name: &str) -> Option<PathBuf> {
+pub(super) fn read_environment_path(process: &Path, name: &str) -> Option<PathBuf> {
     let environment = fs::read(process.join("environ")).ok()?;
-    let start = format!("{name}=");
+    let prefix = format!("{name}=");
     let value = environment
         .split(|byte| *byte == 0)
-        .find_map(|variable| variable.strip_prefix(start.as_bytes()))?;
+        .find_map(|variable| variable.strip_prefix(prefix.as_bytes()))?;
     Some(PathBuf::from(OsStr::from_bytes(value)))
 }

@@ -20,7 +20,7 @@ use crate::{
 pub fn observe(cluster: &str) -> Result<Processes> {
     let paths = Paths::new(cluster)?;
     let observe = |node: Node| ObservedNode {
-        process: process(&paths, &node),
+        process: process_state(&paths, &node),
         api: (node.role == Role::Server).then_some(node.api_address()),
         name: node.name,
         api_ready: false,
@@ -30,8 +30,8 @@ pub fn observe(cluster: &str) -> Result<Processes> {
         provision::read_spec(&paths)?.nodes().into_iter().map(observe).collect();
     if link::is_up(&paths) {
         let probe = Probe::new(&paths)?;
-        nodes = link::reach(&paths, async move || {
-            let servers = nodes.iter_mut().filter(|one| one.process == Process::Running);
+        nodes = link::run_on_node_network(&paths, async move || {
+            let servers = nodes.iter_mut().filter(|observed| observed.process == Process::Running);
             let probes = servers.map(async |server| {
                 let Some(address) = server.api else { return };
                 server.api_ready = probe.is_ready(address).await;
@@ -44,7 +44,7 @@ pub fn observe(cluster: &str) -> Result<Processes> {
     }
     Ok(Processes {
         name: cluster.to_owned(),
-        supervised: supervisor::running(&paths)?.is_some(),
+        supervised: supervisor::running_pid(&paths)?.is_some(),
         nodes,
     })
 }
@@ -61,12 +61,12 @@ pub fn query<T: Send + 'static>(
         .filter_map(|server| Some(format!("https://{}", server.api?)))
         .collect();
     anyhow::ensure!(!ready.is_empty(), "no API server responds");
-    let client = services::client_of(&paths, ready)?;
-    link::reach(&paths, async move || read(client).await)
+    let client = services::client_for_servers(&paths, ready)?;
+    link::run_on_node_network(&paths, async move || read(client).await)
 }
 
-fn process(paths: &Paths, node: &Node) -> Process {
-    match faults::running(paths, node) {
+fn process_state(paths: &Paths, node: &Node) -> Process {
+    match faults::init_pid(paths, node) {
         _ if faults::is_stopped(paths, node) => Process::Stopped,
         None => Process::Down,
         Some(init) if faults::is_paused(init) => Process::Paused,

@@ -24,7 +24,7 @@ use crate::{
     lock::Lock,
     mode::Mode,
     paths::Paths,
-    spec::{ClusterSpec, Formation, Node, kubelet},
+    spec::{BootstrapMode, ClusterSpec, Node, kubelet},
 };
 
 /// Reads the spec that [`provision`] wrote.
@@ -47,7 +47,7 @@ pub fn provision(
     paths: &Paths,
     spec: &ClusterSpec,
     registries: Option<&RegistrySources>,
-    held: &Lock,
+    lock: &Lock,
 ) -> Result<(Pair, String)> {
     if let Some(stored) = inputs::stored_spec(paths)? {
         inputs::check_existing(paths, &stored, spec)?;
@@ -59,20 +59,20 @@ pub fn provision(
         remove_leftovers(paths, spec)?;
         write_mode(paths)?;
     }
-    let keys = sync_keys(paths, spec, held)?;
+    let keys = sync_keys(paths, spec, lock)?;
     for node in spec.nodes() {
-        provision_node(paths, spec, &node, join::entry_server(paths, spec, &node).as_ref(), &keys)?;
+        provision_node(paths, spec, &node, join::join_server(paths, spec, &node).as_ref(), &keys)?;
         registries::provision(paths, &node.name, registries)?;
     }
     write_spec(paths, spec)?;
     Ok((keys.administrator, keys.cluster.certificate().to_owned()))
 }
 
-fn sync_keys(paths: &Paths, spec: &ClusterSpec, held: &Lock) -> Result<Keys> {
+fn sync_keys(paths: &Paths, spec: &ClusterSpec, lock: &Lock) -> Result<Keys> {
     encryption::recover(paths)?;
-    rotation::collect(paths, spec, held)?;
+    rotation::copy_from_servers(paths, spec, lock)?;
     let keys = Keys::read_or_generate(&paths.pki())?;
-    encryption::distribute(paths, spec, &keys.encryption, held)?;
+    encryption::copy_to_servers(paths, spec, &keys.encryption, lock)?;
     Ok(keys)
 }
 
@@ -83,21 +83,21 @@ pub(super) fn add_node(
     spec: &ClusterSpec,
     node: &Node,
     server: &Node,
-    held: &Lock,
+    lock: &Lock,
 ) -> Result<()> {
-    let keys = sync_keys(paths, spec, held)?;
+    let keys = sync_keys(paths, spec, lock)?;
     provision_node(paths, spec, node, Some(server), &keys)?;
     let sibling = spec.nodes().into_iter().find(|other| other.role == node.role && other != node);
     registries::copy(
         &paths.node_etc(&sibling.as_ref().unwrap_or(server).name),
         &paths.node_etc(&node.name),
     )?;
-    update_nodes(paths, spec, Some(node), held)
+    update_nodes(paths, spec, Some(node), lock)
 }
 
 /// Writes the spec and updates the remaining nodes' files after a node is removed.
-pub(super) fn remove_node(paths: &Paths, spec: &ClusterSpec, held: &Lock) -> Result<()> {
-    update_nodes(paths, spec, None, held)
+pub(super) fn remove_node(paths: &Paths, spec: &ClusterSpec, lock: &Lock) -> Result<()> {
+    update_nodes(paths, spec, None, lock)
 }
 
 /// Rewrites each node's files that list other nodes, then writes the spec. A node picks up the
@@ -106,11 +106,11 @@ pub(super) fn update_nodes(
     paths: &Paths,
     spec: &ClusterSpec,
     except: Option<&Node>,
-    held: &Lock,
+    lock: &Lock,
 ) -> Result<()> {
-    let keys = sync_keys(paths, spec, held)?;
+    let keys = sync_keys(paths, spec, lock)?;
     for node in spec.nodes().iter().filter(|node| Some(*node) != except) {
-        provision_node(paths, spec, node, join::entry_server(paths, spec, node).as_ref(), &keys)?;
+        provision_node(paths, spec, node, join::join_server(paths, spec, node).as_ref(), &keys)?;
     }
     write_spec(paths, spec)
 }
@@ -150,12 +150,12 @@ fn provision_node(
     paths: &Paths,
     spec: &ClusterSpec,
     node: &Node,
-    entry: Option<&Node>,
+    join_server: Option<&Node>,
     keys: &Keys,
 ) -> Result<()> {
     let etc = paths.node_etc(&node.name);
     write_atomically(&etc.join("ca.crt"), keys.cluster.certificate().as_bytes(), PUBLIC)?;
-    write_atomically(&etc.join("hosts"), hosts(spec).as_bytes(), PUBLIC)?;
+    write_atomically(&etc.join("hosts"), render_hosts(spec).as_bytes(), PUBLIC)?;
     let resolv_conf = spec.settings.with_dns_search(egress::resolv_conf(spec));
     write_atomically(&etc.join("resolv.conf"), resolv_conf.as_bytes(), PUBLIC)?;
     let kubelet_config = paths.kubelet_config(&node.name);
@@ -171,15 +171,19 @@ fn provision_node(
             keys.cluster.certificate(),
         )?;
     }
-    let identity = match spec.formation {
-        Formation::Explicit => explicit::provision(paths, spec, node, keys)?,
-        Formation::Join => joined::provision(paths, spec, node, entry, keys)?,
+    let identity = match spec.bootstrap_mode {
+        BootstrapMode::Explicit => explicit::provision(paths, spec, node, keys)?,
+        BootstrapMode::Join => joined::provision(paths, spec, node, join_server, keys)?,
     };
     write_yaml(&etc.join("agent.yaml"), &settings::agent(paths, spec, node, identity.agent))?;
     let Some(server) = identity.server else { return Ok(()) };
     create_audit_directory(paths, spec, node)?;
-    if spec.formation == Formation::Explicit {
-        write_atomically(&encryption::file(paths, spec, node), keys.encryption.as_bytes(), SECRET)?;
+    if spec.bootstrap_mode == BootstrapMode::Explicit {
+        write_atomically(
+            &encryption::server_config_path(paths, spec, node),
+            keys.encryption.as_bytes(),
+            SECRET,
+        )?;
     }
     write_yaml(&etc.join("server.yaml"), &settings::server(paths, spec, node, server))
 }
@@ -188,14 +192,14 @@ fn provision_node(
 /// create.
 fn create_audit_directory(paths: &Paths, spec: &ClusterSpec, node: &Node) -> Result<()> {
     let log = spec.settings.server_flags.get("audit-log-path").map(Path::new);
-    let Some(below) = log.and_then(|log| log.parent()?.strip_prefix("/var/log").ok()) else {
+    let Some(relative) = log.and_then(|log| log.parent()?.strip_prefix("/var/log").ok()) else {
         return Ok(());
     };
-    let directory = paths.pod_logs(&node.name).join(below);
+    let directory = paths.pod_logs(&node.name).join(relative);
     fs::create_dir_all(&directory).with_context(|| format!("create {}", directory.display()))
 }
 
-fn hosts(spec: &ClusterSpec) -> String {
+fn render_hosts(spec: &ClusterSpec) -> String {
     let lines = spec.nodes().into_iter().map(|node| format!("{} {}\n", node.address, node.name));
     format!("127.0.0.1 localhost\n{}{}", lines.collect::<String>(), egress::hosts_entries(spec))
 }
@@ -221,9 +225,10 @@ mod tests {
     #[test]
     fn missing_cluster_error_names_the_cluster() {
         let directory = tempfile::tempdir().unwrap();
-        let refused =
-            read_spec(&Paths::below(directory.path(), "mine").unwrap()).unwrap_err().to_string();
-        assert!(refused.contains("there is no cluster mine"), "{refused}");
+        let error = read_spec(&Paths::in_state_root(directory.path(), "mine").unwrap())
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("there is no cluster mine"), "{error}");
     }
 
     #[test]
@@ -231,13 +236,13 @@ mod tests {
         let spec = ClusterSpec::new("c", 1, 0, 1);
         for _ in 0..5 {
             let directory = tempfile::tempdir().unwrap();
-            let paths = Paths::below(directory.path(), "c").unwrap();
-            let start = || provision(&paths, &spec, None, &lock::take(&paths).unwrap()).unwrap();
-            let (one, other) = std::thread::scope(|scope| {
-                let other = scope.spawn(start);
-                (start(), other.join().unwrap())
+            let paths = Paths::in_state_root(directory.path(), "c").unwrap();
+            let start = || provision(&paths, &spec, None, &lock::acquire(&paths).unwrap()).unwrap();
+            let (first, second) = std::thread::scope(|scope| {
+                let second = scope.spawn(start);
+                (start(), second.join().unwrap())
             });
-            assert_eq!((one.0.key, one.1), (other.0.key, other.1));
+            assert_eq!((first.0.key, first.1), (second.0.key, second.1));
         }
     }
 }

@@ -16,14 +16,14 @@ use crate::{
     forwarder::{probe::Probe, services},
     link,
     paths::Paths,
-    spec::{ClusterSpec, Formation, Node},
+    spec::{BootstrapMode, ClusterSpec, Node},
 };
 
 /// How long each wait may take.
-const DEADLINE: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one attempt to connect to a kubelet may take.
-const CONNECT_DEADLINE: Duration = Duration::from_millis(250);
-const POLL: Duration = Duration::from_millis(20);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub struct Waiter {
     paths: Paths,
@@ -35,16 +35,16 @@ pub struct Waiter {
 
 impl Waiter {
     pub fn new(paths: &Paths, spec: &ClusterSpec, watched: Vec<Node>) -> Result<Self> {
-        let end = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + READY_TIMEOUT;
         // Wait for the mount, because the namespace file is created shortly before the namespace is
         // bind-mounted on it.
         while !link::is_up(paths) {
             ensure!(
-                Instant::now() < end,
+                Instant::now() < deadline,
                 "the supervisor did not start; see {}",
                 paths.supervisor_log().display()
             );
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
         let progress = ProgressBar::new(0).with_finish(ProgressFinish::AndClear);
         progress.set_style(ProgressStyle::with_template("{prefix}{msg} {pos}/{len}")?);
@@ -52,7 +52,7 @@ impl Waiter {
     }
 
     /// Sets `text` as the prefix of the progress line for subsequent waits.
-    pub fn announce(&self, text: String) {
+    pub fn set_progress_prefix(&self, text: String) {
         self.progress.set_prefix(text + " ");
     }
 
@@ -62,17 +62,19 @@ impl Waiter {
     }
 
     /// Waits until one of `servers` is ready, and returns it.
+    #[deprecated(note = "any_server=>wait_for_any_server")]
     pub fn any_server(&self, servers: &[Node]) -> Result<Node> {
         let ready = self.poll_servers(servers, 1)?.into_iter().next();
         ready.with_context(|| {
             format!(
-                "no server was ready after {DEADLINE:?}; see their logs in {}",
+                "no server was ready after {READY_TIMEOUT:?}; see their logs in {}",
                 self.paths.nodes().display()
             )
         })
     }
 
     /// Waits until all of `servers` are ready.
+    #[deprecated(note = "servers=>wait_for_servers")]
     pub fn servers(&self, servers: &[Node]) -> Result<()> {
         self.require_all(
             self.poll_servers(servers, servers.len())?.len(),
@@ -83,65 +85,66 @@ impl Waiter {
 
     /// Waits until all of `nodes` are Ready. With `disableDefaultCNI`, a node that reports
     /// `NetworkPluginNotReady` also counts, because the user installs the CNI plugin later.
+    #[deprecated(note = "nodes=>wait_for_nodes")]
     pub fn nodes(&self, nodes: &[Node]) -> Result<()> {
         let client = services::client(&self.paths, &self.spec)?;
         let kubelet_port = self.spec.ports().kubelet;
         let needs_network = !self.spec.settings.disable_default_cni;
         let ready = self.poll("nodes Ready", nodes, nodes.len(), async move |nodes| {
             // A server that is starting may refuse the request.
-            let listed = client
+            let node_objects = client
                 .list::<Value>(NODES, "", &ListParams::default())
                 .await
                 .map(|list| list.items)
                 .unwrap_or_default();
             let ready: BTreeSet<&str> =
-                listed.iter().filter_map(|node| name_if_ready(node, needs_network)).collect();
+                node_objects.iter().filter_map(|node| name_if_ready(node, needs_network)).collect();
             // Also check that the kubelet is listening: after a cluster restart, the Ready
             // condition may be left over from the previous run.
             let checks = nodes.iter().map(async |node| {
-                ready.contains(node.name.as_str()) && has_kubelet(node, kubelet_port).await
+                ready.contains(node.name.as_str()) && is_kubelet_listening(node, kubelet_port).await
             });
             futures::future::join_all(checks).await
         })?;
         self.require_all(ready.len(), nodes.len(), "nodes were Ready")
     }
 
-    fn require_all(&self, ready: usize, count: usize, what: &str) -> Result<()> {
+    fn require_all(&self, ready: usize, count: usize, description: &str) -> Result<()> {
         if ready < count {
             bail!(
-                "{ready} of {count} {what} after {DEADLINE:?}; see their logs in {}",
+                "{ready} of {count} {description} after {READY_TIMEOUT:?}; see their logs in {}",
                 self.paths.nodes().display()
             );
         }
         Ok(())
     }
 
-    fn poll_servers(&self, servers: &[Node], needed: usize) -> Result<Vec<Node>> {
+    fn poll_servers(&self, servers: &[Node], required: usize) -> Result<Vec<Node>> {
         let probe = Probe::new(&self.paths)?;
-        self.poll("servers ready", servers, needed, async move |servers| {
+        self.poll("servers ready", servers, required, async move |servers| {
             let probes = servers.iter().map(|node| probe.is_ready(node.api_address()));
             futures::future::join_all(probes).await
         })
     }
 
-    /// Runs `check` repeatedly in the link namespace until `needed` nodes pass or [`DEADLINE`]
-    /// expires. Returns the nodes that passed the last check. Fails as soon as a watched node
-    /// reports a crash loop or is quarantined.
+    /// Runs `check` repeatedly in the link namespace until `required` nodes pass or
+    /// [`READY_TIMEOUT`] expires. Returns the nodes that passed the last check. Fails as soon as a
+    /// watched node reports a crash loop or is quarantined.
     fn poll(
         &self,
-        what: &'static str,
+        description: &'static str,
         nodes: &[Node],
-        needed: usize,
+        required: usize,
         check: impl AsyncFn(&[Node]) -> Vec<bool> + Send + 'static,
     ) -> Result<Vec<Node>> {
         let paths = self.paths.clone();
         let watched = self.watched.clone();
         let nodes = nodes.to_vec();
         let progress = self.progress.clone();
-        let can_resync = self.spec.formation == Formation::Join;
-        progress.set_message(what);
+        let can_resync = self.spec.bootstrap_mode == BootstrapMode::Join;
+        progress.set_message(description);
         progress.set_length(nodes.len() as u64);
-        link::reach(&self.paths, async move || {
+        link::run_on_node_network(&self.paths, async move || {
             let mut passed = Vec::new();
             let poll = async {
                 loop {
@@ -151,10 +154,10 @@ impl Waiter {
                         .map(|(node, _)| node.clone())
                         .collect();
                     progress.set_position(passed.len() as u64);
-                    if passed.len() >= needed {
+                    if passed.len() >= required {
                         return;
                     }
-                    tokio::time::sleep(POLL).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
             let crash = async {
@@ -165,12 +168,12 @@ impl Waiter {
                     if can_resync && let Err(error) = check_quarantine(&paths, &watched) {
                         return error;
                     }
-                    tokio::time::sleep(POLL).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
             tokio::select! {
                 error = crash => return Err(error),
-                _ = tokio::time::timeout(DEADLINE, poll) => {}
+                _ = tokio::time::timeout(READY_TIMEOUT, poll) => {}
             }
             Ok(passed)
         })
@@ -203,7 +206,7 @@ fn name_if_ready(node: &Value, needs_network: bool) -> Option<&str> {
     node["metadata"]["name"].as_str().filter(|_| is_ready)
 }
 
-async fn has_kubelet(node: &Node, port: u16) -> bool {
+async fn is_kubelet_listening(node: &Node, port: u16) -> bool {
     let connect = tokio::net::TcpStream::connect((node.address, port));
-    matches!(tokio::time::timeout(CONNECT_DEADLINE, connect).await, Ok(Ok(_)))
+    matches!(tokio::time::timeout(CONNECT_TIMEOUT, connect).await, Ok(Ok(_)))
 }

@@ -19,8 +19,8 @@ use crate::{
     lock::{self, Lock},
     name_conflict,
     paths::Paths,
-    provision, salvage,
-    spec::{API_PORT, ClusterSpec, Formation, Node, STORE_PEER_PORT},
+    preserve, provision,
+    spec::{API_PORT, BootstrapMode, ClusterSpec, Node, STORE_PEER_PORT},
     supervisor,
 };
 
@@ -77,7 +77,7 @@ impl Target {
             !paths.is_simulated(),
             "cluster {name} has simulated nodes; restore the backup under another name"
         );
-        let lock = lock::take(&paths)?;
+        let lock = lock::acquire(&paths)?;
         name_conflict::check(&paths)?;
         let spec = if paths.spec().exists() {
             provision::read_spec(&paths)?
@@ -85,11 +85,11 @@ impl Target {
             ClusterSpec::new(name, 1, 0, API_PORT)
         };
         ensure!(
-            spec.formation == Formation::Join,
+            spec.bootstrap_mode == BootstrapMode::Join,
             "cluster {name} has fixed members; restore into a new cluster, or use a snapshot"
         );
-        let is_stopped = supervisor::running(&paths)?.is_none()
-            && spec.nodes().iter().all(|node| faults::running(&paths, node).is_none());
+        let is_stopped = supervisor::running_pid(&paths)?.is_none()
+            && spec.nodes().iter().all(|node| faults::init_pid(&paths, node).is_none());
         ensure!(
             is_stopped,
             "cluster {name} is running; stop it with `kontiki down --keep-data --name {name}`"
@@ -122,36 +122,38 @@ impl Target {
             ca == read_text(&keys.join("node-ca.crt"))?,
             "this is not the backup of a local cluster; restore it without --local"
         );
-        let of_servers =
+        let server_pki_directories =
             self.servers.iter().map(|server| join::state_directory(paths, server).join("pki"));
         ensure!(
             !paths.pki().join("ca.crt").exists()
                 || marker(paths).exists()
-                || of_servers.chain([paths.pki()]).any(|own| is_same_cluster(&own, &keys)),
+                || server_pki_directories
+                    .chain([paths.pki()])
+                    .any(|pki| is_same_cluster(&pki, &keys)),
             "this is the backup of another cluster than {}; restore it under a new name",
             paths.name()
         );
         write_atomically(&marker(paths), b"", PUBLIC)?;
-        let previous = salvage::new_directory(paths, "before-restore");
+        let previous = preserve::new_directory(paths, "before-restore");
         for server in &self.servers {
             let state = join::state_directory(paths, server);
-            let kept = previous.join(&server.name);
+            let destination = previous.join(&server.name);
             let secrets = secret::files(&state)?
                 .into_iter()
                 .map(|path| Ok((kontiki_node::files::read(&path)?, path)))
                 .collect::<Result<Vec<_>>>()?;
-            salvage::move_into(&state, &kept)?;
-            salvage::move_into(&paths.store(&server.name), &kept)?;
+            preserve::move_into(&state, &destination)?;
+            preserve::move_into(&paths.store(&server.name), &destination)?;
             remove_if_exists(&paths.token(&server.name))?;
             if server == self.server() {
                 for name in ["store", "server"] {
-                    salvage::move_into(&staging.join(name), &paths.node(&server.name))?;
+                    preserve::move_into(&staging.join(name), &paths.node(&server.name))?;
                 }
             }
             // The server's existing backups stay in place and need these secrets.
             secrets.iter().try_for_each(|(secret, path)| write_atomically(path, secret, SECRET))?;
         }
-        salvage::move_into(&paths.pki(), &previous)?;
+        preserve::move_into(&paths.pki(), &previous)?;
         copy_keys(&join::state_directory(paths, self.server()).join("pki"), &paths.pki())?;
         remove_if_exists(&marker(paths))?;
         Ok(previous.exists().then_some(previous))

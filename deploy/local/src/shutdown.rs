@@ -36,13 +36,13 @@ use crate::{
 /// How long the pods' processes get after SIGTERM if their runtime does not respond. It is a pod's
 /// default grace period.
 const FALLBACK_GRACE: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a node stops, which decides what the rest of the cluster does about its pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reason {
+pub(super) enum StopReason {
     /// All nodes stop, so the pods' objects stay as they are.
-    ClusterStops,
+    ClusterShutdown,
     /// The node returns at once. Its pods leave their Services, and restart in place.
     Restart,
     /// The node stays down, so controllers also replace their pods.
@@ -50,6 +50,7 @@ pub(super) enum Reason {
 }
 
 /// A node's agent, which starts no container until the node is stopped.
+#[deprecated(note = "Agent=>AgentState")]
 pub(super) enum Agent {
     /// The agent exits when the session is dropped.
     Suspended(Session),
@@ -71,8 +72,9 @@ pub(super) fn stop_all_containers(paths: &Paths, timeout: Duration) -> Result<Ve
     let Ok(spec) = provision::read_spec(paths) else { return Ok(Vec::new()) };
     let nodes = spec.nodes();
     std::thread::scope(|scope| {
-        let spawn =
-            |node| scope.spawn(move || stop_containers(paths, node, Reason::ClusterStops, timeout));
+        let spawn = |node| {
+            scope.spawn(move || stop_containers(paths, node, StopReason::ClusterShutdown, timeout))
+        };
         let threads: Vec<_> = nodes.iter().map(spawn).collect();
         threads
             .into_iter()
@@ -86,15 +88,15 @@ pub(super) fn stop_all_containers(paths: &Paths, timeout: Duration) -> Result<Ve
 pub(super) fn stop_containers(
     paths: &Paths,
     node: &Node,
-    reason: Reason,
+    reason: StopReason,
     timeout: Duration,
 ) -> Result<Agent> {
-    let Some(init) = faults::running(paths, node).filter(|_| !paths.is_simulated()) else {
+    let Some(init) = faults::init_pid(paths, node).filter(|_| !paths.is_simulated()) else {
         return Ok(Agent::Absent);
     };
     // This check also protects the host's own agent: an init sees the host's /run until it has set
     // up the node.
-    if agents(paths, node)?.is_empty() && pod_processes(paths, node)?.is_empty() {
+    if agent_pids(paths, node)?.is_empty() && pod_processes(paths, node)?.is_empty() {
         return Ok(Agent::Absent);
     }
     // Hold the directory, because the PID may be reused if the node dies during the wait.
@@ -112,7 +114,7 @@ pub(super) fn stop_containers(
         report(node, &format!("warning: {error:#}; sending SIGTERM to the pods' processes"));
         signal_pods(paths, node, timeout.min(FALLBACK_GRACE))?;
     }
-    if let (Agent::Suspended(session), Reason::Maintenance) = (&mut agent, reason)
+    if let (Agent::Suspended(session), StopReason::Maintenance) = (&mut agent, reason)
         && let Err(error) = session.send(Request::Release)
     {
         report(
@@ -126,11 +128,13 @@ pub(super) fn stop_containers(
 /// Lets the init of a frozen node shut down. The agent is killed, because it would report the
 /// containers' exits as results.
 pub(super) fn thaw(paths: &Paths, node: &Node) -> Result<()> {
-    let Some(init) = faults::running(paths, node) else { return Ok(()) };
-    agents(paths, node)?.into_iter().try_for_each(|pid| faults::send(pid, Signal::SIGKILL))?;
+    let Some(init) = faults::init_pid(paths, node) else { return Ok(()) };
+    agent_pids(paths, node)?
+        .into_iter()
+        .try_for_each(|pid| faults::send_signal(pid, Signal::SIGKILL))?;
     // The init receives SIGTERM first, so that it starts no other agent.
-    faults::send(init, Signal::SIGTERM)?;
-    faults::send(init, Signal::SIGCONT)
+    faults::send_signal(init, Signal::SIGTERM)?;
+    faults::send_signal(init, Signal::SIGCONT)
 }
 
 /// Flushes the cluster's file system, so that what the containers have saved survives a power cut.
@@ -138,27 +142,28 @@ pub(super) fn sync(paths: &Paths) -> Result<()> {
     if paths.root().exists() { kontiki_node::files::sync_file_system(paths.root()) } else { Ok(()) }
 }
 
-fn agents(paths: &Paths, node: &Node) -> Result<Vec<i32>> {
-    faults::own_processes(paths, node, &["agent"])
+fn agent_pids(paths: &Paths, node: &Node) -> Result<Vec<i32>> {
+    faults::kontiki_processes(paths, node, &["agent"])
 }
 
 fn pod_processes(paths: &Paths, node: &Node) -> Result<Vec<i32>> {
     let pods =
-        Cgroup::node(paths, &node.name).processes_beside(&Cgroup::system(paths, &node.name))?;
+        Cgroup::node(paths, &node.name).processes_excluding(&Cgroup::system(paths, &node.name))?;
     Ok(pods.into_iter().collect())
 }
 
 /// Resumes the processes of a node that `node pause` has stopped, except for `frozen`.
 fn resume(paths: &Paths, node: &Node, frozen: &[i32]) -> Result<()> {
-    let all = Cgroup::node(paths, &node.name).processes()?;
-    let mut paused = all.into_iter().filter(|pid| !frozen.contains(pid) && faults::is_paused(*pid));
-    paused.try_for_each(|pid| faults::send(pid, Signal::SIGCONT))
+    let pids = Cgroup::node(paths, &node.name).processes()?;
+    let mut paused =
+        pids.into_iter().filter(|pid| !frozen.contains(pid) && faults::is_paused(*pid));
+    paused.try_for_each(|pid| faults::send_signal(pid, Signal::SIGCONT))
 }
 
-fn suspend(paths: &Paths, node: &Node, run_dir: &Path, reason: Reason) -> Result<Session> {
+fn suspend(paths: &Paths, node: &Node, run_dir: &Path, reason: StopReason) -> Result<Session> {
     let mut session = Session::connect(run_dir)?;
     resume(paths, node, &[])?;
-    if reason != Reason::ClusterStops {
+    if reason != StopReason::ClusterShutdown {
         session.send(Request::Withdraw)?;
     }
     session.send(Request::Suspend)?;
@@ -168,24 +173,24 @@ fn suspend(paths: &Paths, node: &Node, run_dir: &Path, reason: Reason) -> Result
 fn freeze(paths: &Paths, node: &Node, init: i32) -> Result<()> {
     // If this command is interrupted, the marker makes the next start complete the stop.
     faults::mark_stopped(paths, node)?;
-    faults::send(init, Signal::SIGSTOP)?;
-    let mut frozen = agents(paths, node)?;
-    frozen.iter().try_for_each(|pid| faults::send(*pid, Signal::SIGSTOP))?;
+    faults::send_signal(init, Signal::SIGSTOP)?;
+    let mut frozen = agent_pids(paths, node)?;
+    frozen.iter().try_for_each(|pid| faults::send_signal(*pid, Signal::SIGSTOP))?;
     frozen.push(init);
     resume(paths, node, &frozen)
 }
 
 /// Reads a node's pods from any server, and removes them from their Services in place of the frozen
 /// agent.
-fn read_pods(paths: &Paths, node: &Node, reason: Reason) -> Result<ApiPods> {
+fn read_pods(paths: &Paths, node: &Node, reason: StopReason) -> Result<ApiPods> {
     let servers = provision::read_spec(paths)?.server_nodes();
-    let client = |server: &Node| services::client_of(paths, vec![server.api_server()]);
+    let client = |server: &Node| services::client_for_servers(paths, vec![server.api_server()]);
     let clients = servers.iter().map(client).collect::<Result<Vec<_>>>()?;
     let name = node.name.clone();
     link::inside(&paths.link(), async move |_| {
         let (client, pods) =
             shutdown::list_pods(&clients, &name).await.context("no server responds")?;
-        if reason != Reason::ClusterStops {
+        if reason != StopReason::ClusterShutdown {
             shutdown::withdraw_for_kubelet(client, &pods).await;
         }
         Ok(pods)
@@ -231,9 +236,9 @@ fn signal_pods(paths: &Paths, node: &Node, grace: Duration) -> Result<()> {
     let start = Instant::now();
     pod_processes(paths, node)?
         .into_iter()
-        .try_for_each(|pid| faults::send(pid, Signal::SIGTERM))?;
+        .try_for_each(|pid| faults::send_signal(pid, Signal::SIGTERM))?;
     while start.elapsed() < grace && !pod_processes(paths, node)?.is_empty() {
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }

@@ -27,7 +27,7 @@ pub use self::{
 };
 
 /// Maximum length of a cluster name; kind warns about longer ones.
-const NAME_MAX: usize = 50;
+const NAME_LENGTH_MAX: usize = 50;
 /// Key of the label that marks a server, and of the taint that keeps pods off it.
 pub const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 /// Maximum number of servers. More would slow every write without a practical gain in availability.
@@ -91,28 +91,30 @@ pub enum IpFamily {
 impl IpFamily {
     /// Formats CIDRs as a flag value: `v4`, or `v4,v6` for dual-stack.
     #[must_use]
+    #[deprecated(note = "networks=>join_cidrs")]
     pub fn networks(self, v4: &str, v6: &str) -> String {
         if self == Self::Dual { format!("{v4},{v6}") } else { v4.to_owned() }
     }
 
     /// Returns an IPv4 link address and, for dual-stack, the IPv6 address with the same host part.
     #[must_use]
+    #[deprecated(note = "on_link=>link_addresses")]
     pub fn on_link(self, address: Ipv4Addr) -> Vec<IpAddr> {
-        let last = u128::from(address.octets()[3]);
-        let second =
-            (self == Self::Dual).then(|| Ipv6Addr::from(u128::from(LINK_NETWORK_V6) | last));
-        [IpAddr::V4(address)].into_iter().chain(second.map(IpAddr::V6)).collect()
+        let last_octet = u128::from(address.octets()[3]);
+        let ipv6 =
+            (self == Self::Dual).then(|| Ipv6Addr::from(u128::from(LINK_NETWORK_V6) | last_octet));
+        [IpAddr::V4(address)].into_iter().chain(ipv6.map(IpAddr::V6)).collect()
     }
 }
 
 impl FromStr for IpFamily {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self> {
         match text {
             "ipv4" => Ok(Self::Ipv4),
             "dual" => Ok(Self::Dual),
-            _ => Err("use ipv4, or dual for IPv4 and IPv6".to_owned()),
+            _ => bail!("use ipv4, or dual for IPv4 and IPv6"),
         }
     }
 }
@@ -175,7 +177,8 @@ pub struct Mount {
     pub read_only: bool,
     /// Whether later host mounts below the source path propagate into the node (kind's
     /// `HostToContainer`).
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "receives_mounts", default, skip_serializing_if = "std::ops::Not::not")]
+    #[deprecated(note = "receives_mounts=>propagates_from_host")]
     pub receives_mounts: bool,
 }
 
@@ -205,7 +208,7 @@ pub enum NodeRoot {
 /// How the nodes of a cluster get their certificates and become members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Formation {
+pub enum BootstrapMode {
     /// `kontiki up` signs the nodes' certificates and configures a static member list. Used for
     /// clusters created by 0.1.0 or from restored stores.
     #[default]
@@ -219,14 +222,17 @@ pub enum Formation {
 pub struct PortMapping {
     /// Listen address on the host.
     pub listen: IpAddr,
+    #[serde(rename = "host")]
+    #[deprecated(note = "host=>host_port")]
     pub host: u16,
-    /// Port of the node.
+    #[serde(rename = "node")]
+    #[deprecated(note = "node=>node_port")]
     pub node: u16,
     /// UDP instead of TCP.
     #[serde(default, skip_serializing_if = "is_default")]
     pub udp: bool,
-    /// Whether the host port is chosen automatically. `host` is 0 until the cluster is created, and
-    /// fixed from then on.
+    /// Whether the host port is chosen automatically. `host_port` is 0 until the cluster is
+    /// created, and fixed from then on.
     #[serde(default, skip_serializing_if = "is_default")]
     pub any_host_port: bool,
 }
@@ -234,7 +240,7 @@ pub struct PortMapping {
 /// Per-node settings that apply on top of the defaults for the node's role.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Extras {
+pub struct NodeExtras {
     /// Labels of the Node object.
     pub labels: BTreeMap<String, String>,
     /// Host directories and files that are mounted into the node.
@@ -274,8 +280,8 @@ pub struct ClusterSpec {
     /// Names of the agents that the autoscaler added. The autoscaler removes only these agents.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub autoscaled: BTreeSet<String>,
-    #[serde(default)]
-    pub formation: Formation,
+    #[serde(rename = "formation", default)]
+    pub bootstrap_mode: BootstrapMode,
     /// The agents' `--enable-process-runtime`. If `None`, the flag is omitted from `agent.yaml`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process_runtime: Option<bool>,
@@ -310,7 +316,7 @@ pub struct ClusterSpec {
     pub ip_family: IpFamily,
     /// Per-node settings, by node name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub extras: BTreeMap<String, Extras>,
+    pub extras: BTreeMap<String, NodeExtras>,
     /// Whether pods are cut off from everything outside the cluster. Image pulls still work.
     #[serde(default)]
     pub offline: bool,
@@ -324,26 +330,26 @@ pub struct ClusterSpec {
 
 /// The name of the node with this role and 1-based number, such as `agent-2`.
 #[must_use]
-pub fn node_name(role: Role, number: u8) -> String {
+pub fn node_name(role: Role, ordinal: u8) -> String {
     match role {
-        Role::Server => format!("server-{number}"),
-        Role::Agent => format!("agent-{number}"),
+        Role::Server => format!("server-{ordinal}"),
+        Role::Agent => format!("agent-{ordinal}"),
     }
 }
 
 /// Validates a cluster name, which is used in paths and cgroup names. The error describes the
 /// allowed format.
-pub fn check_name(name: &str) -> Result<(), String> {
-    let legal = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || c == '.';
+pub fn check_name(name: &str) -> Result<()> {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || c == '.';
     if name.is_empty()
-        || name.len() > NAME_MAX
-        || !name.chars().all(legal)
+        || name.len() > NAME_LENGTH_MAX
+        || !name.chars().all(is_allowed)
         || name.starts_with(['-', '.'])
     {
-        return Err(format!(
-            "--name {name:?}: use 1 to {NAME_MAX} lower-case letters, digits, dashes and dots, \
-             starting with a letter or digit"
-        ));
+        bail!(
+            "--name {name:?}: use 1 to {NAME_LENGTH_MAX} lower-case letters, digits, dashes and \
+             dots, starting with a letter or digit"
+        );
     }
     Ok(())
 }
@@ -359,7 +365,7 @@ impl ClusterSpec {
             members: None,
             max_agents: None,
             autoscaled: BTreeSet::new(),
-            formation: Formation::Join,
+            bootstrap_mode: BootstrapMode::Join,
             process_runtime: None,
             profile: None,
             gang_scheduling: None,
@@ -423,7 +429,7 @@ impl ClusterSpec {
     /// has the control-plane taint.
     #[must_use]
     pub fn taints(&self, node: &Node) -> Vec<String> {
-        let Extras { mut taints, schedulable, .. } = self.extras(&node.name);
+        let NodeExtras { mut taints, schedulable, .. } = self.extras(&node.name);
         let control_plane = format!("{CONTROL_PLANE}=:NoSchedule");
         if self.is_single_node() {
             taints.retain(|taint| *taint != control_plane);
@@ -451,7 +457,8 @@ impl ClusterSpec {
 
     /// Validates the spec and reports all errors together.
     pub fn validate(&self) -> Result<()> {
-        let mut errors: Vec<String> = check_name(&self.name).err().into_iter().collect();
+        let mut errors: Vec<String> =
+            check_name(&self.name).err().iter().map(ToString::to_string).collect();
         if !(1..=SERVERS_MAX).contains(&self.servers) {
             errors.push(format!("--servers {}: must be 1 to {SERVERS_MAX}", self.servers));
         }
@@ -465,7 +472,7 @@ impl ClusterSpec {
                     self.agents
                 ));
             }
-            if self.formation != Formation::Join {
+            if self.bootstrap_mode != BootstrapMode::Join {
                 errors.push("--max-agents: the nodes of this cluster are fixed".to_owned());
             }
         }

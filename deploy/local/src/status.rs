@@ -32,8 +32,8 @@ pub fn report(name: &str) -> Result<Report> {
         running.iter().filter_map(|server| Some(format!("https://{}", server.api?))).collect();
     let mut observed = match servers.first().cloned().filter(|_| link::is_up(&paths)) {
         None => Observed::default(),
-        Some(url) => link::reach(&paths.clone(), async move || {
-            let connect = |url: &str| services::client_of(&paths, vec![url.to_owned()]);
+        Some(url) => link::run_on_node_network(&paths.clone(), async move || {
+            let connect = |url: &str| services::client_for_servers(&paths, vec![url.to_owned()]);
             Box::pin(observe(&Target { url, servers, connect: &connect })).await
         })?,
     };

@@ -25,12 +25,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     autoscaling, cgroup,
-    crash_loop::{self, Backoff},
+    crash_loop::{self, RestartTracker},
     egress, faults, forwarder,
     launch::this_program,
     link,
     mode::{self, Mode, USER_VARIABLE},
-    paths::{Paths, STATE},
+    paths::{Paths, STATE_VARIABLE},
     pid_file,
     process_set::{NODE_VARIABLE, ProcessSet},
     provision, rootless,
@@ -39,24 +39,24 @@ use crate::{
 };
 
 /// Poll interval while waiting for a supervisor to exit.
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Poll interval for the spec, and for adopted or stopped nodes.
-const NODE_POLL: Duration = Duration::from_millis(200);
+const NODE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The supervisor's startup timeout in milliseconds.
-const START_DEADLINE: u16 = 30_000;
+const START_TIMEOUT_MS: u16 = 30_000;
 /// The line that the supervisor prints when it is ready.
-const READY: &str = "ready";
+const READY_LINE: &str = "ready";
 
 /// Starts a supervisor that outlives this process, and waits until it is ready. On failure, returns
 /// the error from its log.
 pub fn start(paths: &Paths, name: &str) -> Result<()> {
     let log_path = paths.supervisor_log();
     let log = open_log(&log_path)?;
-    let log_start = crash_loop::log_end(&log_path);
-    let mut command = match Manager::of(paths) {
+    let log_start = crash_loop::log_size(&log_path);
+    let mut command = match Manager::for_cluster(paths) {
         Some(manager) if cgroup::is_scope_populated(manager, paths)? => {
-            manager.run_beside_scope(&this_program())
+            manager.run_outside_scope(&this_program())
         }
         Some(manager) => {
             manager.stop_scope(name)?;
@@ -67,8 +67,8 @@ pub fn start(paths: &Paths, name: &str) -> Result<()> {
     let program = command.get_program().to_owned();
     let mut child = command
         .args(["supervise", "--cluster", name])
-        .env(STATE, paths.state_root())
-        .envs(mode::user().map(|user| (USER_VARIABLE, user.to_string())))
+        .env(STATE_VARIABLE, paths.state_root())
+        .envs(mode::rootless_uid().map(|user| (USER_VARIABLE, user.to_string())))
         .env("PATH", environment::search_path())
         .current_dir("/")
         .stdin(Stdio::null())
@@ -79,38 +79,38 @@ pub fn start(paths: &Paths, name: &str) -> Result<()> {
     let output = child.stdout.take().context("the supervisor's standard output is not piped")?;
     let received = poll(
         &mut [PollFd::new(output.as_fd(), PollFlags::POLLIN)],
-        PollTimeout::from(START_DEADLINE),
+        PollTimeout::from(START_TIMEOUT_MS),
     );
-    let mut printed = String::new();
+    let mut line = String::new();
     if received.context("wait for the supervisor")? > 0 {
-        BufReader::new(output).read_line(&mut printed).context("read the supervisor's output")?;
+        BufReader::new(output).read_line(&mut line).context("read the supervisor's output")?;
     }
-    if printed.trim() == READY {
+    if line.trim() == READY_LINE {
         return Ok(());
     }
     // The process may have exited already.
     let _ = child.kill();
     let status = child.wait().context("wait for the supervisor to exit")?;
-    bail!(crash_loop::logged_error(&log_path, log_start, status))
+    bail!(crash_loop::read_logged_error(&log_path, log_start, status))
 }
 
 /// Reports readiness to the parent process, which may have exited, then redirects stdout to the
 /// log.
-fn announce() -> Result<()> {
-    let _ = writeln!(std::io::stdout(), "{READY}");
+fn notify_ready() -> Result<()> {
+    let _ = writeln!(std::io::stdout(), "{READY_LINE}");
     dup2_stdout(std::io::stderr()).context("redirect standard output to the log")
 }
 
 /// PID of a cluster's supervisor, if it is running.
-pub fn running(paths: &Paths) -> Result<Option<i32>> {
-    pid_file::owner(&paths.supervisor_lock())
+pub fn running_pid(paths: &Paths) -> Result<Option<i32>> {
+    pid_file::owner_pid(&paths.supervisor_lock())
 }
 
-/// Waits until no supervisor runs, at most `deadline`.
-pub fn wait_until_gone(paths: &Paths, deadline: Duration) {
-    let end = Instant::now() + deadline;
-    while Instant::now() < end && matches!(running(paths), Ok(Some(_))) {
-        std::thread::sleep(POLL);
+/// Waits until no supervisor runs, at most `timeout`.
+pub fn wait_for_exit(paths: &Paths, timeout: Duration) {
+    let deadline = Instant::now() + timeout;
+    while Instant::now() < deadline && matches!(running_pid(paths), Ok(Some(_))) {
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -121,7 +121,7 @@ pub fn run<'a>(name: &'a str, cancel: CancellationToken) -> BoxFuture<'a, Result
 
 async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
     let paths = Paths::new(name)?;
-    let _lock = pid_file::take(&paths.supervisor_lock())?
+    let _lock = pid_file::acquire(&paths.supervisor_lock())?
         .context("another supervisor of this cluster is running")?;
     // Detach from the terminal of `kontiki up`. Fails only if this process is already a process
     // group leader.
@@ -137,8 +137,8 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
             .await
             .context("create the link namespace")??;
     }
-    let current = watch::Sender::new(spec.clone());
-    let forwarder = forwarder::start(listeners, &paths, current.subscribe(), &cancel);
+    let spec_sender = watch::Sender::new(spec.clone());
+    let forwarder = forwarder::start(listeners, &paths, spec_sender.subscribe(), &cancel);
     let egress = if paths.is_simulated() {
         None
     } else {
@@ -150,11 +150,11 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
     tokio::spawn(
         cancel
             .clone()
-            .run_until_cancelled_owned(autoscaling::serve(paths.clone(), current.subscribe())),
+            .run_until_cancelled_owned(autoscaling::serve(paths.clone(), spec_sender.subscribe())),
     );
-    announce()?;
-    run_nodes(&paths, &current, &cancel).await;
-    let spec = current.borrow().clone();
+    notify_ready()?;
+    run_nodes(&paths, &spec_sender, &cancel).await;
+    let spec = spec_sender.borrow().clone();
     forwarder.join().await;
     if let Some(egress) = egress {
         egress.await.context("stop the egress services")?;
@@ -168,36 +168,36 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
 }
 
 /// Runs the spec's nodes until `cancel` fires. Polls the spec for changes made by
-/// `kontiki node add|remove` and publishes them on `current`.
+/// `kontiki node add|remove` and publishes them on `spec_sender`.
 async fn run_nodes(
     paths: &Paths,
-    current: &watch::Sender<ClusterSpec>,
+    spec_sender: &watch::Sender<ClusterSpec>,
     cancel: &CancellationToken,
 ) {
     let mut tasks: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
     let mut has_failed = false;
-    let mut synced = Vec::new();
+    let mut synced_stamps = Vec::new();
     loop {
         tasks.retain(|_, task| !task.is_finished());
-        let nodes = current.borrow().nodes();
+        let nodes = spec_sender.borrow().nodes();
         for node in nodes {
             tasks
                 .entry(node.name.clone())
                 .or_insert_with(|| tokio::spawn(run_node(paths.clone(), node, cancel.clone())));
         }
-        if cancel.run_until_cancelled(tokio::time::sleep(NODE_POLL)).await.is_none() {
+        if cancel.run_until_cancelled(tokio::time::sleep(NODE_POLL_INTERVAL)).await.is_none() {
             break;
         }
         if let Ok(spec) = provision::read_spec(paths) {
-            let failure = provision::encryption::collect(paths, &spec)
-                .and(provision::rotation::sync(paths, &spec, &mut synced))
+            let failure = provision::encryption::copy_from_servers(paths, &spec)
+                .and(provision::rotation::sync(paths, &spec, &mut synced_stamps))
                 .err();
             if !std::mem::replace(&mut has_failed, failure.is_some())
                 && let Some(error) = failure
             {
                 tracing::error!("cannot copy the rotated keys: {error:#}");
             }
-            current.send_if_modified(|before| std::mem::replace(before, spec) != *before);
+            spec_sender.send_if_modified(|previous| std::mem::replace(previous, spec) != *previous);
         }
     }
     futures::future::join_all(tasks.into_values()).await;
@@ -206,11 +206,11 @@ async fn run_nodes(
 /// Runs and restarts a node until `cancel` is triggered or the node is removed from the spec.
 async fn run_node(paths: Paths, node: Node, cancel: CancellationToken) {
     adopt_running_node(&paths, &node, &cancel).await;
-    let mut backoff = Backoff::default();
+    let mut restarts = RestartTracker::default();
     while !cancel.is_cancelled() {
         if faults::is_stopped(&paths, &node) {
-            backoff = Backoff::default();
-            cancel.run_until_cancelled(tokio::time::sleep(NODE_POLL)).await;
+            restarts = RestartTracker::default();
+            cancel.run_until_cancelled(tokio::time::sleep(NODE_POLL_INTERVAL)).await;
             continue;
         }
         // Read the spec after checking the stop marker. Node removal updates the spec before it
@@ -218,12 +218,12 @@ async fn run_node(paths: Paths, node: Node, cancel: CancellationToken) {
         if provision::read_spec(&paths).is_ok_and(|spec| spec.node(&node.name).is_none()) {
             return;
         }
-        let started = Instant::now();
-        let ran = run_node_once(&paths, paths.name(), &node, &cancel).await;
-        let delay = backoff.exited(started.elapsed(), ran.is_err());
-        if let Err(error) = ran {
+        let started_at = Instant::now();
+        let result = run_node_once(&paths, paths.name(), &node, &cancel).await;
+        let delay = restarts.record_exit(started_at.elapsed(), result.is_err());
+        if let Err(error) = result {
             tracing::error!(node = %node.name, "{error:#}");
-            if backoff.is_crash_loop()
+            if restarts.is_crash_loop()
                 && let Err(error) =
                     crash_loop::report(&paths, &node.name, "the init", &format!("{error:#}"))
             {
@@ -236,18 +236,18 @@ async fn run_node(paths: Paths, node: Node, cancel: CancellationToken) {
 
 /// If a previous supervisor left the node running, waits until it exits.
 async fn adopt_running_node(paths: &Paths, node: &Node, cancel: &CancellationToken) {
-    let mut is_found = false;
-    while !cancel.is_cancelled() && faults::running(paths, node).is_some() {
-        if !is_found {
+    let mut is_adopted = false;
+    while !cancel.is_cancelled() && faults::init_pid(paths, node).is_some() {
+        if !is_adopted {
             tracing::info!(node = %node.name, "adopted a running node");
-            is_found = true;
+            is_adopted = true;
         }
         tokio::select! {
             () = cancel.cancelled() => {}
-            () = tokio::time::sleep(NODE_POLL) => {}
+            () = tokio::time::sleep(NODE_POLL_INTERVAL) => {}
         }
     }
-    if is_found && !cancel.is_cancelled() {
+    if is_adopted && !cancel.is_cancelled() {
         tracing::warn!(node = %node.name, "node exited; restarting it");
     }
 }
@@ -266,7 +266,7 @@ async fn run_node_once(
     create_directory(&paths.node(&node.name))?;
     let log_path = paths.node_log(&node.name, "init");
     let log = open_log(&log_path)?;
-    let log_start = crash_loop::log_end(&log_path);
+    let log_start = crash_loop::log_size(&log_path);
     // The supervisor has raised its open file limit; nodes get the original one.
     let open_files = open_files::before().map(|files| format!("--open-files={files}"));
     let mut child = tokio::process::Command::new(this_program())
@@ -283,7 +283,7 @@ async fn run_node_once(
         status = child.wait() => {
             let status = status.context("wait for the node")?;
             if crash_loop::is_failure(status) {
-                bail!(crash_loop::logged_error(&log_path, log_start, status));
+                bail!(crash_loop::read_logged_error(&log_path, log_start, status));
             }
             tracing::warn!(node = %node.name, %status, "node exited; restarting it");
             Ok(())

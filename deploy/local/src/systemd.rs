@@ -30,14 +30,14 @@ pub(super) enum Manager {
 
 impl Manager {
     /// The instance that a cluster runs under, if any.
-    pub fn of(paths: &Paths) -> Option<Self> {
+    pub fn for_cluster(paths: &Paths) -> Option<Self> {
         match paths.mode() {
             // As `sd_booted(3)` determines it.
             Mode::Root => Path::new("/run/systemd/system").is_dir().then_some(Self::System),
             Mode::Rootless => {
-                let user = mode::user()
+                let user = mode::rootless_uid()
                     .filter(|user| runtime_directory(*user).join("systemd/private").exists())?;
-                Hierarchies::mounted().ok()?.unified().map(|_| Self::User(user))
+                Hierarchies::from_mount_table().ok()?.unified().map(|_| Self::User(user))
             }
             Mode::Simulated => None,
         }
@@ -94,7 +94,7 @@ impl Manager {
     /// A command that executes `program` where it may move itself into an existing scope. A user
     /// can move a process only between cgroups of their own instance, and a login session is
     /// outside it.
-    pub fn run_beside_scope(self, program: &Path) -> Command {
+    pub fn run_outside_scope(self, program: &Path) -> Command {
         if self == Self::System {
             return Command::new(program);
         }

@@ -34,14 +34,14 @@ pub fn run(
 ) -> Result<()> {
     spec.validate()?;
     node_root::check(spec)?;
-    link::check(spec.ip_family)?;
+    link::check_ip_family(spec.ip_family)?;
     egress::check_environment()?;
     let config = kubeconfig::default_path()?;
     kubeconfig::check(&config)?;
     let is_new = !paths.root().exists();
-    let began = Instant::now();
+    let started_at = Instant::now();
     let summary = match start(paths, spec, registries, shim)
-        .and_then(|()| wait(paths, spec, began, is_new, stop_timeout))
+        .and_then(|()| wait_until_ready(paths, spec, started_at, is_new, stop_timeout))
     {
         Ok(summary) => summary,
         // Remove the new cluster: it holds no data yet, and its supervisor would keep the settings
@@ -52,7 +52,7 @@ pub fn run(
                 Err(cleanup) => anyhow!("{error:#}\nthe cluster could not be removed: {cleanup:#}"),
             });
         }
-        Err(error) => return Err(with_running_parts(error, paths, spec)),
+        Err(error) => return Err(append_running_components(error, paths, spec)),
     };
     crate::credentials::replace_revoked_administrator(paths, spec)?;
     write_kubeconfig(paths, spec, &config)?;
@@ -70,31 +70,35 @@ pub fn run(
 fn write_kubeconfig(paths: &Paths, spec: &ClusterSpec, config: &Path) -> Result<()> {
     // A CA rotation may be in progress. The supervisor applies it to `pki` and the kubeconfig under
     // the same lock.
-    let _lock = lock::take(paths)?;
+    let _lock = lock::acquire(paths)?;
     let administrator = Pair::read(&paths.pki(), "admin")?;
-    let authority = read_text(&paths.pki().join("ca.crt"))?;
+    let ca_pem = read_text(&paths.pki().join("ca.crt"))?;
     let context = spec.context();
     let server = format!("https://{}", spec.api_endpoint());
     kubeconfig::merge_into(
         config,
-        &Access { context: &context, server: &server, authority: &authority, user: &administrator },
+        &Access { context: &context, server: &server, ca_pem: &ca_pem, user: &administrator },
     )
 }
 
 /// Adds to the error of a failed start what is left running, if anything, and how to reach and stop
 /// it.
-fn with_running_parts(error: anyhow::Error, paths: &Paths, spec: &ClusterSpec) -> anyhow::Error {
+fn append_running_components(
+    error: anyhow::Error,
+    paths: &Paths,
+    spec: &ClusterSpec,
+) -> anyhow::Error {
     let nodes = spec
         .nodes()
         .into_iter()
-        .filter(|node| faults::running(paths, node).is_some())
+        .filter(|node| faults::init_pid(paths, node).is_some())
         .map(|node| node.name);
-    let supervisor = supervisor::running(paths)
+    let supervisor = supervisor::running_pid(paths)
         .ok()
         .flatten()
         .map(|_| format!("its supervisor at {}", spec.api_endpoint()));
-    let parts: Vec<String> = supervisor.into_iter().chain(nodes).collect();
-    if parts.is_empty() {
+    let components: Vec<String> = supervisor.into_iter().chain(nodes).collect();
+    if components.is_empty() {
         return error;
     }
     let name = &spec.name;
@@ -103,15 +107,15 @@ fn with_running_parts(error: anyhow::Error, paths: &Paths, spec: &ClusterSpec) -
          still running of cluster {name}: {}. `kontiki status --name {name}` diagnoses it, \
          `kontiki up --name {name}` tries again, and `kontiki down --keep-data --name {name}` \
          stops it",
-        parts.join(", ")
+        components.join(", ")
     )
 }
 
 /// Waits until the cluster is usable and runs this version; returns the lines of a summary.
-fn wait(
+fn wait_until_ready(
     paths: &Paths,
     spec: &ClusterSpec,
-    began: Instant,
+    started_at: Instant,
     is_new: bool,
     stop_timeout: Duration,
 ) -> Result<Vec<String>> {
@@ -119,7 +123,7 @@ fn wait(
     let servers = spec.server_nodes();
     let waiter = Waiter::new(paths, spec, nodes.clone())?;
     let admit = |role| {
-        let joining = join::without_token(paths, spec, role);
+        let joining = join::nodes_needing_token(paths, spec, role);
         if joining.is_empty() {
             Ok(())
         } else {
@@ -128,18 +132,18 @@ fn wait(
     };
     admit(Role::Server)?;
     waiter.servers(&servers)?;
-    let servers_after = began.elapsed();
+    let servers_ready_after = started_at.elapsed();
     if !is_new {
         // Take the lock, because a concurrent `kontiki up` may also be assigning names.
-        let _lock = lock::take(paths)?;
+        let _lock = lock::acquire(paths)?;
         join::assign_names(paths, spec, &waiter.any_server(&servers)?, nodes.clone())
             .context("record the agents' names")?;
     }
     // Agents join last, so that they receive the full server list.
     admit(Role::Agent)?;
     waiter.nodes(&nodes)?;
-    let replaced = upgrade::replace_other_nodes(paths, spec, stop_timeout, |node| {
-        waiter.announce(format!("upgrading {}:", node.name));
+    let replaced = upgrade::restart_outdated_nodes(paths, spec, stop_timeout, |node| {
+        waiter.set_progress_prefix(format!("upgrading {}:", node.name));
         waiter.servers(&servers)?;
         waiter.nodes(&nodes)
     })?;
@@ -149,8 +153,8 @@ fn wait(
     }
     let state = if spec.settings.disable_default_cni { "registered" } else { "Ready" };
     let mut summary = vec![
-        format!("{} servers ready after {:.1} s", servers.len(), servers_after.as_secs_f32()),
-        format!("{} nodes {state} after {:.1} s", nodes.len(), began.elapsed().as_secs_f32()),
+        format!("{} servers ready after {:.1} s", servers.len(), servers_ready_after.as_secs_f32()),
+        format!("{} nodes {state} after {:.1} s", nodes.len(), started_at.elapsed().as_secs_f32()),
     ];
     if spec.settings.disable_default_cni {
         summary.push(
@@ -171,7 +175,7 @@ fn start(
     registries: Option<&RegistrySources>,
     shim: &[u8],
 ) -> Result<()> {
-    let lock = lock::take(paths)?;
+    let lock = lock::acquire(paths)?;
     name_conflict::check(paths)?;
     let is_new = !paths.spec().exists();
     provision::provision(paths, spec, registries, &lock)?;
@@ -181,8 +185,8 @@ fn start(
         faults::start(paths, &node)?;
     }
     crash_loop::clear(paths, spec)?;
-    upgrade::kill_other_supervisor(paths)?;
-    if supervisor::running(paths)?.is_none()
+    upgrade::kill_outdated_supervisor(paths)?;
+    if supervisor::running_pid(paths)?.is_none()
         && let Err(error) = supervisor::start(paths, &spec.name)
     {
         if is_new {

@@ -18,7 +18,7 @@ use nix::sys::signal::Signal;
 use crate::{
     faults, lock,
     paths::Paths,
-    shutdown::Reason,
+    shutdown::StopReason,
     spec::{ClusterSpec, Node},
     supervisor,
 };
@@ -28,22 +28,22 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Kills a supervisor of another build. Uses SIGKILL, because a graceful shutdown would also stop
 /// the nodes.
-pub(super) fn kill_other_supervisor(paths: &Paths) -> Result<()> {
-    let Some(pid) = supervisor::running(paths)? else { return Ok(()) };
-    if !runs_this_program(pid) {
-        faults::send(pid, Signal::SIGKILL)?;
+pub(super) fn kill_outdated_supervisor(paths: &Paths) -> Result<()> {
+    let Some(pid) = supervisor::running_pid(paths)? else { return Ok(()) };
+    if !runs_current_executable(pid) {
+        faults::send_signal(pid, Signal::SIGKILL)?;
     } else if Path::new(&format!("/proc/{pid}/exe")).exists() {
         return Ok(());
     }
     // The supervisor is exiting. It can still hold its lock after `/proc/PID/exe` has disappeared,
     // so wait until the lock is released.
-    supervisor::wait_until_gone(paths, EXIT_TIMEOUT);
+    supervisor::wait_for_exit(paths, EXIT_TIMEOUT);
     Ok(())
 }
 
 /// Restarts the nodes that run another build and returns their number. `wait` returns once the
 /// whole cluster is ready.
-pub(super) fn replace_other_nodes(
+pub(super) fn restart_outdated_nodes(
     paths: &Paths,
     spec: &ClusterSpec,
     stop_timeout: Duration,
@@ -52,9 +52,9 @@ pub(super) fn replace_other_nodes(
     let mut replaced = 0;
     for node in spec.nodes() {
         // Another `up` may be upgrading concurrently.
-        let _lock = lock::take(paths)?;
-        if faults::running(paths, &node).is_some_and(|init| !runs_this_program(init)) {
-            faults::stop(paths, &node, Reason::Restart, stop_timeout)?;
+        let _lock = lock::acquire(paths)?;
+        if faults::init_pid(paths, &node).is_some_and(|init| !runs_current_executable(init)) {
+            faults::stop(paths, &node, StopReason::Restart, stop_timeout)?;
             faults::start(paths, &node)?;
             wait(&node)?;
             replaced += 1;
@@ -65,36 +65,37 @@ pub(super) fn replace_other_nodes(
 
 /// Whether a process's executable has the same contents as the current executable, regardless of
 /// its path. `true` if the process has exited.
-fn runs_this_program(pid: i32) -> bool {
-    is_same(Path::new(&format!("/proc/{pid}/exe")), Path::new("/proc/self/exe")).unwrap_or(true)
+fn runs_current_executable(pid: i32) -> bool {
+    has_same_contents(Path::new(&format!("/proc/{pid}/exe")), Path::new("/proc/self/exe"))
+        .unwrap_or(true)
 }
 
 /// Whether two files have the same contents.
-fn is_same(one: &Path, other: &Path) -> io::Result<bool> {
-    let one = File::open(one)?;
-    let other = File::open(other)?;
-    let first = one.metadata()?;
-    let second = other.metadata()?;
-    if (first.dev(), first.ino()) == (second.dev(), second.ino()) {
+fn has_same_contents(left_file: &Path, right_file: &Path) -> io::Result<bool> {
+    let left_file = File::open(left_file)?;
+    let right_file = File::open(right_file)?;
+    let left_metadata = left_file.metadata()?;
+    let right_metadata = right_file.metadata()?;
+    if (left_metadata.dev(), left_metadata.ino()) == (right_metadata.dev(), right_metadata.ino()) {
         return Ok(true);
     }
-    if first.len() != second.len() {
+    if left_metadata.len() != right_metadata.len() {
         return Ok(false);
     }
-    let mut one = BufReader::new(one);
-    let mut other = BufReader::new(other);
+    let mut left_file = BufReader::new(left_file);
+    let mut right_file = BufReader::new(right_file);
     loop {
-        let left = one.fill_buf()?;
-        let right = other.fill_buf()?;
-        let common = left.len().min(right.len());
-        if left[..common] != right[..common] {
+        let left = left_file.fill_buf()?;
+        let right = right_file.fill_buf()?;
+        let common_length = left.len().min(right.len());
+        if left[..common_length] != right[..common_length] {
             return Ok(false);
         }
-        if common == 0 {
+        if common_length == 0 {
             return Ok(left.len() == right.len());
         }
-        one.consume(common);
-        other.consume(common);
+        left_file.consume(common_length);
+        right_file.consume(common_length);
     }
 }
 
@@ -111,11 +112,11 @@ mod tests {
             path
         };
         let program = write("program", 1);
-        assert!(is_same(&program, &program).unwrap());
-        assert!(is_same(&program, &write("copy", 1)).unwrap());
-        assert!(!is_same(&program, &write("build", 2)).unwrap());
+        assert!(has_same_contents(&program, &program).unwrap());
+        assert!(has_same_contents(&program, &write("copy", 1)).unwrap());
+        assert!(!has_same_contents(&program, &write("build", 2)).unwrap());
         std::fs::write(directory.path().join("longer"), [0; 100_002]).unwrap();
-        assert!(!is_same(&program, &directory.path().join("longer")).unwrap());
-        assert!(runs_this_program(std::process::id().try_into().unwrap()));
+        assert!(!has_same_contents(&program, &directory.path().join("longer")).unwrap());
+        assert!(runs_current_executable(std::process::id().try_into().unwrap()));
     }
 }

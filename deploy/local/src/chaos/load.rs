@@ -20,17 +20,26 @@ use tokio::{net::TcpStream, runtime::Handle, task::JoinHandle};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Time from one request to the next.
-const PERIOD: Duration = Duration::from_millis(100);
-/// Request timeout. Together with `PERIOD`, it bounds the number of requests in flight.
-const DEADLINE: Duration = Duration::from_secs(5);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+/// Request timeout. Together with `REQUEST_INTERVAL`, it bounds the number of requests in flight.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A write that was acknowledged.
 #[derive(Clone, Debug)]
 pub struct Write {
     /// Time of the acknowledgement, relative to the start of the load.
+    #[deprecated(note = "at=>acknowledged_at")]
     pub at: Duration,
     /// Name of the object.
     pub name: String,
+}
+
+/// A probe request that failed.
+#[derive(Clone, Debug)]
+pub struct Failure {
+    /// Relative to the start of the load.
+    pub time: Duration,
+    pub message: String,
 }
 
 /// The results of probing one URL.
@@ -39,13 +48,12 @@ pub struct ProbeResults {
     pub address: String,
     /// Number of completed requests, including failures.
     pub requests: usize,
-    /// The time of each failure, relative to the start of the load, and its error.
-    pub failures: Vec<(Duration, String)>,
+    pub failures: Vec<Failure>,
 }
 
 /// The results of all requests.
 #[derive(Clone, Debug, Default)]
-pub struct Record {
+pub struct LoadResults {
     /// Acknowledged writes, in order of acknowledgement.
     pub writes: Vec<Write>,
     /// One entry per probed URL.
@@ -54,14 +62,14 @@ pub struct Record {
 
 /// A running load generator. Dropping it stops the requests.
 pub struct Load {
-    began: Instant,
-    record: Arc<Mutex<Record>>,
+    started_at: Instant,
+    results: Arc<Mutex<LoadResults>>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl Load {
     /// Starts creating ConfigMaps in `namespace` and probing each of `addresses` (see
-    /// [`check_address`]).
+    /// [`parse_probe_url`]).
     #[must_use]
     pub fn start(runtime: &Handle, client: Client, namespace: &str, addresses: &[Uri]) -> Self {
         let probe = |uri: &Uri| ProbeResults {
@@ -69,42 +77,45 @@ impl Load {
             requests: 0,
             failures: Vec::new(),
         };
-        let record = Record { writes: Vec::new(), probes: addresses.iter().map(probe).collect() };
-        let began = Instant::now();
-        let record = Arc::new(Mutex::new(record));
-        let mut tasks = vec![runtime.spawn(write_each_period(
+        let results =
+            LoadResults { writes: Vec::new(), probes: addresses.iter().map(probe).collect() };
+        let started_at = Instant::now();
+        let results = Arc::new(Mutex::new(results));
+        let mut tasks = vec![runtime.spawn(write_periodically(
             client,
             namespace.to_owned(),
-            began,
-            Arc::clone(&record),
+            started_at,
+            Arc::clone(&results),
         ))];
-        for (number, uri) in addresses.iter().enumerate() {
-            tasks.push(runtime.spawn(probe_each_period(
+        for (index, uri) in addresses.iter().enumerate() {
+            tasks.push(runtime.spawn(probe_periodically(
                 uri.clone(),
-                number,
-                began,
-                Arc::clone(&record),
+                index,
+                started_at,
+                Arc::clone(&results),
             )));
         }
-        Self { began, record, tasks }
+        Self { started_at, results, tasks }
     }
 
     /// Time since the load started.
     #[must_use]
+    #[deprecated(note = "now=>elapsed")]
     pub fn now(&self) -> Duration {
-        self.began.elapsed()
+        self.started_at.elapsed()
     }
 
     /// A copy of the results so far.
     #[must_use]
-    pub fn record(&self) -> Record {
-        self.record.lock().clone()
+    pub fn results(&self) -> LoadResults {
+        self.results.lock().clone()
     }
 
     /// When the last write was acknowledged.
     #[must_use]
+    #[deprecated(note = "last_write=>last_write_time")]
     pub fn last_write(&self) -> Duration {
-        self.record.lock().writes.last().map(|write| write.at).unwrap_or_default()
+        self.results.lock().writes.last().map(|write| write.at).unwrap_or_default()
     }
 }
 
@@ -114,58 +125,66 @@ impl Drop for Load {
     }
 }
 
-async fn write_each_period(
+async fn write_periodically(
     client: Client,
     namespace: String,
-    began: Instant,
-    record: Arc<Mutex<Record>>,
+    started_at: Instant,
+    results: Arc<Mutex<LoadResults>>,
 ) {
-    let mut period = tokio::time::interval(PERIOD);
-    let mut under_way = tokio::task::JoinSet::new();
-    for number in 0_u64.. {
-        period.tick().await;
-        while under_way.try_join_next().is_some() {}
+    let mut ticker = tokio::time::interval(REQUEST_INTERVAL);
+    let mut in_flight = tokio::task::JoinSet::new();
+    for sequence in 0_u64.. {
+        ticker.tick().await;
+        while in_flight.try_join_next().is_some() {}
         let client = client.clone();
         let namespace = namespace.clone();
-        let record = Arc::clone(&record);
-        under_way.spawn(async move {
-            let name = format!("write-{number}");
+        let results = Arc::clone(&results);
+        in_flight.spawn(async move {
+            let name = format!("write-{sequence}");
             let object =
                 json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
             let create = client.create::<Value>(CONFIG_MAPS, &namespace, &object);
             // Record only acknowledged writes: after an error or timeout, the object may or may not
             // exist.
-            if let Ok(Ok(_)) = tokio::time::timeout(DEADLINE, create).await {
-                record.lock().writes.push(Write { at: began.elapsed(), name });
+            if let Ok(Ok(_)) = tokio::time::timeout(REQUEST_TIMEOUT, create).await {
+                results.lock().writes.push(Write { at: started_at.elapsed(), name });
             }
         });
     }
 }
 
-async fn probe_each_period(uri: Uri, address: usize, began: Instant, record: Arc<Mutex<Record>>) {
-    let mut period = tokio::time::interval(PERIOD);
-    let mut under_way = tokio::task::JoinSet::new();
+async fn probe_periodically(
+    uri: Uri,
+    probe_index: usize,
+    started_at: Instant,
+    results: Arc<Mutex<LoadResults>>,
+) {
+    let mut ticker = tokio::time::interval(REQUEST_INTERVAL);
+    let mut in_flight = tokio::task::JoinSet::new();
     loop {
-        period.tick().await;
-        while under_way.try_join_next().is_some() {}
+        ticker.tick().await;
+        while in_flight.try_join_next().is_some() {}
         let uri = uri.clone();
-        let record = Arc::clone(&record);
-        under_way.spawn(async move {
-            let answer = tokio::time::timeout(DEADLINE, probe(&uri)).await;
-            let failure = match answer {
+        let results = Arc::clone(&results);
+        in_flight.spawn(async move {
+            let result = tokio::time::timeout(REQUEST_TIMEOUT, probe(&uri)).await;
+            let failure = match result {
                 Ok(Ok(())) => None,
                 Ok(Err(error)) => Some(format!("{error:#}")),
-                Err(_) => Some(format!("no response within {DEADLINE:?}")),
+                Err(_) => Some(format!("no response within {REQUEST_TIMEOUT:?}")),
             };
-            let mut record = record.lock();
-            let probe_results = &mut record.probes[address];
+            let mut results = results.lock();
+            let probe_results = &mut results.probes[probe_index];
             probe_results.requests += 1;
-            probe_results.failures.extend(failure.map(|why| (began.elapsed(), why)));
+            probe_results
+                .failures
+                .extend(failure.map(|message| Failure { time: started_at.elapsed(), message }));
         });
     }
 }
 
 /// Parses a probe URL, which must use plain HTTP and have a host.
+#[deprecated(note = "check_address=>parse_probe_url")]
 pub fn check_address(text: &str) -> Result<Uri> {
     let uri: Uri = text.parse().with_context(|| format!("{text:?} is not a URL"))?;
     ensure!(
@@ -219,19 +238,19 @@ mod tests {
 
     #[tokio::test]
     async fn probe_fails_on_5xx_but_not_4xx() {
-        for (answer, is_fine) in
+        for (result, is_fine) in
             [("200 OK", true), ("404 Not Found", true), ("503 Service Unavailable", false)]
         {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let uri: Uri = format!("http://{}/", listener.local_addr().unwrap()).parse().unwrap();
             let server = async {
                 let (mut stream, _) = listener.accept().await.unwrap();
-                let text = format!("HTTP/1.1 {answer}\r\ncontent-length: 0\r\n\r\n");
+                let text = format!("HTTP/1.1 {result}\r\ncontent-length: 0\r\n\r\n");
                 stream.write_all(text.as_bytes()).await.unwrap();
                 stream
             };
-            let (answered, _stream) = tokio::join!(probe(&uri), server);
-            assert_eq!(answered.is_ok(), is_fine, "{answer}");
+            let (served, _stream) = tokio::join!(probe(&uri), server);
+            assert_eq!(served.is_ok(), is_fine, "{result}");
         }
     }
 }

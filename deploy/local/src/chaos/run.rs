@@ -33,10 +33,10 @@ use crate::{
 /// Namespace of the written objects. It is created before a run and deleted afterwards.
 const NAMESPACE: &str = "kontiki-chaos";
 /// Interval between observations of the cluster.
-const POLL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the cluster must stay recovered, because nodes report terminated containers with a
 /// delay.
-const STEADY: Duration = Duration::from_secs(3);
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// Timeout for recovery from a fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 /// A longer gap between acknowledged writes is reported in the timeline.
@@ -60,9 +60,10 @@ pub struct Options {
 struct Run<'a> {
     cluster: &'a str,
     load: Load,
-    before: Observed,
+    baseline: Observed,
+    #[deprecated(note = "last=>last_observation")]
     last: Observed,
-    is_silent: bool,
+    are_writes_stalled: bool,
     passed: bool,
     cancel: &'a CancellationToken,
 }
@@ -74,7 +75,7 @@ pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> R
         bail!("unknown scenario {}; `kontiki chaos list` shows the scenarios", options.scenario);
     };
     let paths = Paths::new(&options.cluster)?;
-    let before = status::sample(&options.cluster)?;
+    let baseline = status::sample(&options.cluster)?;
     let spec = provision::read_spec(&paths)?;
     ensure!(
         status::is_healthy(&options.cluster)?,
@@ -84,38 +85,38 @@ pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> R
         options.cluster
     );
     let mut steps = schedule(scenario, &spec, options.seed);
-    let count = steps.len();
+    let scheduled_count = steps.len();
     steps.retain(|step| step.fault != Fault::Isolate || !paths.is_simulated());
     ensure!(
-        count == 0 || !steps.is_empty(),
+        scheduled_count == 0 || !steps.is_empty(),
         "scenario {} needs real nodes: simulated ones cannot be partitioned",
         scenario.name
     );
     let client = client(&paths, &spec)?;
     runtime.block_on(create_namespace(&client))?;
     let load = Load::start(runtime, client.clone(), NAMESPACE, &options.addresses);
-    let last = before.clone();
+    let last = baseline.clone();
     let mut run = Run {
         cluster: &options.cluster,
         load,
-        before,
+        baseline,
         last,
-        is_silent: false,
+        are_writes_stalled: false,
         passed: true,
         cancel,
     };
-    run.note(&format!(
+    run.log(&format!(
         "cluster {}, scenario {}, seed {}",
         options.cluster, scenario.name, options.seed
     ));
-    if steps.len() < count {
-        run.note("the nodes are simulated, so the network partitions are left out");
+    if steps.len() < scheduled_count {
+        run.log("the nodes are simulated, so the network partitions are left out");
     }
-    let done = run.steps(steps).and_then(|()| run.verify(runtime, &client));
+    let outcome = run.steps(steps).and_then(|()| run.verify(runtime, &client));
     let passed = run.passed;
     drop(run);
-    let cleaned = runtime.block_on(remove_namespace(&client));
-    done.and(cleaned).map(|()| passed)
+    let cleanup = runtime.block_on(remove_namespace(&client));
+    outcome.and(cleanup).map(|()| passed)
 }
 
 /// An admin client that connects through the host port, as users do.
@@ -123,7 +124,7 @@ fn client(paths: &Paths, spec: &ClusterSpec) -> Result<Client> {
     let servers = vec![format!("https://{}", spec.api_endpoint())];
     let config = HttpsConfig {
         servers,
-        identity: Some(crate::credentials::supervisor(paths)?),
+        identity: Some(crate::credentials::supervisor_certificate(paths)?),
         ..HttpsConfig::default()
     };
     let transport = HttpsTransport::with_ca_file(config, paths.pki().join("ca.crt"))
@@ -144,12 +145,12 @@ async fn create_namespace(client: &Client) -> Result<()> {
 }
 
 async fn remove_namespace(client: &Client) -> Result<()> {
-    let end = Instant::now() + NAMESPACE_DELETION_TIMEOUT;
+    let deadline = Instant::now() + NAMESPACE_DELETION_TIMEOUT;
     loop {
         let deleted = client.delete(NAMESPACES, "", NAMESPACE, &DeleteOptions::default()).await;
         match deleted {
             Err(error) if error.status().is_some_and(|status| status.code == 404) => return Ok(()),
-            _ if Instant::now() < end => tokio::time::sleep(POLL).await,
+            _ if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
             Ok(()) => bail!(
                 "namespace {NAMESPACE} still exists after {NAMESPACE_DELETION_TIMEOUT:?}: see \
                  `kubectl describe namespace {NAMESPACE}`"
@@ -162,28 +163,32 @@ async fn remove_namespace(client: &Client) -> Result<()> {
 }
 
 impl Run<'_> {
-    fn note(&self, what: &str) {
+    fn log(&self, message: &str) {
         // Ignore a closed stdout: the run must finish so that it reverts its faults.
         drop(kontiki_host::output::line(format_args!(
-            "{:7.1} s  {what}",
+            "{:7.1} s  {message}",
             self.load.now().as_secs_f64()
         )));
     }
 
-    fn fail(&mut self, what: &str) {
+    fn fail(&mut self, message: &str) {
         self.passed = false;
-        self.note(&format!("FAILED: {what}"));
+        self.log(&format!("FAILED: {message}"));
     }
 
+    #[deprecated(note = "act=>apply_action")]
     fn act(&self, step: &Step, action: Action) -> Result<()> {
         step.nodes.iter().try_for_each(|node| faults::act(self.cluster, node, action))
     }
 
+    #[deprecated(note = "steps=>run_steps")]
     fn steps(&mut self, steps: Vec<Step>) -> Result<()> {
         for step in steps {
-            let until = Instant::now() + step.calm;
-            while Instant::now() < until && !self.cancel.is_cancelled() {
-                std::thread::sleep(POLL.min(until.saturating_duration_since(Instant::now())));
+            let deadline = Instant::now() + step.delay;
+            while Instant::now() < deadline && !self.cancel.is_cancelled() {
+                std::thread::sleep(
+                    POLL_INTERVAL.min(deadline.saturating_duration_since(Instant::now())),
+                );
             }
             if self.cancel.is_cancelled() {
                 bail!("interrupted");
@@ -193,130 +198,136 @@ impl Run<'_> {
         Ok(())
     }
 
+    #[deprecated(note = "step=>run_step")]
     fn step(&mut self, step: &Step) -> Result<()> {
-        self.note(&format!("{}: {}", step.nodes.join(", "), step.fault.description()));
-        let began = self.load.now();
-        let failed = self.failed();
-        let begun = self.act(step, step.fault.beginning());
-        if let Some((after, end)) = step.fault.end() {
-            if begun.is_ok() {
-                self.poll_until(began + after);
+        self.log(&format!("{}: {}", step.nodes.join(", "), step.fault.description()));
+        let started_at = self.load.now();
+        let failed_before = self.failed();
+        let injected = self.act(step, step.fault.inject_action());
+        if let Some(undo) = step.fault.undo() {
+            if injected.is_ok() {
+                self.poll_until(started_at + undo.delay);
             }
             // Revert the fault even if its injection failed or the run was cancelled.
-            let ended = step
+            let reverted = step
                 .nodes
                 .iter()
-                .map(|node| faults::act(self.cluster, node, end))
+                .map(|node| faults::act(self.cluster, node, undo.action))
                 .collect::<Result<Vec<()>>>();
-            begun.and(ended.map(drop))?;
+            injected.and(reverted.map(drop))?;
         } else {
-            begun?;
+            injected?;
         }
-        let over = self.load.now();
-        let Some(well) = self.wait_for_recovery()? else {
+        let reverted_at = self.load.now();
+        let Some(recovered_at) = self.wait_for_recovery()? else {
             self.fail(&format!(
                 "the cluster did not recover within {} s of the fault",
                 RECOVERY_TIMEOUT.as_secs()
             ));
             return Ok(());
         };
-        let silence =
-            timeline::longest_write_gap(&self.load.record().writes, began, self.load.now());
-        let failed = self.failed() - failed;
-        self.note(&format!(
+        let longest_gap =
+            timeline::longest_write_gap(&self.load.results().writes, started_at, self.load.now());
+        let failed = self.failed() - failed_before;
+        self.log(&format!(
             "recovered {:.1} s after the fault; longest gap between writes {:.1} s; {failed} \
              requests failed",
-            well.saturating_sub(over).as_secs_f64(),
-            silence.as_secs_f64()
+            recovered_at.saturating_sub(reverted_at).as_secs_f64(),
+            longest_gap.as_secs_f64()
         ));
         Ok(())
     }
 
+    #[deprecated(note = "failed=>failed_request_count")]
     fn failed(&self) -> usize {
-        self.load.record().probes.iter().map(|probe| probe.failures.len()).sum()
+        self.load.results().probes.iter().map(|probe| probe.failures.len()).sum()
     }
 
     /// Observes the cluster once and prints the changes. Returns whether it has recovered.
     fn poll(&mut self) -> bool {
         // Observation can fail while a node is starting; the next poll retries.
-        let Ok(now) = status::sample(self.cluster) else { return false };
-        for line in timeline::changes(&self.last, &now) {
-            self.note(&format!("  {line}"));
+        let Ok(observation) = status::sample(self.cluster) else { return false };
+        for line in timeline::changes(&self.last, &observation) {
+            self.log(&format!("  {line}"));
         }
-        let is_silent =
+        let are_writes_stalled =
             self.load.now().saturating_sub(self.load.last_write()) > WRITE_GAP_THRESHOLD;
-        if is_silent != self.is_silent {
-            self.note(if is_silent {
+        if are_writes_stalled != self.are_writes_stalled {
+            self.log(if are_writes_stalled {
                 "  writes are not acknowledged"
             } else {
                 "  writes are acknowledged again"
             });
-            self.is_silent = is_silent;
+            self.are_writes_stalled = are_writes_stalled;
         }
-        self.last = now;
-        !is_silent && timeline::has_recovered(&self.before, &self.last)
+        self.last = observation;
+        !are_writes_stalled && timeline::has_recovered(&self.baseline, &self.last)
     }
 
-    fn poll_until(&mut self, end: Duration) {
-        while self.load.now() < end && !self.cancel.is_cancelled() {
+    fn poll_until(&mut self, deadline: Duration) {
+        while self.load.now() < deadline && !self.cancel.is_cancelled() {
             self.poll();
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Waits until the cluster has stayed recovered for `STEADY`. Returns the time at which it
+    /// Waits until the cluster has stayed recovered for `SETTLE_TIME`. Returns the time at which it
     /// recovered, or `None` on timeout.
     fn wait_for_recovery(&mut self) -> Result<Option<Duration>> {
-        let end = self.load.now() + RECOVERY_TIMEOUT;
+        let deadline = self.load.now() + RECOVERY_TIMEOUT;
         let mut since = None;
-        while self.load.now() < end {
+        while self.load.now() < deadline {
             if self.cancel.is_cancelled() {
                 bail!("interrupted");
             }
-            let is_well = self.poll();
-            since = is_well.then(|| since.unwrap_or_else(|| self.load.now()));
+            let is_recovered = self.poll();
+            since = is_recovered.then(|| since.unwrap_or_else(|| self.load.now()));
             match since {
-                Some(since) if self.load.now() >= since + STEADY => return Ok(Some(since)),
-                _ => std::thread::sleep(POLL),
+                Some(since) if self.load.now() >= since + SETTLE_TIME => return Ok(Some(since)),
+                _ => std::thread::sleep(POLL_INTERVAL),
             }
         }
         Ok(None)
     }
 
     fn verify(&mut self, runtime: &Handle, client: &Client) -> Result<()> {
-        let record = self.load.record();
-        let list =
-            runtime.block_on(client.list::<Named>(CONFIG_MAPS, NAMESPACE, &ListParams::default()));
-        let there: BTreeSet<String> = list
+        let results = self.load.results();
+        let list = runtime.block_on(client.list::<NamedObject>(
+            CONFIG_MAPS,
+            NAMESPACE,
+            &ListParams::default(),
+        ));
+        let stored: BTreeSet<String> = list
             .context("list the written objects")?
             .items
             .into_iter()
-            .map(|one| one.metadata.name)
+            .map(|object| object.metadata.name)
             .collect();
-        let lost = timeline::lost(&record.writes, &there);
-        let silence = timeline::longest_write_gap(&record.writes, Duration::ZERO, self.load.now())
-            .as_secs_f64();
+        let lost = timeline::lost_writes(&results.writes, &stored);
+        let longest_gap =
+            timeline::longest_write_gap(&results.writes, Duration::ZERO, self.load.now())
+                .as_secs_f64();
         if let Some(first) = lost.first() {
             self.fail(&format!(
                 "{} acknowledged writes were lost, starting with {first}",
                 lost.len()
             ));
         }
-        let count = record.writes.len();
-        let left = record.writes.len() - lost.len();
-        self.note(&format!(
-            "{count} writes acknowledged, {left} of them found; longest gap between writes \
-             {silence:.1} s"
+        let acknowledged_count = results.writes.len();
+        let found_count = results.writes.len() - lost.len();
+        self.log(&format!(
+            "{acknowledged_count} writes acknowledged, {found_count} of them found; longest gap \
+             between writes {longest_gap:.1} s"
         ));
-        for probe in &record.probes {
-            self.note(&timeline::probe_summary(probe));
+        for probe in &results.probes {
+            self.log(&timeline::probe_summary(probe));
         }
         Ok(())
     }
 }
 
 #[derive(Deserialize)]
-struct Named {
+struct NamedObject {
     metadata: Metadata,
 }
 

@@ -13,11 +13,11 @@ use crate::{
 /// Range of the random delay before a fault, in milliseconds.
 const DELAY_MS: std::ops::Range<u64> = 1_000..4_000;
 /// How long a node is paused.
-const PAUSE: Duration = Duration::from_secs(10);
+const PAUSE_DURATION: Duration = Duration::from_secs(10);
 /// How long a network partition lasts.
-const CUT: Duration = Duration::from_secs(10);
+const PARTITION_DURATION: Duration = Duration::from_secs(10);
 /// How long a node stays down after a graceful shutdown.
-const DOWN: Duration = Duration::from_secs(5);
+const DOWNTIME: Duration = Duration::from_secs(5);
 
 /// A fault that is injected into a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,18 +26,26 @@ pub enum Fault {
     Crash,
     /// Simulates a brief power cut.
     Kill,
-    /// Suspends all of the node's processes for `PAUSE`.
+    /// Suspends all of the node's processes for `PAUSE_DURATION`.
     Pause,
-    /// Drops all packets to and from the node for `CUT`.
+    /// Drops all packets to and from the node for `PARTITION_DURATION`.
     Isolate,
-    /// Shuts the node down gracefully and restarts it after `DOWN`.
+    /// Shuts the node down gracefully and restarts it after `DOWNTIME`.
     Stop,
+}
+
+/// When and how a fault is reverted.
+#[derive(Clone, Copy, Debug)]
+pub struct Undo {
+    /// Time from the injection.
+    pub delay: Duration,
+    pub action: Action,
 }
 
 impl Fault {
     /// The action that injects the fault.
     #[must_use]
-    pub const fn beginning(self) -> Action {
+    pub const fn inject_action(self) -> Action {
         match self {
             Self::Crash => Action::Crash,
             Self::Kill => Action::Kill,
@@ -47,14 +55,13 @@ impl Fault {
         }
     }
 
-    /// The fault's duration and the action that reverts it; `None` if the node recovers by itself.
-    #[must_use]
-    pub const fn end(self) -> Option<(Duration, Action)> {
+    /// `None` if the node recovers by itself.
+    pub const fn undo(self) -> Option<Undo> {
         match self {
             Self::Crash | Self::Kill => None,
-            Self::Pause => Some((PAUSE, Action::Resume)),
-            Self::Isolate => Some((CUT, Action::Rejoin)),
-            Self::Stop => Some((DOWN, Action::Start)),
+            Self::Pause => Some(Undo { delay: PAUSE_DURATION, action: Action::Resume }),
+            Self::Isolate => Some(Undo { delay: PARTITION_DURATION, action: Action::Rejoin }),
+            Self::Stop => Some(Undo { delay: DOWNTIME, action: Action::Start }),
         }
     }
 
@@ -75,9 +82,9 @@ impl Fault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
     /// One server, chosen by the seed.
-    AServer,
+    RandomServer,
     /// One agent, chosen by the seed.
-    AnAgent,
+    RandomAgent,
     /// Each server in turn.
     EachServer,
     /// Each agent in turn.
@@ -93,6 +100,7 @@ pub enum Target {
 pub struct Scenario {
     pub name: &'static str,
     /// A one-line description.
+    #[deprecated(note = "about=>description")]
     pub about: &'static str,
     /// The faults to inject, in an order that the seed determines.
     pub faults: &'static [(Fault, Target)],
@@ -105,13 +113,13 @@ pub const SCENARIOS: [Scenario; 7] = [
         about: "a crash, a power cut and a network partition of a server and of an agent, and a \
                 pause of a server",
         faults: &[
-            (Fault::Crash, Target::AServer),
-            (Fault::Crash, Target::AnAgent),
-            (Fault::Kill, Target::AServer),
-            (Fault::Kill, Target::AnAgent),
-            (Fault::Pause, Target::AServer),
-            (Fault::Isolate, Target::AServer),
-            (Fault::Isolate, Target::AnAgent),
+            (Fault::Crash, Target::RandomServer),
+            (Fault::Crash, Target::RandomAgent),
+            (Fault::Kill, Target::RandomServer),
+            (Fault::Kill, Target::RandomAgent),
+            (Fault::Pause, Target::RandomServer),
+            (Fault::Isolate, Target::RandomServer),
+            (Fault::Isolate, Target::RandomAgent),
         ],
     },
     Scenario {
@@ -151,28 +159,28 @@ pub const SCENARIOS: [Scenario; 7] = [
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     /// Delay before the fault.
-    pub calm: Duration,
+    pub delay: Duration,
     pub fault: Fault,
     /// The nodes that are affected together.
     pub nodes: Vec<String>,
 }
 
-fn targets(at: Target, spec: &ClusterSpec, rng: &mut StdRng) -> Vec<Vec<String>> {
+fn select_targets(target: Target, spec: &ClusterSpec, rng: &mut StdRng) -> Vec<Vec<String>> {
     let names = |role: Option<Role>| -> Vec<String> {
         let nodes =
             spec.nodes().into_iter().filter(|node| role.is_none_or(|role| node.role == role));
         nodes.map(|node| node.name).collect()
     };
-    let one = |nodes: Vec<String>, rng: &mut StdRng| {
-        let chosen = rng.random_range(0..nodes.len().max(1));
-        nodes.into_iter().skip(chosen).take(1).map(|node| vec![node]).collect()
+    let pick_one = |nodes: Vec<String>, rng: &mut StdRng| {
+        let index = rng.random_range(0..nodes.len().max(1));
+        nodes.into_iter().skip(index).take(1).map(|node| vec![node]).collect()
     };
-    let each = |nodes: Vec<String>| nodes.into_iter().map(|node| vec![node]).collect();
-    match at {
-        Target::AServer => one(names(Some(Role::Server)), rng),
-        Target::AnAgent => one(names(Some(Role::Agent)), rng),
-        Target::EachServer => each(names(Some(Role::Server))),
-        Target::EachAgent => each(names(Some(Role::Agent))),
+    let one_per_step = |nodes: Vec<String>| nodes.into_iter().map(|node| vec![node]).collect();
+    match target {
+        Target::RandomServer => pick_one(names(Some(Role::Server)), rng),
+        Target::RandomAgent => pick_one(names(Some(Role::Agent)), rng),
+        Target::EachServer => one_per_step(names(Some(Role::Server))),
+        Target::EachAgent => one_per_step(names(Some(Role::Agent))),
         Target::AllServers => vec![names(Some(Role::Server))],
         Target::AllNodes => vec![names(None)],
     }
@@ -184,12 +192,17 @@ fn targets(at: Target, spec: &ClusterSpec, rng: &mut StdRng) -> Vec<Vec<String>>
 pub fn schedule(scenario: &Scenario, spec: &ClusterSpec, seed: u64) -> Vec<Step> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut faults: Vec<(Fault, Vec<String>)> = Vec::new();
-    for (fault, at) in scenario.faults {
-        faults.extend(targets(*at, spec, &mut rng).into_iter().map(|nodes| (*fault, nodes)));
+    for (fault, target) in scenario.faults {
+        faults.extend(
+            select_targets(*target, spec, &mut rng).into_iter().map(|nodes| (*fault, nodes)),
+        );
     }
     faults.shuffle(&mut rng);
-    let calm = |rng: &mut StdRng| Duration::from_millis(rng.random_range(DELAY_MS));
-    faults.into_iter().map(|(fault, nodes)| Step { calm: calm(&mut rng), fault, nodes }).collect()
+    let random_delay = |rng: &mut StdRng| Duration::from_millis(rng.random_range(DELAY_MS));
+    faults
+        .into_iter()
+        .map(|(fault, nodes)| Step { delay: random_delay(&mut rng), fault, nodes })
+        .collect()
 }
 
 #[cfg(test)]
@@ -202,7 +215,7 @@ mod tests {
 
     #[test]
     fn schedule_is_deterministic_and_covers_each_target() {
-        let count = |at: &Target| match at {
+        let count = |target: &Target| match target {
             Target::EachServer => 3,
             Target::EachAgent => 2,
             _ => 1,
@@ -212,7 +225,7 @@ mod tests {
             assert_eq!(steps, schedule(&scenario, &spec(3, 2), 7), "{}", scenario.name);
             assert_eq!(
                 steps.len(),
-                scenario.faults.iter().map(|(_, at)| count(at)).sum::<usize>(),
+                scenario.faults.iter().map(|(_, target)| count(target)).sum::<usize>(),
                 "{}",
                 scenario.name
             );

@@ -10,6 +10,7 @@ use crate::processes::Processes;
 
 /// The state of a cluster at one moment.
 #[derive(Clone, Debug)]
+#[deprecated(note = "Observed=>Sample")]
 pub struct Observed {
     /// The nodes' processes.
     pub host: Processes,
@@ -28,46 +29,52 @@ const fn describe(process: Process) -> &'static str {
 
 /// One line for each difference between two observations.
 #[must_use]
-pub fn changes(before: &Observed, now: &Observed) -> Vec<String> {
+pub fn changes(before: &Observed, current: &Observed) -> Vec<String> {
     let mut lines = Vec::new();
-    for one in &now.host.nodes {
-        let Some(old) = before.host.nodes.iter().find(|old| old.name == one.name) else { continue };
-        let name = &one.name;
-        if one.process != old.process {
-            lines.push(format!("{name} {}", describe(one.process)));
+    for node in &current.host.nodes {
+        let Some(old) = before.host.nodes.iter().find(|old| old.name == node.name) else {
+            continue;
+        };
+        let name = &node.name;
+        if node.process != old.process {
+            lines.push(format!("{name} {}", describe(node.process)));
         }
-        if one.api_ready != old.api_ready && one.api.is_some() {
+        if node.api_ready != old.api_ready && node.api.is_some() {
             lines.push(format!(
                 "{name}: the API server is {}",
-                if one.api_ready { "ready again" } else { "not ready" }
+                if node.api_ready { "ready again" } else { "not ready" }
             ));
         }
     }
-    if now.api.is_none() != before.api.is_none() {
+    if current.api.is_none() != before.api.is_none() {
         lines.push(
-            if now.api.is_none() { "the API is unavailable" } else { "the API is available again" }
-                .to_owned(),
+            if current.api.is_none() {
+                "the API is unavailable"
+            } else {
+                "the API is available again"
+            }
+            .to_owned(),
         );
     }
-    if let (Some(before), Some(now)) = (&before.api, &now.api) {
-        lines.extend(api_changes(before, now));
+    if let (Some(before), Some(current)) = (&before.api, &current.api) {
+        lines.extend(api_changes(before, current));
     }
     lines
 }
 
-fn api_changes(before: &ApiState, now: &ApiState) -> Vec<String> {
+fn api_changes(before: &ApiState, current: &ApiState) -> Vec<String> {
     let mut lines = Vec::new();
-    for (name, is_ready) in &now.nodes {
+    for (name, is_ready) in &current.nodes {
         let was_ready = before.nodes.contains(&(name.clone(), true));
         if *is_ready != was_ready {
             lines.push(format!("{name} is {}", if *is_ready { "Ready again" } else { "NotReady" }));
         }
     }
-    if now.unready != before.unready {
-        lines.push(if now.unready == 0 {
+    if current.unready != before.unready {
+        lines.push(if current.unready == 0 {
             "all pods are ready again".to_owned()
         } else {
-            format!("{} pods are not ready", now.unready)
+            format!("{} pods are not ready", current.unready)
         });
     }
     lines
@@ -75,33 +82,36 @@ fn api_changes(before: &ApiState, now: &ApiState) -> Vec<String> {
 
 /// Whether the cluster, including its pods, is as healthy as before the fault.
 #[must_use]
-pub fn has_recovered(before: &Observed, now: &Observed) -> bool {
-    let runs = now
+pub fn has_recovered(before: &Observed, current: &Observed) -> bool {
+    let all_running = current
         .host
         .nodes
         .iter()
-        .all(|one| one.process == Process::Running && (one.api_ready || one.api.is_none()));
-    let (Some(was), Some(api)) = (&before.api, &now.api) else { return false };
-    let all_ready = was.nodes.iter().all(|(name, _)| api.nodes.contains(&(name.clone(), true)));
-    runs && now.host.supervised
+        .all(|node| node.process == Process::Running && (node.api_ready || node.api.is_none()));
+    let (Some(baseline_api), Some(api)) = (&before.api, &current.api) else { return false };
+    let all_ready =
+        baseline_api.nodes.iter().all(|(name, _)| api.nodes.contains(&(name.clone(), true)));
+    all_running
+        && current.host.supervised
         && all_ready
-        && api.unready <= was.unready
-        && api.failing <= was.failing
+        && api.unready <= baseline_api.unready
+        && api.failing <= baseline_api.failing
 }
 
-/// The longest time between two acknowledgements from `began` to `ended`.
+/// The longest time between two acknowledgements from `started_at` to `ended_at`.
 #[must_use]
-pub fn longest_write_gap(writes: &[Write], began: Duration, ended: Duration) -> Duration {
-    let within = writes.iter().map(|write| write.at).filter(|at| (began..=ended).contains(at));
-    let mut times: Vec<Duration> = within.chain([began, ended]).collect();
+pub fn longest_write_gap(writes: &[Write], started_at: Duration, ended_at: Duration) -> Duration {
+    let acknowledgements =
+        writes.iter().map(|write| write.at).filter(|time| (started_at..=ended_at).contains(time));
+    let mut times: Vec<Duration> = acknowledgements.chain([started_at, ended_at]).collect();
     times.sort_unstable();
     times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
 }
 
-/// Objects whose creation was acknowledged but that are missing from `there`.
+/// Objects whose creation was acknowledged but that are missing from `stored`.
 #[must_use]
-pub fn lost<'a>(writes: &'a [Write], there: &BTreeSet<String>) -> Vec<&'a str> {
-    writes.iter().map(|write| write.name.as_str()).filter(|name| !there.contains(*name)).collect()
+pub fn lost_writes<'a>(writes: &'a [Write], stored: &BTreeSet<String>) -> Vec<&'a str> {
+    writes.iter().map(|write| write.name.as_str()).filter(|name| !stored.contains(*name)).collect()
 }
 
 /// A one-line summary of the requests to one URL.
@@ -110,13 +120,13 @@ pub fn probe_summary(probe: &ProbeResults) -> String {
     let (Some(first), Some(last)) = (probe.failures.first(), probe.failures.last()) else {
         return format!("{}: all {} requests succeeded", probe.address, probe.requests);
     };
-    let from = first.0.as_secs_f64();
-    let to = last.0.as_secs_f64();
+    let from = first.time.as_secs_f64();
+    let to = last.time.as_secs_f64();
     let failed = probe.failures.len();
-    let of = probe.requests;
+    let total = probe.requests;
     format!(
-        "{}: {failed} of {of} requests failed, from {from:.1} s to {to:.1} s; last error: {}",
-        probe.address, last.1
+        "{}: {failed} of {total} requests failed, from {from:.1} s to {to:.1} s; last error: {}",
+        probe.address, last.message
     )
 }
 
@@ -125,29 +135,31 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
+    use crate::chaos::load::Failure;
     use crate::{processes::ObservedNode, spec::Role};
 
     fn healthy() -> Observed {
-        let seen = |name: &str, role| ObservedNode {
+        let node_status = |name: &str, role| ObservedNode {
             name: name.into(),
             api: (role == Role::Server).then_some((Ipv4Addr::LOCALHOST, 6443).into()),
             process: Process::Running,
             api_ready: role == Role::Server,
             cannot_decrypt: false,
         };
-        let nodes = vec![seen("server-1", Role::Server), seen("agent-1", Role::Agent)];
+        let nodes =
+            vec![node_status("server-1", Role::Server), node_status("agent-1", Role::Agent)];
         let ready = |name: &str| (name.to_owned(), true);
         let api =
             ApiState { nodes: vec![ready("server-1"), ready("agent-1")], unready: 0, failing: 0 };
         Observed { host: Processes { name: "dev".into(), supervised: true, nodes }, api: Some(api) }
     }
 
-    fn check(spoil: impl Fn(&mut Observed), lines: &[&str]) {
+    fn check(degrade: impl Fn(&mut Observed), lines: &[&str]) {
         let before = healthy();
-        let mut now = healthy();
-        spoil(&mut now);
-        assert!(!has_recovered(&before, &now), "{now:?}");
-        assert_eq!(changes(&before, &now), lines);
+        let mut current = healthy();
+        degrade(&mut current);
+        assert!(!has_recovered(&before, &current), "{current:?}");
+        assert_eq!(changes(&before, &current), lines);
     }
 
     #[test]
@@ -155,15 +167,15 @@ mod tests {
         assert!(
             has_recovered(&healthy(), &healthy()) && changes(&healthy(), &healthy()).is_empty()
         );
-        check(|now| now.host.nodes[1].process = Process::Paused, &["agent-1 is paused"]);
+        check(|current| current.host.nodes[1].process = Process::Paused, &["agent-1 is paused"]);
         check(
-            |now| now.host.nodes[0].api_ready = false,
+            |current| current.host.nodes[0].api_ready = false,
             &["server-1: the API server is not ready"],
         );
-        check(|now| now.api = None, &["the API is unavailable"]);
-        check(|now| now.host.supervised = false, &[]);
+        check(|current| current.api = None, &["the API is unavailable"]);
+        check(|current| current.host.supervised = false, &[]);
         let api = |change: fn(&mut ApiState)| {
-            move |now: &mut Observed| now.api.iter_mut().for_each(change)
+            move |current: &mut Observed| current.api.iter_mut().for_each(change)
         };
         check(api(|api| api.nodes[1].1 = false), &["agent-1 is NotReady"]);
         check(api(|api| api.unready = 2), &["2 pods are not ready"]);
@@ -175,7 +187,10 @@ mod tests {
         let write =
             |second: u64, name: &str| Write { at: Duration::from_secs(second), name: name.into() };
         let writes = [write(1, "a"), write(2, "b"), write(7, "c")];
-        assert_eq!(lost(&writes, &["a", "c", "unanswered"].map(str::to_owned).into()), ["b"]);
+        assert_eq!(
+            lost_writes(&writes, &["a", "c", "unanswered"].map(str::to_owned).into()),
+            ["b"]
+        );
         let second = Duration::from_secs;
         assert_eq!(longest_write_gap(&writes, second(0), second(8)), second(5));
         assert_eq!(longest_write_gap(&writes, second(3), second(4)), second(1));
@@ -186,8 +201,8 @@ mod tests {
         let mut probe = ProbeResults { address: "http://a/".into(), requests: 9, failures: vec![] };
         assert_eq!(probe_summary(&probe), "http://a/: all 9 requests succeeded");
         probe.failures = vec![
-            (Duration::from_secs(2), "refused".into()),
-            (Duration::from_secs(3), "timed out".into()),
+            Failure { time: Duration::from_secs(2), message: "refused".into() },
+            Failure { time: Duration::from_secs(3), message: "timed out".into() },
         ];
         assert_eq!(
             probe_summary(&probe),

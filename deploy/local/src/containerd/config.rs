@@ -81,11 +81,11 @@ default_runtime_name = "{default}"
 /// between nodes and masquerading. Host port mappings exclude the LoadBalancer and cluster DNS
 /// addresses, which are local to the node but belong to Services.
 pub fn network_template(spec: &ClusterSpec) -> String {
-    let each = |list: &str, item: &str| {
+    let go_range = |list: &str, item: &str| {
         ["{{range $i, $cidr := .", list, "}}{{if $i}}, {{end}}", item, "{{end}}"].concat()
     };
-    let ranges = each("PodCIDRRanges", r#"[{"subnet": "{{$cidr}}"}]"#);
-    let routes = each("Routes", r#"{"dst": "{{$cidr}}"}"#);
+    let ranges = go_range("PodCIDRRanges", r#"[{"subnet": "{{$cidr}}"}]"#);
+    let routes = go_range("Routes", r#"{"dst": "{{$cidr}}"}"#);
     let load_balancers = Range { api_port: spec.port }.cidr();
     let dns = spec.cluster_dns();
     format!(

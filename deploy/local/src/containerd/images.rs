@@ -26,14 +26,14 @@ use crate::{
 
 /// How long containerd may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) fn directory(paths: &Paths) -> PathBuf {
     super::shared_directory(paths).join("images")
 }
 
 /// The names of the archives, oldest first.
-fn archives(paths: &Paths) -> Result<Vec<String>> {
+fn list_archives(paths: &Paths) -> Result<Vec<String>> {
     let entries = fs::read_dir(directory(paths))
         .with_context(|| format!("read {}", directory(paths).display()))?;
     let mut names: Vec<String> =
@@ -44,7 +44,7 @@ fn archives(paths: &Paths) -> Result<Vec<String>> {
 }
 
 /// The `-KEY.tar` suffix of an image's archive name. Images with the same tags have the same key.
-fn key(image: &ImageRecord) -> String {
+fn archive_suffix(image: &ImageRecord) -> String {
     let names = if image.tags.is_empty() { image.id.clone() } else { image.tags.join(" ") };
     format!("-{}.tar", hex::encode(&Sha256::digest(names)[..12]))
 }
@@ -73,18 +73,19 @@ fn publish(
     staging: &Path,
     images: &[ImageRecord],
 ) -> Result<()> {
-    let older = archives(paths)?;
+    let existing = list_archives(paths)?;
     let time = jiff::Timestamp::now().as_nanosecond();
-    let names: Vec<String> = images.iter().map(|image| format!("{time}{}", key(image))).collect();
+    let names: Vec<String> =
+        images.iter().map(|image| format!("{time}{}", archive_suffix(image))).collect();
     let load = || {
-        for (number, name) in names.iter().enumerate() {
-            let staged = staging.join(format!("{number}.tar"));
+        for (index, name) in names.iter().enumerate() {
+            let staged = staging.join(format!("{index}.tar"));
             File::open(&staged)?.sync_all()?;
             fs::rename(&staged, directory(paths).join(name))?;
         }
         File::open(directory(paths))?.sync_all()?;
         let load = |node: &Node| {
-            let Some(init) = faults::running(paths, node) else { return Ok(()) };
+            let Some(init) = faults::init_pid(paths, node) else { return Ok(()) };
             let socket = format!("/proc/{init}/root{SOCKET}");
             names
                 .iter()
@@ -101,9 +102,10 @@ fn publish(
         })
     };
     let loaded = load();
-    let is_replaced = |name: &String| images.iter().any(|image| name.ends_with(&key(image)));
+    let is_replaced =
+        |name: &String| images.iter().any(|image| name.ends_with(&archive_suffix(image)));
     let obsolete =
-        if loaded.is_ok() { older.into_iter().filter(is_replaced).collect() } else { names };
+        if loaded.is_ok() { existing.into_iter().filter(is_replaced).collect() } else { names };
     obsolete.iter().try_for_each(|name| remove_if_exists(&directory(paths).join(name)))?;
     loaded
 }
@@ -112,7 +114,7 @@ fn publish(
 /// starting.
 pub fn load_missing(paths: &Paths, node: &str) -> Result<()> {
     let results: Vec<Result<()>> =
-        archives(paths)?.iter().map(|name| load(paths, node, SOCKET, name)).collect();
+        list_archives(paths)?.iter().map(|name| load(paths, node, SOCKET, name)).collect();
     results.into_iter().collect()
 }
 
@@ -125,21 +127,21 @@ fn load(paths: &Paths, node: &str, socket: &str, name: &str) -> Result<()> {
     if markers.join(name).exists() {
         return Ok(());
     }
-    let started = Instant::now();
+    let started_at = Instant::now();
     while !Path::new(socket).exists() {
         ensure!(
-            started.elapsed() < START_TIMEOUT,
+            started_at.elapsed() < START_TIMEOUT,
             "containerd has not started; see `kontiki logs {node} --part containerd`"
         );
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
-    ctr(paths, socket, "import", &[directory(paths).join(name)])?;
+    run_ctr(paths, socket, "import", &[directory(paths).join(name)])?;
     // containerd does not sync the layers that it unpacks, and the marker prevents a second import.
     sync_file_system(&markers)?;
     fs::write(markers.join(name), "").with_context(|| format!("write to {}", markers.display()))
 }
 
-fn ctr(
+fn run_ctr(
     paths: &Paths,
     socket: &str,
     verb: &str,
@@ -154,9 +156,9 @@ fn ctr(
 
 /// Each imported image with its archive, newest first. A tag belongs to the newest image that has
 /// it.
-fn imported(paths: &Paths) -> Result<Vec<(PathBuf, ImageRecord)>> {
+fn list_with_archives(paths: &Paths) -> Result<Vec<(PathBuf, ImageRecord)>> {
     let mut images = Vec::<(PathBuf, ImageRecord)>::new();
-    for name in archives(paths)?
+    for name in list_archives(paths)?
         .iter()
         .rev()
         .filter(|name| ![super::pause::ARCHIVE, super::DEMO_ARCHIVE].contains(&name.as_str()))
@@ -175,20 +177,22 @@ fn imported(paths: &Paths) -> Result<Vec<(PathBuf, ImageRecord)>> {
 
 /// The imported images, with the sizes of their archives.
 pub fn list(paths: &Paths) -> Result<Vec<ImageRecord>> {
-    Ok(imported(paths)?.into_iter().map(|(_, image)| image).collect())
+    Ok(list_with_archives(paths)?.into_iter().map(|(_, image)| image).collect())
 }
 
 /// Removes an imported image from all nodes, which must be running, and then its archives.
 pub fn remove(paths: &Paths, spec: &ClusterSpec, id: &str) -> Result<()> {
     let init = |node: &Node| {
-        faults::running(paths, node)
+        faults::init_pid(paths, node)
             .with_context(|| format!("{} is not running; start it first", node.name))
     };
-    let inits = spec.nodes().iter().map(init).collect::<Result<Vec<_>>>()?;
-    for (archive, image) in imported(paths)?.into_iter().filter(|(_, image)| image.id == id) {
+    let init_pids = spec.nodes().iter().map(init).collect::<Result<Vec<_>>>()?;
+    for (archive, image) in
+        list_with_archives(paths)?.into_iter().filter(|(_, image)| image.id == id)
+    {
         let names = [image.tags, image.digests, vec![image.id]].concat();
-        inits.iter().try_for_each(|init| {
-            ctr(paths, &format!("/proc/{init}/root{SOCKET}"), "remove", &names)
+        init_pids.iter().try_for_each(|init| {
+            run_ctr(paths, &format!("/proc/{init}/root{SOCKET}"), "remove", &names)
         })?;
         remove_if_exists(&archive)?;
     }

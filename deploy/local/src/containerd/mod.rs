@@ -60,7 +60,11 @@ pub(super) fn provision(paths: &Paths, spec: &ClusterSpec, shim: &[u8]) -> Resul
         return Ok(());
     }
     Programs::find(paths)?.store(paths)?;
-    write_atomically(&images::directory(paths).join(pause::ARCHIVE), &pause::archive()?, PUBLIC)?;
+    write_atomically(
+        &images::directory(paths).join(pause::ARCHIVE),
+        &pause::build_archive()?,
+        PUBLIC,
+    )?;
     let demo = images::directory(paths).join(DEMO_ARCHIVE);
     if demo.exists() {
         return Ok(());

@@ -48,32 +48,44 @@ const AARCH64: [u32; 15] = [
 ];
 
 /// Builds a 64-bit little-endian ELF executable whose single segment maps the whole file.
-fn executable(machine: u16, code: &[u8]) -> Vec<u8> {
-    const ADDRESS: u64 = 0x40_0000;
-    const FILE_HEADER: u16 = 64;
-    const PROGRAM_HEADER: u16 = 56;
-    let headers = u64::from(FILE_HEADER + PROGRAM_HEADER);
-    let size = headers + code.len() as u64;
+fn build_executable(machine: u16, code: &[u8]) -> Vec<u8> {
+    const LOAD_ADDRESS: u64 = 0x40_0000;
+    const FILE_HEADER_BYTES: u16 = 64;
+    const PROGRAM_HEADER_BYTES: u16 = 56;
+    let header_bytes = u64::from(FILE_HEADER_BYTES + PROGRAM_HEADER_BYTES);
+    let size_bytes = header_bytes + code.len() as u64;
     let mut file = b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0".to_vec();
     // Type ET_EXEC and machine; version; entry point and offsets of the header tables; flags; sizes
     // and counts.
     file.extend([2, machine].into_iter().flat_map(u16::to_le_bytes));
     file.extend(1_u32.to_le_bytes());
-    file.extend([ADDRESS + headers, FILE_HEADER.into(), 0].into_iter().flat_map(u64::to_le_bytes));
+    file.extend(
+        [LOAD_ADDRESS + header_bytes, FILE_HEADER_BYTES.into(), 0]
+            .into_iter()
+            .flat_map(u64::to_le_bytes),
+    );
     file.extend(0_u32.to_le_bytes());
-    file.extend([FILE_HEADER, PROGRAM_HEADER, 1, 0, 0, 0].into_iter().flat_map(u16::to_le_bytes));
+    file.extend(
+        [FILE_HEADER_BYTES, PROGRAM_HEADER_BYTES, 1, 0, 0, 0]
+            .into_iter()
+            .flat_map(u16::to_le_bytes),
+    );
     // PT_LOAD, readable and executable; offset, addresses, sizes and alignment.
     file.extend([1, 5].into_iter().flat_map(u32::to_le_bytes));
-    file.extend([0, ADDRESS, ADDRESS, size, size, 0x1_0000].into_iter().flat_map(u64::to_le_bytes));
+    file.extend(
+        [0, LOAD_ADDRESS, LOAD_ADDRESS, size_bytes, size_bytes, 0x1_0000]
+            .into_iter()
+            .flat_map(u64::to_le_bytes),
+    );
     file.extend(code);
     file
 }
 
 /// The image as a Docker archive.
-pub fn archive() -> Result<Vec<u8>> {
+pub fn build_archive() -> Result<Vec<u8>> {
     let (architecture, program) = match std::env::consts::ARCH {
-        "x86_64" => ("amd64", executable(62, &X86_64.concat())),
-        "aarch64" => ("arm64", executable(183, &AARCH64.map(u32::to_le_bytes).concat())),
+        "x86_64" => ("amd64", build_executable(62, &X86_64.concat())),
+        "aarch64" => ("arm64", build_executable(183, &AARCH64.map(u32::to_le_bytes).concat())),
         other => bail!("--runtime containerd supports x86_64 and aarch64, not {other}"),
     };
     let layer = docker_archive::executable_layer(&[("pause".to_owned(), program)])?;

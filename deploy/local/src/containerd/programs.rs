@@ -33,7 +33,7 @@ pub struct Programs {
     pub plugins: BTreeMap<String, PathBuf>,
 }
 
-fn file(paths: &Paths) -> PathBuf {
+fn programs_path(paths: &Paths) -> PathBuf {
     super::shared_directory(paths).join("programs.json")
 }
 
@@ -52,7 +52,7 @@ impl Programs {
         programs.extend(previous.iter().flat_map(Self::program_directories));
         let previous_plugins = previous
             .iter()
-            .flat_map(|found| found.plugins.values())
+            .flat_map(|recorded| recorded.plugins.values())
             .filter_map(|path| Some(path.parent()?.into()));
         plugins.extend(PLUGIN_DIRECTORIES.map(PathBuf::from).into_iter().chain(previous_plugins));
         Self::search(&programs, &plugins)
@@ -101,20 +101,20 @@ impl Programs {
     }
 
     pub fn store(&self, paths: &Paths) -> Result<()> {
-        write_atomically(&file(paths), &serde_json::to_vec_pretty(self)?, PUBLIC)
+        write_atomically(&programs_path(paths), &serde_json::to_vec_pretty(self)?, PUBLIC)
     }
 
     /// The programs that the last `kontiki up` found.
     pub fn read(paths: &Paths) -> Result<Self> {
-        let read = || anyhow::Ok(serde_json::from_slice(&fs::read(file(paths))?)?);
-        read().with_context(|| format!("read {}", file(paths).display()))
+        let read = || anyhow::Ok(serde_json::from_slice(&fs::read(programs_path(paths))?)?);
+        read().with_context(|| format!("read {}", programs_path(paths).display()))
     }
 
     fn program_directories(&self) -> BTreeSet<PathBuf> {
-        let all = [&self.containerd, &self.ctr, &self.shim]
+        let binaries = [&self.containerd, &self.ctr, &self.shim]
             .into_iter()
             .chain(self.runtimes.iter().map(|(_, path)| path));
-        all.filter_map(|path| path.parent()).map(Path::to_owned).collect()
+        binaries.filter_map(|path| path.parent()).map(Path::to_owned).collect()
     }
 
     /// Read-only mounts of the host directories that contain the programs.

@@ -43,7 +43,7 @@ pub struct Networks(Vec<IpNet>);
 
 impl Networks {
     /// Fails if a CIDR of the spec is invalid.
-    pub fn of(spec: &ClusterSpec) -> Result<Self> {
+    pub fn from_spec(spec: &ClusterSpec) -> Result<Self> {
         let cidrs = format!("{},{}", spec.pod_cidrs(), spec.service_cidrs());
         let parse = |cidr: &str| {
             cidr.trim().parse::<IpNet>().with_context(|| format!("the cluster's CIDR {cidr:?}"))
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn loopback_and_the_clusters_own_networks_are_never_relayed() {
-        let networks = Networks::of(&ClusterSpec {
+        let networks = Networks::from_spec(&ClusterSpec {
             ip_family: IpFamily::Dual,
             ..ClusterSpec::new("c", 1, 0, 1)
         })

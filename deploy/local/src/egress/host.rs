@@ -15,7 +15,8 @@ use crate::spec::LINK_PREFIX;
 
 /// The address used if the host's only IPv4 address is loopback. No server binds to this address
 /// explicitly, so connections to it reach only wildcard listeners.
-pub const FALLBACK: IpAddr = IpAddr::V4(Ipv4Addr::new(127, LINK_PREFIX[1], LINK_PREFIX[2], 254));
+pub const FALLBACK_ADDRESS: IpAddr =
+    IpAddr::V4(Ipv4Addr::new(127, LINK_PREFIX[1], LINK_PREFIX[2], 254));
 
 /// Tries `port` on each of the host's addresses and returns the first successful connection.
 pub async fn connect(port: u16) -> io::Result<TcpStream> {
@@ -34,7 +35,8 @@ pub async fn udp_target(port: u16) -> io::Result<SocketAddr> {
         .filter(|entry| entry.remote.port() == 0)
         .map(|entry| entry.local);
     let server = bound.find(|local| local.port() == port && addresses.contains(&local.ip()));
-    Ok(server.unwrap_or_else(|| (addresses.first().copied().unwrap_or(FALLBACK), port).into()))
+    Ok(server
+        .unwrap_or_else(|| (addresses.first().copied().unwrap_or(FALLBACK_ADDRESS), port).into()))
 }
 
 /// The host's current addresses, in the order in which they are tried.
@@ -44,27 +46,25 @@ async fn addresses() -> io::Result<Vec<IpAddr>> {
         messages = handle.address().get().execute().try_collect() => messages.map_err(io::Error::other)?,
         () = connection => return Err(io::Error::other("netlink closed while listing the host's addresses")),
     };
-    Ok(candidates(messages.iter().filter_map(local_address)))
+    Ok(order_candidates(messages.iter().filter_map(local_address)))
 }
 
 fn local_address(message: &AddressMessage) -> Option<IpAddr> {
     // On a point-to-point interface, `Address` is the peer and `Local` is this end.
-    let local = message
-        .attributes
-        .iter()
-        .find_map(|it| if let AddressAttribute::Local(ip) = it { Some(*ip) } else { None });
-    let other = message
-        .attributes
-        .iter()
-        .find_map(|it| if let AddressAttribute::Address(ip) = it { Some(*ip) } else { None });
-    local.or(other).filter(|_| !message.header.flags.contains(AddressHeaderFlags::Tentative))
+    let local = message.attributes.iter().find_map(|attribute| {
+        if let AddressAttribute::Local(ip) = attribute { Some(*ip) } else { None }
+    });
+    let address = message.attributes.iter().find_map(|attribute| {
+        if let AddressAttribute::Address(ip) = attribute { Some(*ip) } else { None }
+    });
+    local.or(address).filter(|_| !message.header.flags.contains(AddressHeaderFlags::Tentative))
 }
 
-fn candidates(addresses: impl Iterator<Item = IpAddr>) -> Vec<IpAddr> {
+fn order_candidates(addresses: impl Iterator<Item = IpAddr>) -> Vec<IpAddr> {
     let (mut v4, v6): (Vec<_>, Vec<_>) =
         addresses.filter(|address| is_routable(*address)).partition(IpAddr::is_ipv4);
     if v4.is_empty() {
-        v4.push(FALLBACK);
+        v4.push(FALLBACK_ADDRESS);
     }
     [v4, v6].concat()
 }
@@ -83,7 +83,7 @@ mod tests {
             ("127.0.0.1 ::1 fe80::1 2001:db8::1", "127.89.0.254 2001:db8::1"),
             ("127.0.0.1 2001:db8::1 192.0.2.1 172.17.0.1", "192.0.2.1 172.17.0.1 2001:db8::1"),
         ] {
-            assert_eq!(candidates(list(addresses).into_iter()), list(expected));
+            assert_eq!(order_candidates(list(addresses).into_iter()), list(expected));
         }
     }
 }

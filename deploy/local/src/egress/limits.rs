@@ -19,7 +19,7 @@ pub struct Limits {
 
 impl Limits {
     /// Limits that fit this process's `RLIMIT_NOFILE` and leave a quarter of it to the forwarder.
-    pub fn of_process() -> Self {
+    pub fn from_open_file_limit() -> Self {
         let files = getrlimit(Resource::Nofile)
             .current
             .and_then(|files| usize::try_from(files).ok())

@@ -54,10 +54,14 @@ impl LinkSockets {
         &self,
         job: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let ended = || io::Error::other("the thread in the link's network namespace has ended");
+        let thread_exited =
+            || io::Error::other("the thread in the link's network namespace has ended");
         let (sender, result) = oneshot::channel();
-        self.jobs.send(Box::new(move || drop(sender.send(job())))).await.map_err(|_| ended())?;
-        result.await.map_err(|_| ended())?
+        self.jobs
+            .send(Box::new(move || drop(sender.send(job()))))
+            .await
+            .map_err(|_| thread_exited())?;
+        result.await.map_err(|_| thread_exited())?
     }
 
     /// Creates a non-blocking socket.
@@ -115,7 +119,7 @@ pub async fn back_off(action: &str, error: &io::Error) {
 
 /// Enables keepalive and disables Nagle's algorithm, which is left to the two endpoints of a
 /// relayed connection.
-pub fn tune(stream: &TcpStream) -> io::Result<()> {
+pub fn set_stream_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     SockRef::from(stream).set_tcp_keepalive(&KEEPALIVE)
 }

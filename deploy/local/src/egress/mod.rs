@@ -53,8 +53,8 @@ pub async fn start(
 ) -> Result<JoinHandle<()>> {
     let cancel_on_failure = cancel.clone().drop_guard();
     let environment = ProxyEnvironment::from_process()?;
-    let networks = Networks::of(spec)?;
-    let limits = Limits::of_process();
+    let networks = Networks::from_spec(spec)?;
+    let limits = Limits::from_open_file_limit();
     let sockets = LinkSockets::new(&paths.link())?;
     let mut services = JoinSet::new();
     proxy::start(&mut services, &sockets, paths, spec, environment, limits).await?;
@@ -116,7 +116,7 @@ pub fn image_proxy() -> String {
 /// domains.
 #[must_use]
 pub fn resolv_conf(spec: &ClusterSpec) -> String {
-    if spec.offline { String::new() } else { dns::ResolvConf::of_host().for_nodes() }
+    if spec.offline { String::new() } else { dns::ResolvConf::read_host_file().for_nodes() }
 }
 
 /// Additional lines of a node's `/etc/hosts`.

@@ -17,15 +17,15 @@ pub fn parse(table: &str) -> impl Iterator<Item = Entry> {
     table.lines().filter_map(|line| {
         let mut fields = line.split_whitespace().skip(1);
         Some(Entry {
-            local: address(fields.next()?)?,
-            remote: address(fields.next()?)?,
+            local: parse_address(fields.next()?)?,
+            remote: parse_address(fields.next()?)?,
             inode: fields.nth(6)?.parse().ok()?,
         })
     })
 }
 
 /// The kernel prints an address as 32-bit words in native byte order.
-fn address(text: &str) -> Option<SocketAddr> {
+fn parse_address(text: &str) -> Option<SocketAddr> {
     let (words, port) = text.split_once(':')?;
     let mut bytes = Vec::with_capacity(16);
     for start in (0..words.len()).step_by(8) {

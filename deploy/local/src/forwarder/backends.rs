@@ -31,7 +31,7 @@ pub struct Backends {
 }
 
 impl Backends {
-    pub fn of(paths: &Paths, spec: &ClusterSpec) -> Self {
+    pub fn from_spec(paths: &Paths, spec: &ClusterSpec) -> Self {
         let mut nodes = spec.nodes();
         let servers = spec.server_nodes();
         nodes.sort_by_key(|node| node.role == Role::Server);
@@ -48,17 +48,17 @@ impl Backends {
         }
     }
 
-    /// The address of `port` on every node, rotated by `turn` for round-robin.
-    pub fn at(&self, port: u16, turn: usize) -> Vec<SocketAddr> {
-        let mut all: Vec<_> =
+    /// The address of `port` on every node, rotated by `rotation` for round-robin.
+    pub fn node_addresses(&self, port: u16, rotation: usize) -> Vec<SocketAddr> {
+        let mut addresses: Vec<_> =
             self.nodes.iter().map(|node| SocketAddr::from((*node, port))).collect();
-        all.rotate_left(turn % self.nodes.len().max(1));
-        all
+        addresses.rotate_left(rotation % self.nodes.len().max(1));
+        addresses
     }
 }
 
 /// Applies each change of the spec to `backends` and to the servers of the forwarder's API client.
-pub async fn follow(
+pub async fn watch_spec(
     paths: &Paths,
     mut specs: watch::Receiver<ClusterSpec>,
     backends: watch::Sender<Arc<Backends>>,
@@ -66,7 +66,7 @@ pub async fn follow(
 ) -> Result<()> {
     while specs.changed().await.is_ok() {
         let spec = specs.borrow_and_update().clone();
-        backends.send_replace(Arc::new(Backends::of(paths, &spec)));
+        backends.send_replace(Arc::new(Backends::from_spec(paths, &spec)));
         transport.set_servers(&spec.api_servers())?;
     }
     Ok(())
@@ -82,12 +82,14 @@ mod tests {
 
     #[test]
     fn backends_rotate_round_robin() {
-        let places = Backends { nodes: SERVERS.to_vec(), ..Backends::default() };
-        let order = |turn| places.at(30080, turn).iter().map(SocketAddr::ip).collect::<Vec<_>>();
+        let backends = Backends { nodes: SERVERS.to_vec(), ..Backends::default() };
+        let order = |rotation| {
+            backends.node_addresses(30080, rotation).iter().map(SocketAddr::ip).collect::<Vec<_>>()
+        };
         let [first, second] = SERVERS.map(IpAddr::from);
         assert_eq!(order(0), [first, second]);
         assert_eq!(order(1), [second, first]);
         assert_eq!(order(2), [first, second]);
-        assert!(Backends { nodes: vec![], ..places }.at(30080, 1).is_empty());
+        assert!(Backends { nodes: vec![], ..backends }.node_addresses(30080, 1).is_empty());
     }
 }

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::{backends::CurrentBackends, services::ForwardedPorts};
 
 /// Maximum datagram size in bytes.
-const DATAGRAM_MAX: usize = 65_535;
+const DATAGRAM_BYTES_MAX: usize = 65_535;
 /// Maximum number of concurrent clients per port. A new client evicts the least recently active
 /// one.
 const CLIENTS_MAX: usize = 1024;
@@ -36,7 +36,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The node may be down, or have no endpoint of a Service whose `externalTrafficPolicy` is `Local`.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Backoff after a receive error.
-const PAUSE: Duration = Duration::from_millis(50);
+const ERROR_BACKOFF: Duration = Duration::from_millis(50);
 
 /// A UDP socket on the host, and the node port that it forwards to.
 pub struct UdpListener {
@@ -67,90 +67,98 @@ impl UdpListener {
     }
 }
 
-/// Serves the `mapped` listeners and each Service listener received from `doors`, until `cancel`
-/// fires.
+/// Serves the `mapped` listeners and each Service listener received from `udp_listeners`, until
+/// `cancel` fires.
 pub(super) async fn serve(
     mapped: Vec<UdpListener>,
-    mut doors: mpsc::Receiver<UdpListener>,
-    places: CurrentBackends,
-    entrances: watch::Receiver<ForwardedPorts>,
+    mut udp_listeners: mpsc::Receiver<UdpListener>,
+    backends: CurrentBackends,
+    forwarded_ports: watch::Receiver<ForwardedPorts>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    for door in mapped {
-        tokio::spawn(forward(door, places.clone(), entrances.clone()));
+    for listener in mapped {
+        tokio::spawn(forward(listener, backends.clone(), forwarded_ports.clone()));
     }
-    while let Some(door) =
-        tokio::select! { next = doors.recv() => next, () = cancel.cancelled() => None }
+    while let Some(listener) =
+        tokio::select! { next = udp_listeners.recv() => next, () = cancel.cancelled() => None }
     {
-        tokio::spawn(forward(door, places.clone(), entrances.clone()));
+        tokio::spawn(forward(listener, backends.clone(), forwarded_ports.clone()));
     }
     Ok(())
 }
 
 /// Handle of a client's session.
-struct Client {
+struct SessionHandle {
     datagrams: mpsc::Sender<Vec<u8>>,
     /// Time of the client's last datagram.
-    at: Instant,
+    last_active: Instant,
 }
 
 /// Removes ended sessions, and the least recently active one if the table is still full. An evicted
 /// client gets a new session with its next datagram.
-fn evict_clients(clients: &mut HashMap<SocketAddr, Client>, most: usize) {
-    clients.retain(|_, known| !known.datagrams.is_closed());
-    let silent = clients.iter().min_by_key(|(_, known)| known.at).map(|(client, _)| *client);
-    if let Some(silent) = silent.filter(|_| clients.len() >= most) {
-        clients.remove(&silent);
+fn evict_clients(clients: &mut HashMap<SocketAddr, SessionHandle>, max_clients: usize) {
+    clients.retain(|_, session| !session.datagrams.is_closed());
+    let least_recent =
+        clients.iter().min_by_key(|(_, session)| session.last_active).map(|(client, _)| *client);
+    if let Some(least_recent) = least_recent.filter(|_| clients.len() >= max_clients) {
+        clients.remove(&least_recent);
     }
 }
 
 /// Dispatches a listener's datagrams to one session per client.
 async fn forward(
-    door: UdpListener,
-    places: CurrentBackends,
-    entrances: watch::Receiver<ForwardedPorts>,
+    listener: UdpListener,
+    backends: CurrentBackends,
+    forwarded_ports: watch::Receiver<ForwardedPorts>,
 ) {
-    let UdpListener { socket, node_port, node, stop } = door;
-    let near = match UdpSocket::from_std(socket) {
-        Ok(near) => Arc::new(near),
+    let UdpListener { socket, node_port, node, stop } = listener;
+    let downstream = match UdpSocket::from_std(socket) {
+        Ok(downstream) => Arc::new(downstream),
         Err(error) => {
             return tracing::warn!(node_port, %error, "cannot forward datagrams to a Service");
         }
     };
-    let mut clients: HashMap<SocketAddr, Client> = HashMap::new();
-    let mut buffer = vec![0; DATAGRAM_MAX];
-    let silent = UnresponsiveNodes::default();
+    let mut clients: HashMap<SocketAddr, SessionHandle> = HashMap::new();
+    let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
+    let unresponsive = UnresponsiveNodes::default();
     loop {
-        let heard = tokio::select! { heard = near.recv_from(&mut buffer) => heard, () = stop.cancelled() => return };
-        let Ok((length, client)) = heard else {
-            tokio::time::sleep(PAUSE).await;
+        let received = tokio::select! { received = downstream.recv_from(&mut buffer) => received, () = stop.cancelled() => return };
+        let Ok((length, client)) = received else {
+            tokio::time::sleep(ERROR_BACKOFF).await;
             continue;
         };
-        if clients.get(&client).is_none_or(|known| known.datagrams.is_closed()) {
+        if clients.get(&client).is_none_or(|session| session.datagrams.is_closed()) {
             evict_clients(&mut clients, CLIENTS_MAX);
-            let turn = if entrances.borrow().spread.contains(&node_port) {
+            let rotation = if forwarded_ports.borrow().round_robin.contains(&node_port) {
                 usize::from(client.port())
             } else {
                 0
             };
             let (sender, receiver) = mpsc::channel(PENDING_MAX);
             let nodes = node.map_or_else(
-                || responsive_first(places.borrow().at(node_port, turn), &silent),
+                || {
+                    responsive_first(
+                        backends.borrow().node_addresses(node_port, rotation),
+                        &unresponsive,
+                    )
+                },
                 |node| vec![node],
             );
-            tokio::spawn(session(
-                Arc::clone(&near),
+            tokio::spawn(run_session(
+                Arc::clone(&downstream),
                 client,
                 receiver,
-                (nodes, Arc::clone(&silent)),
+                nodes,
+                Arc::clone(&unresponsive),
                 FAILOVER_TIMEOUT,
             ));
-            clients.insert(client, Client { datagrams: sender, at: Instant::now() });
+            clients
+                .insert(client, SessionHandle { datagrams: sender, last_active: Instant::now() });
         }
-        if let (Some(known), Some(datagram)) = (clients.get_mut(&client), buffer.get(..length)) {
-            known.at = Instant::now();
+        if let (Some(session), Some(datagram)) = (clients.get_mut(&client), buffer.get(..length)) {
+            session.last_active = Instant::now();
             // Drop the datagram if the queue is full.
-            let _ = known.datagrams.try_send(datagram.to_vec());
+            let _ = session.datagrams.try_send(datagram.to_vec());
         }
     }
 }
@@ -160,18 +168,24 @@ type UnresponsiveNodes = Arc<Mutex<BTreeMap<SocketAddr, Instant>>>;
 
 /// Moves recently unresponsive nodes to the end. The demotion expires, because a node may have
 /// gained an endpoint.
-fn responsive_first(mut nodes: Vec<SocketAddr>, silent: &UnresponsiveNodes) -> Vec<SocketAddr> {
-    let silent = silent.lock();
-    nodes.sort_by_key(|node| silent.get(node).is_some_and(|since| since.elapsed() < IDLE_TIMEOUT));
+fn responsive_first(
+    mut nodes: Vec<SocketAddr>,
+    unresponsive: &UnresponsiveNodes,
+) -> Vec<SocketAddr> {
+    let unresponsive = unresponsive.lock();
+    nodes.sort_by_key(|node| {
+        unresponsive.get(node).is_some_and(|since| since.elapsed() < IDLE_TIMEOUT)
+    });
     nodes
 }
 
 /// Forwards a client's datagrams to one of the nodes, and the responses back.
-async fn session(
-    near: Arc<UdpSocket>,
+async fn run_session(
+    downstream: Arc<UdpSocket>,
     client: SocketAddr,
     mut receiver: mpsc::Receiver<Vec<u8>>,
-    (nodes, silent): (Vec<SocketAddr>, UnresponsiveNodes),
+    nodes: Vec<SocketAddr>,
+    unresponsive: UnresponsiveNodes,
     failover_timeout: Duration,
 ) {
     // With a single node there is nothing to fail over to, and a new socket would change the source
@@ -179,31 +193,32 @@ async fn session(
     let has_fallback = nodes.len() > 1;
     let mut nodes = nodes.into_iter().cycle();
     let Some(mut node) = nodes.next() else { return };
-    let Ok(mut far) = connect_udp(node).await else { return };
-    let mut unanswered: Option<Instant> = None;
-    let mut buffer = vec![0; DATAGRAM_MAX];
+    let Ok(mut upstream) = connect_udp(node).await else { return };
+    let mut awaiting_response_since: Option<Instant> = None;
+    let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
         tokio::select! {
-            datagram = receiver.recv() => {
-                let Some(datagram) = datagram else { return };
-                if has_fallback && unanswered.is_some_and(|since| since.elapsed() >= failover_timeout) {
-                    silent.lock().insert(node, Instant::now());
-                    node = nodes.next().unwrap_or(node);
-                    let Ok(next) = connect_udp(node).await else { return };
-                    (far, unanswered) = (next, None);
+                    datagram = receiver.recv() => {
+                        let Some(datagram) = datagram else { return };
+                        if has_fallback && awaiting_response_since.is_some_and(|since| since.elapsed() >= failover_timeout) {
+                            unresponsive.lock().insert(node, Instant::now());
+                            node = nodes.next().unwrap_or(node);
+                            let Ok(next) = connect_udp(node).await else { return };
+                            upstream = next;
+        awaiting_response_since = None;
+                        }
+                        awaiting_response_since.get_or_insert_with(Instant::now);
+                        // The client retries if it gets no response.
+                        let _ = upstream.send(&datagram).await;
+                    }
+                    // An error, such as connection refused, does not count as a response.
+                    Ok(length) = upstream.recv(&mut buffer) => {
+                        awaiting_response_since = None;
+                        unresponsive.lock().remove(&node);
+                        let _ = downstream.send_to(buffer.get(..length).unwrap_or_default(), client).await;
+                    }
+                    () = tokio::time::sleep(IDLE_TIMEOUT) => return,
                 }
-                unanswered.get_or_insert_with(Instant::now);
-                // The client retries if it gets no response.
-                let _ = far.send(&datagram).await;
-            }
-            // An error, such as connection refused, does not count as a response.
-            Ok(length) = far.recv(&mut buffer) => {
-                unanswered = None;
-                silent.lock().remove(&node);
-                let _ = near.send_to(buffer.get(..length).unwrap_or_default(), client).await;
-            }
-            () = tokio::time::sleep(IDLE_TIMEOUT) => return,
-        }
     }
 }
 
@@ -218,51 +233,54 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::{super::backends::Backends, *};
 
-    const DEADLINE: Duration = Duration::from_secs(20);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-    async fn bound() -> UdpSocket {
+    async fn bind_test_socket() -> UdpSocket {
         UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap()
     }
 
-    async fn heard(socket: &UdpSocket) -> (String, SocketAddr) {
+    async fn receive_datagram(socket: &UdpSocket) -> (String, SocketAddr) {
         let mut buffer = [0; 9];
-        let (length, from) =
-            tokio::time::timeout(DEADLINE, socket.recv_from(&mut buffer)).await.unwrap().unwrap();
+        let (length, from) = tokio::time::timeout(TEST_TIMEOUT, socket.recv_from(&mut buffer))
+            .await
+            .unwrap()
+            .unwrap();
         (String::from_utf8(buffer[..length].to_vec()).unwrap(), from)
     }
 
     #[tokio::test]
     async fn responses_are_routed_to_the_right_client() {
-        let node = bound().await;
-        let clients = [bound().await, bound().await];
+        let node = bind_test_socket().await;
+        let clients = [bind_test_socket().await, bind_test_socket().await];
         let stop = CancellationToken::new();
-        let door = UdpListener::open(
+        let listener = UdpListener::open(
             (Ipv4Addr::LOCALHOST, 0).into(),
             node.local_addr().unwrap().port(),
             stop.clone(),
         )
         .unwrap();
-        let address = door.socket.local_addr().unwrap();
-        let places = Backends { nodes: vec![Ipv4Addr::LOCALHOST], ..Backends::default() };
-        let (_entrances, known) = watch::channel(ForwardedPorts::default());
-        let leading = tokio::spawn(forward(door, watch::channel(Arc::new(places)).1, known));
+        let address = listener.socket.local_addr().unwrap();
+        let backends = Backends { nodes: vec![Ipv4Addr::LOCALHOST], ..Backends::default() };
+        let (_entrances, session) = watch::channel(ForwardedPorts::default());
+        let leading =
+            tokio::spawn(forward(listener, watch::channel(Arc::new(backends)).1, session));
         for (client, name) in clients.iter().zip(["a", "b"]) {
             client.send_to(name.as_bytes(), address).await.unwrap();
         }
         for _ in &clients {
-            let (received, from) = heard(&node).await;
+            let (received, from) = receive_datagram(&node).await;
             node.send_to(format!("to {received}").as_bytes(), from).await.unwrap();
         }
-        assert_eq!(heard(&clients[0]).await, ("to a".to_owned(), address));
-        assert_eq!(heard(&clients[1]).await, ("to b".to_owned(), address));
+        assert_eq!(receive_datagram(&clients[0]).await, ("to a".to_owned(), address));
+        assert_eq!(receive_datagram(&clients[1]).await, ("to b".to_owned(), address));
         stop.cancel();
-        tokio::time::timeout(DEADLINE, leading).await.unwrap().unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, leading).await.unwrap().unwrap();
     }
 
     #[test]
     fn least_recently_active_client_is_evicted() {
-        let began = Instant::now();
-        let mut clients: HashMap<SocketAddr, Client> = HashMap::new();
+        let started_at = Instant::now();
+        let mut clients: HashMap<SocketAddr, SessionHandle> = HashMap::new();
         let mut others = Vec::new();
         for (port, seconds) in [(1_u16, 2), (2, 1), (3, 3), (4, 0)] {
             let (sender, other) = mpsc::channel(1);
@@ -270,45 +288,49 @@ mod tests {
             others.extend(Some(other).filter(|_| port != 4));
             clients.insert(
                 (Ipv4Addr::LOCALHOST, port).into(),
-                Client { datagrams: sender, at: began + Duration::from_secs(seconds) },
+                SessionHandle {
+                    datagrams: sender,
+                    last_active: started_at + Duration::from_secs(seconds),
+                },
             );
         }
-        let mut left = |most| {
-            evict_clients(&mut clients, most);
+        let mut remaining = |max_clients| {
+            evict_clients(&mut clients, max_clients);
             let mut ports: Vec<_> = clients.keys().map(SocketAddr::port).collect();
             ports.sort_unstable();
             ports
         };
-        assert_eq!(left(4), [1, 2, 3]);
-        assert_eq!(left(3), [1, 3]);
+        assert_eq!(remaining(4), [1, 2, 3]);
+        assert_eq!(remaining(3), [1, 3]);
     }
 
     #[tokio::test]
     async fn session_fails_over_and_demotes_unresponsive_node() {
-        let near = bound().await;
-        let client = bound().await;
-        let mute = bound().await;
-        let node = bound().await;
-        let nodes = [&mute, &node].map(|socket| socket.local_addr().unwrap());
-        let silent = UnresponsiveNodes::default();
+        let downstream = bind_test_socket().await;
+        let client = bind_test_socket().await;
+        let unresponsive_node = bind_test_socket().await;
+        let node = bind_test_socket().await;
+        let nodes = [&unresponsive_node, &node].map(|socket| socket.local_addr().unwrap());
+        let unresponsive = UnresponsiveNodes::default();
         let client_address = client.local_addr().unwrap();
-        let (say, receiver) = mpsc::channel(PENDING_MAX);
-        let talking = tokio::spawn(session(
-            Arc::new(near),
+        let (send, receiver) = mpsc::channel(PENDING_MAX);
+        let responsive_node = tokio::spawn(run_session(
+            Arc::new(downstream),
             client_address,
             receiver,
-            (nodes.to_vec(), Arc::clone(&silent)),
+            nodes.to_vec(),
+            Arc::clone(&unresponsive),
             Duration::ZERO,
         ));
-        say.send(b"once".to_vec()).await.unwrap();
-        assert_eq!(heard(&mute).await.0, "once");
-        say.send(b"again".to_vec()).await.unwrap();
-        let (received, from) = heard(&node).await;
+        send.send(b"once".to_vec()).await.unwrap();
+        assert_eq!(receive_datagram(&unresponsive_node).await.0, "once");
+        send.send(b"again".to_vec()).await.unwrap();
+        let (received, from) = receive_datagram(&node).await;
         assert_eq!(received, "again");
         node.send_to(b"yes", from).await.unwrap();
-        assert_eq!(heard(&client).await.0, "yes");
-        assert_eq!(responsive_first(nodes.to_vec(), &silent), [nodes[1], nodes[0]]);
-        drop(say);
-        tokio::time::timeout(DEADLINE, talking).await.unwrap().unwrap();
+        assert_eq!(receive_datagram(&client).await.0, "yes");
+        assert_eq!(responsive_first(nodes.to_vec(), &unresponsive), [nodes[1], nodes[0]]);
+        drop(send);
+        tokio::time::timeout(TEST_TIMEOUT, responsive_node).await.unwrap().unwrap();
     }
 }

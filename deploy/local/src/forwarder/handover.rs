@@ -17,33 +17,33 @@ use tokio::net::UnixStream;
 /// A client connection that was handed over to a server.
 pub(super) struct Handover {
     /// Open as long as the server uses the client's connection.
-    receipt: UnixStream,
+    control_stream: UnixStream,
 }
 
 impl Handover {
     /// Sends a client connection to the server that listens on the Unix socket `socket`.
     pub(super) async fn send(client: &TcpStream, socket: &Path) -> Result<Self> {
-        let receipt = UnixStream::connect(socket).await?;
-        receipt.async_io(Interest::WRITABLE, || send(&receipt, client)).await?;
-        Ok(Self { receipt })
+        let control_stream = UnixStream::connect(socket).await?;
+        control_stream.async_io(Interest::WRITABLE, || send(&control_stream, client)).await?;
+        Ok(Self { control_stream })
     }
 
     /// Waits until the server closes the connection or exits.
     pub(super) async fn closed(mut self) {
         // The server never writes, so this waits for EOF.
-        let _ = self.receipt.read(&mut [0]).await;
+        let _ = self.control_stream.read(&mut [0]).await;
     }
 }
 
-fn send(receipt: &UnixStream, client: &TcpStream) -> Result<()> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut beside = SendAncillaryBuffer::new(&mut space);
+fn send(control_stream: &UnixStream, client: &TcpStream) -> Result<()> {
+    let mut ancillary_buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut ancillary = SendAncillaryBuffer::new(&mut ancillary_buffer);
     let descriptors = [client.as_fd()];
-    if !beside.push(SendAncillaryMessage::ScmRights(&descriptors)) {
+    if !ancillary.push(SendAncillaryMessage::ScmRights(&descriptors)) {
         return Err(Error::other("the control message buffer is too small for a file descriptor"));
     }
     // `SCM_RIGHTS` requires at least one byte of data.
-    sendmsg(receipt, &[IoSlice::new(&[0])], &mut beside, SendFlags::NOSIGNAL)?;
+    sendmsg(control_stream, &[IoSlice::new(&[0])], &mut ancillary, SendFlags::NOSIGNAL)?;
     Ok(())
 }
 
@@ -66,29 +66,35 @@ mod tests {
         let mut client = TcpStream::connect(port.local_addr().unwrap()).unwrap();
         let (accepted, _) = port.accept().unwrap();
 
-        let given = Handover::send(&accepted, &path).await.unwrap();
-        let (receipt, _) = server.accept().await.unwrap();
-        receipt.readable().await.unwrap();
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut beside = RecvAncillaryBuffer::new(&mut space);
-        recvmsg(&receipt, &mut [IoSliceMut::new(&mut [0])], &mut beside, RecvFlags::empty())
-            .unwrap();
-        let Some(RecvAncillaryMessage::ScmRights(mut descriptors)) = beside.drain().next() else {
+        let handover = Handover::send(&accepted, &path).await.unwrap();
+        let (control_stream, _) = server.accept().await.unwrap();
+        control_stream.readable().await.unwrap();
+        let mut ancillary_buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut ancillary = RecvAncillaryBuffer::new(&mut ancillary_buffer);
+        recvmsg(
+            &control_stream,
+            &mut [IoSliceMut::new(&mut [0])],
+            &mut ancillary,
+            RecvFlags::empty(),
+        )
+        .unwrap();
+        let Some(RecvAncillaryMessage::ScmRights(mut descriptors)) = ancillary.drain().next()
+        else {
             panic!("no descriptor")
         };
-        let mut theirs = TcpStream::from(descriptors.next().unwrap());
-        theirs.write_all(b"hello").unwrap();
+        let mut server_end = TcpStream::from(descriptors.next().unwrap());
+        server_end.write_all(b"hello").unwrap();
         let mut received = [0; 5];
         client.read_exact(&mut received).unwrap();
         assert_eq!(&received, b"hello");
 
-        let over = given.closed();
+        let over = handover.closed();
         tokio::pin!(over);
         assert!(
             futures::poll!(over.as_mut()).is_pending(),
             "the handover stays open while the server uses the connection"
         );
-        drop(receipt);
+        drop(control_stream);
         tokio::time::timeout(std::time::Duration::from_secs(5), over).await.unwrap();
     }
 

@@ -18,16 +18,18 @@ use serde_json::Value;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{Accepted, Target, accept, backends::Backends, listen_at, services::ForwardedPorts};
+use super::{
+    AcceptedConnection, Target, accept, backends::Backends, bind_listener, services::ForwardedPorts,
+};
 use crate::paths::Paths;
 
 /// A port that is in use is replaced with one from this offset on: 18080 for 80. Development
 /// servers often use 8080.
 const FALLBACK_OFFSET: u16 = 18_000;
-const FALLBACKS: u16 = 20;
+const FALLBACK_COUNT: u16 = 20;
 
 /// The nodes that serve each port.
-pub type Served = BTreeMap<u16, Vec<Ipv4Addr>>;
+pub type NodesByPort = BTreeMap<u16, Vec<Ipv4Addr>>;
 
 /// The ingress ports of a Node, each with its address.
 #[derive(Deserialize)]
@@ -40,9 +42,9 @@ impl From<Value> for Node {
             .as_array()
             .into_iter()
             .flatten()
-            .filter(|one| one["type"] == "InternalIP");
+            .filter(|entry| entry["type"] == "InternalIP");
         let address = addresses
-            .filter_map(|one| one["address"].as_str())
+            .filter_map(|entry| entry["address"].as_str())
             .find_map(|text| text.parse::<Ipv4Addr>().ok());
         let ports = node["metadata"]["annotations"][kontiki_routes::PORTS_ANNOTATION]
             .as_str()
@@ -51,10 +53,10 @@ impl From<Value> for Node {
     }
 }
 
-/// Keeps `served` current until `cancel`.
+/// Keeps `ingress_nodes` current until `cancel`.
 pub(super) async fn watch_nodes(
     client: Client,
-    served: watch::Sender<Served>,
+    ingress_nodes: watch::Sender<NodesByPort>,
     cancel: CancellationToken,
 ) {
     let changed = Arc::new(Notify::new());
@@ -67,17 +69,18 @@ pub(super) async fn watch_nodes(
         cancel.clone(),
     );
     while cancel.run_until_cancelled(changed.notified()).await.is_some() {
-        let mut now = Served::new();
+        let mut current = NodesByPort::new();
         for (port, address) in nodes.list().iter().flat_map(|node| &node.0) {
-            now.entry(*port).or_default().push(*address);
+            current.entry(*port).or_default().push(*address);
         }
-        served.send_if_modified(|before| std::mem::replace(before, now) != *before);
+        ingress_nodes
+            .send_if_modified(|published| std::mem::replace(published, current) != *published);
     }
 }
 
-pub(super) fn backends(served: &Served, port: u16) -> Arc<Backends> {
+pub(super) fn backends(ingress_nodes: &NodesByPort, port: u16) -> Arc<Backends> {
     Arc::new(Backends {
-        nodes: served.get(&port).cloned().unwrap_or_default(),
+        nodes: ingress_nodes.get(&port).cloned().unwrap_or_default(),
         ..Backends::default()
     })
 }
@@ -87,23 +90,26 @@ pub(super) fn backends(served: &Served, port: u16) -> Arc<Backends> {
 pub(super) async fn listen(
     paths: Paths,
     public: Vec<IpAddr>,
-    mut served: watch::Receiver<Served>,
+    mut ingress_nodes: watch::Receiver<NodesByPort>,
     mut services: watch::Receiver<ForwardedPorts>,
-    connections: mpsc::Sender<Accepted>,
+    connections: mpsc::Sender<AcceptedConnection>,
 ) {
-    let mut open = BTreeMap::<u16, (SocketAddr, DropGuard)>::new();
+    let mut listeners = BTreeMap::<u16, (SocketAddr, DropGuard)>::new();
     // Until the Services are known, any port may belong to one.
     if services.changed().await.is_err() {
         return;
     }
     loop {
-        let wanted = served.borrow_and_update().clone();
-        let taken = services.borrow_and_update().all.clone();
-        let is_free = |address: &SocketAddr| taken.iter().all(|port| port.address != *address);
-        open.retain(|port, (address, _)| wanted.contains_key(port) && is_free(address));
-        for port in wanted.into_keys().filter(|port| !open.contains_key(port)).collect::<Vec<_>>() {
+        let desired = ingress_nodes.borrow_and_update().clone();
+        let service_ports = services.borrow_and_update().all.clone();
+        let is_free =
+            |address: &SocketAddr| service_ports.iter().all(|port| port.address != *address);
+        listeners.retain(|port, (address, _)| desired.contains_key(port) && is_free(address));
+        for port in
+            desired.into_keys().filter(|port| !listeners.contains_key(port)).collect::<Vec<_>>()
+        {
             let listener =
-                candidates(port).filter(is_free).find_map(|address| listen_at(address).ok());
+                candidates(port).filter(is_free).find_map(|address| bind_listener(address).ok());
             if let Some(listener) = listener
                 && let Ok(address) = listener.local_addr()
             {
@@ -115,7 +121,7 @@ pub(super) async fn listen(
                     stop.clone(),
                 ));
                 for public in public.iter().map(|public| SocketAddr::new(*public, address.port())) {
-                    match listen_at(public) {
+                    match bind_listener(public) {
                         Ok(listener) => {
                             tokio::spawn(accept(
                                 listener,
@@ -133,16 +139,17 @@ pub(super) async fn listen(
                         }
                     }
                 }
-                open.insert(port, (address, stop.drop_guard()));
+                listeners.insert(port, (address, stop.drop_guard()));
             }
         }
-        if let Err(error) =
-            save(&paths, &open.iter().map(|(port, (address, _))| (*port, address.port())).collect())
-        {
+        if let Err(error) = save(
+            &paths,
+            &listeners.iter().map(|(port, (address, _))| (*port, address.port())).collect(),
+        ) {
             tracing::warn!("`kontiki status` cannot show the ingress ports: {error:#}");
         }
         tokio::select! {
-            changed = served.changed() => if changed.is_err() { return },
+            changed = ingress_nodes.changed() => if changed.is_err() { return },
             changed = services.changed() => if changed.is_err() { return },
         }
     }
@@ -150,7 +157,8 @@ pub(super) async fn listen(
 
 /// The host addresses to try for a port. The kernel selects the port of the last one.
 fn candidates(port: u16) -> impl Iterator<Item = SocketAddr> {
-    let fallbacks = (0..FALLBACKS).filter_map(move |step| port.checked_add(FALLBACK_OFFSET + step));
+    let fallbacks =
+        (0..FALLBACK_COUNT).filter_map(move |step| port.checked_add(FALLBACK_OFFSET + step));
     [port]
         .into_iter()
         .chain(fallbacks)

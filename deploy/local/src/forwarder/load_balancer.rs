@@ -14,6 +14,7 @@ use super::services::Service;
 
 /// The cluster's range of LoadBalancer addresses.
 #[derive(Clone, Copy, Debug)]
+#[deprecated(note = "Range=>LoadBalancerRange")]
 pub struct Range {
     /// The cluster's API port on the host.
     pub api_port: u16,
@@ -25,13 +26,13 @@ impl Range {
         format!("{}/24", self.address(0))
     }
 
-    fn address(self, last: u8) -> Ipv4Addr {
+    fn address(self, last_octet: u8) -> Ipv4Addr {
         let [high, low] = self.api_port.to_be_bytes();
-        Ipv4Addr::new(127, high, low, last)
+        Ipv4Addr::new(127, high, low, last_octet)
     }
 
     /// The Service's ingress IPs that are in this range.
-    pub fn own(self, service: &Service) -> impl Iterator<Item = Ipv4Addr> {
+    pub fn assigned_addresses(self, service: &Service) -> impl Iterator<Item = Ipv4Addr> {
         let addresses = service
             .status
             .load_balancer
@@ -46,18 +47,19 @@ impl Range {
         self,
         services: &[(ObjectKey, Arc<Service>)],
     ) -> Vec<(ObjectKey, Option<Ipv4Addr>)> {
-        let balanced = services.iter().filter(|(_, service)| is_balanced(service));
-        let taken: BTreeSet<Ipv4Addr> =
-            balanced.flat_map(|(_, service)| self.own(service)).collect();
-        let mut free =
-            (1..=254).map(|last| self.address(last)).filter(|address| !taken.contains(address));
+        let managed = services.iter().filter(|(_, service)| is_managed(service));
+        let allocated: BTreeSet<Ipv4Addr> =
+            managed.flat_map(|(_, service)| self.assigned_addresses(service)).collect();
+        let mut free = (1..=254)
+            .map(|last_octet| self.address(last_octet))
+            .filter(|address| !allocated.contains(address));
         let mut plan = Vec::new();
         for (key, service) in services {
-            match (is_balanced(service), service.status.load_balancer.ingress.is_empty()) {
+            match (is_managed(service), service.status.load_balancer.ingress.is_empty()) {
                 (true, true) => {
                     plan.extend(free.next().map(|address| (key.clone(), Some(address))))
                 }
-                (false, false) if self.own(service).next().is_some() => {
+                (false, false) if self.assigned_addresses(service).next().is_some() => {
                     plan.push((key.clone(), None))
                 }
                 _ => {}
@@ -68,7 +70,7 @@ impl Range {
 }
 
 /// Whether the built-in load balancer is responsible for a Service.
-fn is_balanced(service: &Service) -> bool {
+fn is_managed(service: &Service) -> bool {
     let spec = &service.spec;
     spec.r#type == "LoadBalancer"
         && spec.load_balancer_class.is_none()
@@ -111,15 +113,15 @@ mod tests {
             service("was", "ClusterIP", "127.25.43.2", None),
         ];
         let plan = RANGE.plan(&services);
-        let shown: Vec<_> = plan
+        let actual: Vec<_> = plan
             .iter()
             .map(|(key, address)| (&*key.name, address.map(|address| address.to_string())))
             .collect();
-        let wanted = [
+        let expected = [
             ("new", Some("127.25.43.2".to_owned())),
             ("newer", Some("127.25.43.3".to_owned())),
             ("was", None),
         ];
-        assert_eq!(shown, wanted);
+        assert_eq!(actual, expected);
     }
 }

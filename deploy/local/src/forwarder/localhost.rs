@@ -1,5 +1,5 @@
-//! Keeps the record of the [`Owners`] of the ports on the host's 127.0.0.1, and records events for
-//! the Services that lose one.
+//! Keeps the record of the [`PortOwners`] of the ports on the host's 127.0.0.1, and records events
+//! for the Services that lose one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     ingress,
-    owners::{IngressUsers, Owners},
+    owners::{IngressUsers, PortOwners},
     services::{Service, USER_AGENT},
 };
 use crate::paths::Paths;
@@ -45,12 +45,12 @@ impl From<Value> for Shard {
     }
 }
 
-pub(super) struct Ledger {
+pub(super) struct PortOwnerTracker {
     paths: Paths,
     shards: Reflector<Shard>,
     recorder: Recorder,
     /// `None` until the first update of a cluster without a record.
-    owners: Option<Owners>,
+    owners: Option<PortOwners>,
     /// The last known host port of each ingress port. It outlasts the time that a restarted
     /// forwarder needs to listen again.
     ingress_ports: BTreeMap<u16, u16>,
@@ -58,7 +58,7 @@ pub(super) struct Ledger {
     reported: BTreeSet<(String, String)>,
 }
 
-impl Ledger {
+impl PortOwnerTracker {
     /// Notifies `changed` when the routing table changes.
     pub fn start(
         paths: &Paths,
@@ -66,7 +66,7 @@ impl Ledger {
         changed: Arc<Notify>,
         cancel: &CancellationToken,
     ) -> Self {
-        let table = ReflectorOptions {
+        let options = ReflectorOptions {
             namespace: records::NAMESPACE.to_owned(),
             field_selector: kontiki_routes::FIELD_SELECTOR.to_owned(),
             ..ReflectorOptions::default()
@@ -76,7 +76,7 @@ impl Ledger {
             shards: Reflector::start(
                 client.clone(),
                 SECRETS,
-                table,
+                options,
                 move |_| changed.notify_one(),
                 cancel.clone(),
             ),
@@ -95,7 +95,7 @@ impl Ledger {
     }
 
     /// Determines and saves the owners for the complete list of `services`.
-    pub fn update(&mut self, services: &[(ObjectKey, Arc<Service>)]) -> Owners {
+    pub fn update(&mut self, services: &[(ObjectKey, Arc<Service>)]) -> PortOwners {
         self.ingress_ports.extend(ingress::host_ports(&self.paths));
         let requests: Vec<_> = services
             .iter()
@@ -105,7 +105,7 @@ impl Ledger {
             Some(owners) => owners.update(&requests, &self.ingress_users()),
             // In 0.3.0, which kept no record, the ingress had yielded every port that a Service
             // requested.
-            None => Owners::default().update(&requests, &IngressUsers::new()),
+            None => PortOwners::default().update(&requests, &IngressUsers::new()),
         };
         if self.owners.as_ref() != Some(&owners)
             && let Err(error) = self.save(&owners)
@@ -116,7 +116,7 @@ impl Ledger {
         self.owners.insert(owners).clone()
     }
 
-    fn save(&self, owners: &Owners) -> anyhow::Result<()> {
+    fn save(&self, owners: &PortOwners) -> anyhow::Result<()> {
         write_atomically(&self.paths.localhost_owners(), &serde_json::to_vec(owners)?, 0o644)
     }
 
@@ -139,15 +139,15 @@ impl Ledger {
         users
     }
 
-    fn report_conflicts(&mut self, services: &[(ObjectKey, Arc<Service>)], owners: &Owners) {
-        let earlier = std::mem::take(&mut self.reported);
+    fn report_conflicts(&mut self, services: &[(ObjectKey, Arc<Service>)], owners: &PortOwners) {
+        let already_reported = std::mem::take(&mut self.reported);
         for (key, service) in services {
             for request in service
                 .localhost_requests(&key.namespace)
                 .filter(|request| !owners.grants(*request))
             {
                 let conflict = (service.metadata.uid.clone(), owners.conflict(request));
-                if !earlier.contains(&conflict) {
+                if !already_reported.contains(&conflict) {
                     let object = ObjectReference {
                         api_version: SERVICES.api_version(),
                         kind: SERVICES.kind.to_owned(),

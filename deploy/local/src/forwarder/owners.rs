@@ -28,20 +28,22 @@ pub(super) type IngressUsers = BTreeMap<u16, BTreeSet<String>>;
 
 /// The namespace that has each port, by keys such as `TCP/80`. The supervisor saves it as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Owners(BTreeMap<String, String>);
+pub(super) struct PortOwners(BTreeMap<String, String>);
 
-impl Owners {
+impl PortOwners {
     /// Releases the ports that their owners do not request, and gives each free port to the first
     /// request for it.
     pub fn update(&self, requests: &[Request<'_>], ingress: &IngressUsers) -> Self {
-        let is_open_to = |request: &Request<'_>| {
+        let is_available_to = |request: &Request<'_>| {
             let mut users = ingress.get(&request.port).into_iter().flatten();
             request.protocol != Protocol::Tcp
                 || users.all(|namespace| namespace == request.namespace)
         };
-        let kept = requests.iter().filter(|request| self.grants(**request));
+        let already_granted = requests.iter().filter(|request| self.grants(**request));
         let mut owners = BTreeMap::new();
-        for request in kept.chain(requests.iter().filter(|request| is_open_to(request))) {
+        for request in
+            already_granted.chain(requests.iter().filter(|request| is_available_to(request)))
+        {
             owners.entry(request.key()).or_insert_with(|| request.namespace.to_owned());
         }
         Self(owners)
@@ -74,7 +76,7 @@ mod tests {
 
     #[test]
     fn port_stays_with_its_first_namespace_until_released() {
-        let first = Owners::default().update(&[tcp("shop", 8080)], &IngressUsers::new());
+        let first = PortOwners::default().update(&[tcp("shop", 8080)], &IngressUsers::new());
         let contested = first.update(&[tcp("blog", 8080), tcp("shop", 8080)], &IngressUsers::new());
         assert!(contested.grants(tcp("shop", 8080)) && !contested.grants(tcp("blog", 8080)));
         assert!(contested.conflict(tcp("blog", 8080)).contains("namespace shop"));
@@ -89,14 +91,14 @@ mod tests {
             IngressUsers::from([(80, namespaces.iter().map(|name| (*name).to_owned()).collect())])
         };
         let wins = |request, namespaces: &[&str]| {
-            Owners::default().update(&[request], &users(namespaces)).grants(request)
+            PortOwners::default().update(&[request], &users(namespaces)).grants(request)
         };
         assert!(wins(tcp("shop", 80), &["shop"]));
         assert!(!wins(tcp("shop", 80), &["blog"]));
         assert!(!wins(tcp("shop", 80), &["blog", "shop"]));
         assert!(wins(Request { protocol: Protocol::Udp, ..tcp("shop", 80) }, &["blog"]));
 
-        let earlier = Owners::default().update(&[tcp("shop", 80)], &IngressUsers::new());
+        let earlier = PortOwners::default().update(&[tcp("shop", 80)], &IngressUsers::new());
         assert!(earlier.update(&[tcp("shop", 80)], &users(&["blog"])).grants(tcp("shop", 80)));
     }
 }

@@ -18,7 +18,7 @@ use tokio_rustls::TlsConnector;
 use crate::{credentials, paths::Paths};
 
 /// Timeout of one probe.
-const DEADLINE: Duration = Duration::from_millis(750);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// Requests `/readyz` with the supervisor's certificate, because anonymous requests may be off.
 pub struct Probe {
@@ -29,7 +29,7 @@ impl Probe {
     /// Creates a probe that trusts the cluster's current CAs.
     pub fn new(paths: &Paths) -> Result<Self> {
         let ca = paths.pki().join("ca.crt");
-        let identity = credentials::supervisor(paths)?;
+        let identity = credentials::supervisor_certificate(paths)?;
         // A new connector has no sessions, which would be resumed with the previous client
         // certificate.
         let files = vec![ca.clone(), paths.pki().join("supervisor.key")];
@@ -40,12 +40,9 @@ impl Probe {
         })
     }
 
-    fn connector(
-        authority_pem: &str,
-        identity: Arc<dyn ResolvesClientCert>,
-    ) -> Result<TlsConnector> {
+    fn connector(ca_pem: &str, identity: Arc<dyn ResolvesClientCert>) -> Result<TlsConnector> {
         let mut roots = rustls::RootCertStore::empty();
-        for certificate in CertificateDer::pem_slice_iter(authority_pem.as_bytes()) {
+        for certificate in CertificateDer::pem_slice_iter(ca_pem.as_bytes()) {
             roots
                 .add(certificate.context("parse the cluster's CA certificate")?)
                 .context("trust the cluster's CA certificate")?;
@@ -73,7 +70,7 @@ impl Probe {
 
     async fn succeeds(&self, server: SocketAddr, path: &str) -> bool {
         matches!(
-            tokio::time::timeout(DEADLINE, self.request(server, path)).await,
+            tokio::time::timeout(PROBE_TIMEOUT, self.request(server, path)).await,
             Ok(Ok(StatusCode::OK))
         )
     }

@@ -9,9 +9,8 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    Accepted, Target, accept,
+    AcceptedConnection, Target, accept, bind_listener,
     datagrams::UdpListener,
-    listen_at,
     services::{ForwardedPort, ForwardedPorts, Protocol},
 };
 use crate::paths::Paths;
@@ -21,7 +20,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Channels to the link thread.
 pub(super) struct LinkChannels {
-    pub connections: mpsc::Sender<Accepted>,
+    pub connections: mpsc::Sender<AcceptedConnection>,
     pub udp_listeners: mpsc::Sender<UdpListener>,
 }
 
@@ -31,7 +30,7 @@ impl LinkChannels {
         let stop = cancel.child_token();
         match port.protocol {
             Protocol::Tcp => {
-                let listener = listen_at(port.address)?;
+                let listener = bind_listener(port.address)?;
                 tokio::spawn(accept(
                     listener,
                     Target::NodePort(port.node_port),
@@ -58,13 +57,13 @@ pub(super) async fn listen(
 ) {
     let mut listening: BTreeMap<ForwardedPort, DropGuard> = BTreeMap::new();
     loop {
-        let mut wanted = ports.borrow_and_update().all.clone();
-        listening.retain(|port, _| wanted.remove(port));
+        let mut desired = ports.borrow_and_update().all.clone();
+        listening.retain(|port, _| desired.remove(port));
         let mut failures = Vec::new();
-        for port in wanted {
+        for port in desired {
             match channels.open(port, &cancel) {
                 Ok(listener) => drop(listening.insert(port, listener)),
-                Err(error) => failures.push(describe(port, &error)),
+                Err(error) => failures.push(describe_failure(port, &error)),
             }
         }
         if let Err(error) = save(&paths, &failures) {
@@ -78,7 +77,7 @@ pub(super) async fn listen(
     }
 }
 
-fn describe(port: ForwardedPort, error: &io::Error) -> String {
+fn describe_failure(port: ForwardedPort, error: &io::Error) -> String {
     let ForwardedPort { protocol, address, node_port } = port;
     if error.kind() != io::ErrorKind::PermissionDenied {
         return format!("cannot listen on {address} ({protocol}): {error}");

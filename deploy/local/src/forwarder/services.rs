@@ -25,8 +25,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     load_balancer::Range,
-    localhost::Ledger,
-    owners::{Owners, Request},
+    localhost::PortOwnerTracker,
+    owners::{PortOwners, Request},
 };
 use crate::{paths::Paths, spec::ClusterSpec};
 
@@ -115,7 +115,7 @@ impl Service {
     /// Each node port on 127.0.0.1, and with the annotation each of the Service's own ports.
     fn localhost_ports(&self) -> impl Iterator<Item = ForwardedPort> {
         let is_annotated = self.metadata.annotations.localhost == "true";
-        self.spec.node_ports().flat_map(move |(protocol, port, node_port)| {
+        self.spec.node_ports().flat_map(move |NodePort { protocol, port, node_port }| {
             let ports = [node_port].into_iter().chain(is_annotated.then_some(port));
             ports.map(move |port| ForwardedPort {
                 protocol,
@@ -133,22 +133,29 @@ impl Service {
     }
 }
 
+/// A Service port that is exposed on the nodes.
+pub struct NodePort {
+    protocol: Protocol,
+    port: u16,
+    node_port: u16,
+}
+
 impl Spec {
-    /// Protocol, Service port and node port of each TCP or UDP port that has a node port.
-    pub fn node_ports(&self) -> impl Iterator<Item = (Protocol, u16, u16)> {
+    /// The TCP and UDP ports that have a node port.
+    pub fn node_ports(&self) -> impl Iterator<Item = NodePort> {
         self.ports.iter().filter(|port| port.node_port != 0).filter_map(|port| {
             let protocol = match port.protocol.as_str() {
                 "TCP" => Protocol::Tcp,
                 "UDP" => Protocol::Udp,
                 _ => return None,
             };
-            Some((protocol, port.port, port.node_port))
+            Some(NodePort { protocol, port: port.port, node_port: port.node_port })
         })
     }
 
     /// Whether clients must be spread over the nodes: each node routes only to its local pods, and
     /// there is no session affinity.
-    fn is_spread(&self) -> bool {
+    fn is_round_robin(&self) -> bool {
         self.external_traffic_policy == "Local" && self.session_affinity != "ClientIP"
     }
 }
@@ -170,9 +177,10 @@ impl ForwardedPort {
 /// The Service ports that are forwarded from the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ForwardedPorts {
+    #[deprecated(note = "all=>ports")]
     pub all: BTreeSet<ForwardedPort>,
     /// Node ports whose clients are spread over the nodes.
-    pub spread: BTreeSet<u16>,
+    pub round_robin: BTreeSet<u16>,
 }
 
 impl ForwardedPorts {
@@ -185,29 +193,29 @@ impl ForwardedPorts {
             .copied()
             .collect();
         for port in local {
-            let on = |address: &IpAddr| ForwardedPort {
+            let on_address = |address: &IpAddr| ForwardedPort {
                 address: SocketAddr::new(*address, port.address.port()),
                 ..port
             };
-            self.all.extend(addresses.iter().map(on));
+            self.all.extend(addresses.iter().map(on_address));
         }
     }
 }
 
 /// A client with the supervisor's certificate, for use on the link's thread.
 pub fn client(paths: &Paths, spec: &ClusterSpec) -> Result<Client> {
-    client_of(paths, spec.api_servers())
+    client_for_servers(paths, spec.api_servers())
 }
 
 /// Like [`client`], but connects only to `servers`.
-pub fn client_of(paths: &Paths, servers: Vec<String>) -> Result<Client> {
+pub fn client_for_servers(paths: &Paths, servers: Vec<String>) -> Result<Client> {
     Ok(Client::new(transport(paths, servers)?, USER_AGENT))
 }
 
 pub(crate) fn transport(paths: &Paths, servers: Vec<String>) -> Result<Arc<HttpsTransport>> {
     let config = HttpsConfig {
         servers,
-        identity: Some(crate::credentials::supervisor(paths)?),
+        identity: Some(crate::credentials::supervisor_certificate(paths)?),
         ..HttpsConfig::default()
     };
     HttpsTransport::with_ca_file(config, paths.pki().join("ca.crt"))
@@ -221,7 +229,7 @@ pub async fn watch_services(
     client: Client,
     range: Range,
     public: &[IpAddr],
-    entrances: watch::Sender<ForwardedPorts>,
+    ports_sender: watch::Sender<ForwardedPorts>,
     cancel: CancellationToken,
 ) {
     let changed = Arc::new(Notify::new());
@@ -234,27 +242,29 @@ pub async fn watch_services(
         move |_| notify.notify_one(),
         cancel.clone(),
     );
-    let mut ledger = Ledger::start(paths, &client, Arc::clone(&changed), &cancel);
+    let mut owner_tracker = PortOwnerTracker::start(paths, &client, Arc::clone(&changed), &cancel);
     // A partial list would release the ports of the missing Services.
     services.synced().await;
     // The ingress waits for the first update, even if that changes nothing.
     let mut is_first = true;
     while !cancel.is_cancelled() {
-        let mut is_done = ledger.is_synced();
+        let mut is_reconciled = owner_tracker.is_synced();
         let services = services.entries();
-        let mut now = forwarded_ports(&services, &ledger.update(&services), range);
-        now.publish_on(public);
-        entrances.send_if_modified(|before| std::mem::replace(before, now) != *before || is_first);
+        let mut current = forwarded_ports(&services, &owner_tracker.update(&services), range);
+        current.publish_on(public);
+        ports_sender.send_if_modified(|published| {
+            std::mem::replace(published, current) != *published || is_first
+        });
         is_first = false;
         for (key, address) in range.plan(&services) {
             if let Err(error) = publish(&client, &key, address).await {
                 tracing::warn!(%key, %error, "cannot update the LoadBalancer address of a Service");
-                is_done = false;
+                is_reconciled = false;
             }
         }
         tokio::select! {
             () = changed.notified() => {}
-            () = tokio::time::sleep(RETRY_DELAY), if !is_done => {}
+            () = tokio::time::sleep(RETRY_DELAY), if !is_reconciled => {}
             () = cancel.cancelled() => {}
         }
     }
@@ -277,27 +287,27 @@ async fn publish(client: &Client, key: &ObjectKey, address: Option<Ipv4Addr>) ->
 /// LoadBalancer addresses.
 fn forwarded_ports(
     services: &[(ObjectKey, Arc<Service>)],
-    owners: &Owners,
+    owners: &PortOwners,
     range: Range,
 ) -> ForwardedPorts {
-    let mut entrances = ForwardedPorts::default();
+    let mut ports = ForwardedPorts::default();
     for (key, service) in services {
-        entrances.all.extend(
+        ports.all.extend(
             service.localhost_ports().filter(|port| owners.grants(port.request(&key.namespace))),
         );
-        for (protocol, port, node_port) in service.spec.node_ports() {
-            let at = |address: Ipv4Addr| ForwardedPort {
+        for NodePort { protocol, port, node_port } in service.spec.node_ports() {
+            let on_address = |address: Ipv4Addr| ForwardedPort {
                 protocol,
                 address: SocketAddr::from((address, port)),
                 node_port,
             };
-            entrances.all.extend(range.own(service).map(at));
-            if service.spec.is_spread() {
-                entrances.spread.insert(node_port);
+            ports.all.extend(range.assigned_addresses(service).map(on_address));
+            if service.spec.is_round_robin() {
+                ports.round_robin.insert(node_port);
             }
         }
     }
-    entrances
+    ports
 }
 
 #[cfg(test)]
@@ -305,9 +315,9 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn ports_of(service: Service) -> ForwardedPorts {
+    fn forwarded_ports_for(service: Service) -> ForwardedPorts {
         let requests: Vec<_> = service.localhost_requests("default").collect();
-        let owners = Owners::default().update(&requests, &[].into());
+        let owners = PortOwners::default().update(&requests, &[].into());
         forwarded_ports(
             &[(ObjectKey::new("default", "web"), Arc::new(service))],
             &owners,
@@ -327,24 +337,24 @@ mod tests {
             json!({"loadBalancer": {"ingress": [{"ip": "127.25.43.7"}, {"ip": "192.0.2.1"}]}});
         let service: Service =
             serde_json::from_value(json!({"spec": {"ports": ports}, "status": status})).unwrap();
-        let entrances = ports_of(service);
-        let shown: Vec<String> = entrances
+        let forwarded = forwarded_ports_for(service);
+        let actual: Vec<String> = forwarded
             .all
             .iter()
-            .map(|one| format!("{:?} {} {}", one.protocol, one.address, one.node_port))
+            .map(|entry| format!("{:?} {} {}", entry.protocol, entry.address, entry.node_port))
             .collect();
-        let wanted = [
+        let expected = [
             "Tcp 127.0.0.1:30080 30080",
             "Tcp 127.25.43.7:80 30080",
             "Udp 127.0.0.1:30053 30053",
             "Udp 127.25.43.7:53 30053",
         ];
-        assert_eq!(shown, wanted);
+        assert_eq!(actual, expected);
     }
 
     #[test]
     fn clients_are_spread_only_for_local_policy_without_affinity() {
-        let check = |policy: &str, affinity: &str, wanted: bool| {
+        let check = |policy: &str, affinity: &str, expected: bool| {
             let ports = json!([{"protocol": "TCP", "port": 80, "nodePort": 30080}]);
             let spec = json!({
                 "ports": ports,
@@ -352,8 +362,8 @@ mod tests {
                 "sessionAffinity": affinity,
             });
             let service: Service = serde_json::from_value(json!({ "spec": spec })).unwrap();
-            let entrances = ports_of(service);
-            assert_eq!(entrances.spread.contains(&30080), wanted, "{policy} {affinity}");
+            let forwarded = forwarded_ports_for(service);
+            assert_eq!(forwarded.round_robin.contains(&30080), expected, "{policy} {affinity}");
         };
         check("Local", "None", true);
         check("Local", "ClientIP", false);

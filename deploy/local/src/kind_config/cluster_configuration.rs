@@ -6,19 +6,19 @@ use kontiki_api::names;
 use serde_json::Value;
 
 use super::{
-    KindCluster, Translated, extra_args, features, networking,
+    KindCluster, NodeState, extra_args, features, networking,
     patches::{CLUSTER, KUBE_PROXY},
     report::Report,
     yaml,
 };
 use crate::spec::Role;
 
-const NO_IMAGES: &str = "the control plane is part of this binary";
+const NO_IMAGES_REASON: &str = "the control plane is part of this binary";
 
 pub fn translate(
     document: &Value,
-    nodes: &[Translated],
-    wanted: &mut KindCluster,
+    nodes: &[NodeState],
+    cluster: &mut KindCluster,
     report: &mut Report,
 ) {
     // Translate `networking` first, because the ServiceAccount issuer flags are validated against
@@ -27,14 +27,16 @@ pub fn translate(
         let field = format!("{CLUSTER} networking.{name}");
         let value = yaml::text(value);
         match name {
-            "podSubnet" | "serviceSubnet" => networking::set_subnet(&field, &value, wanted, report),
+            "podSubnet" | "serviceSubnet" => {
+                networking::set_subnet(&field, &value, cluster, report)
+            }
             "dnsDomain" if names::dns_subdomain(&value).is_empty() => {
-                wanted.settings.dns_domain = value
+                cluster.settings.dns_domain = value
             }
             "dnsDomain" => {
-                report.refuse(&format!("{field} {value:?}"), "use a lower-case DNS domain")
+                report.reject(&format!("{field} {value:?}"), "use a lower-case DNS domain")
             }
-            _ => report.unknown(&field),
+            _ => report.reject_unknown(&field),
         }
     }
     for (name, value) in report.fields(CLUSTER, document) {
@@ -42,32 +44,32 @@ pub fn translate(
         match name {
             "networking" => {}
             "apiServer" | "controllerManager" | "scheduler" => {
-                component(name, value, nodes, wanted, report)
+                translate_component(name, value, nodes, cluster, report)
             }
             "etcd" if yaml::is_empty(&value["external"]) => {
-                report.no_effect(&field, "the store is built into the servers")
+                report.ignore(&field, "the store is built into the servers")
             }
             "etcd" => {
-                report.refuse(
+                report.reject(
                     &field,
                     "local clusters use the built-in store; `kontiki apiserver` runs on an \
                      external etcd",
                 );
             }
             "dns" | "proxy" if yaml::boolean(&value["disabled"]) == Some(true) => {
-                report.refuse(
+                report.reject(
                     &field,
                     "the cluster DNS and the Service proxy are built in and cannot be disabled; \
                      remove it",
                 );
             }
             "dns" | "proxy" | "imageRepository" | "kubernetesVersion" => {
-                report.no_effect(&field, NO_IMAGES)
+                report.ignore(&field, NO_IMAGES_REASON)
             }
             "controlPlaneEndpoint" => {
                 let endpoint = yaml::text(value);
                 let host = endpoint.rsplit_once(':').map_or(endpoint.as_str(), |(host, _)| host);
-                add_san(&field, host.trim_matches(['[', ']']), wanted, report);
+                add_san(&field, host.trim_matches(['[', ']']), cluster, report);
                 report.note(format!("{field} only adds its host to the API servers' certificates"));
             }
             "clusterName"
@@ -76,25 +78,25 @@ pub fn translate(
             | "encryptionAlgorithm"
             | "certificateValidityPeriod"
             | "caCertificateValidityPeriod" => {
-                report.no_effect(&field, "the cluster is not set up by kubeadm")
+                report.ignore(&field, "the cluster is not set up by kubeadm")
             }
             "apiServerExtraArgs"
             | "controllerManagerExtraArgs"
             | "schedulerExtraArgs"
             | "apiServerCertSANs" => {
-                report.no_effect(&field, "current versions of kubeadm ignore this field too");
+                report.ignore(&field, "current versions of kubeadm ignore this field too");
             }
-            _ => report.unknown(&field),
+            _ => report.reject_unknown(&field),
         }
     }
 }
 
 /// Translates the `apiServer`, `controllerManager` or `scheduler` section.
-fn component(
+fn translate_component(
     component: &str,
     fields: &Value,
-    nodes: &[Translated],
-    wanted: &mut KindCluster,
+    nodes: &[NodeState],
+    cluster: &mut KindCluster,
     report: &mut Report,
 ) {
     let prefix = format!("{CLUSTER} {component}");
@@ -105,54 +107,54 @@ fn component(
                 let volumes =
                     report.items(&format!("{prefix}.extraVolumes"), &fields["extraVolumes"]);
                 let servers = nodes.iter().filter(|node| node.role == Role::Server).collect();
-                let files = extra_args::Files { volumes, servers };
+                let files = extra_args::PathMapper { volumes, servers };
                 for (flag, value) in report.fields(&field, value) {
                     let flag = extra_args::Flag {
                         field: format!("{field}.{flag}"),
                         name: flag,
                         value: yaml::text(value),
                     };
-                    extra_args::translate(component, flag, &files, &mut wanted.settings, report);
+                    extra_args::translate(component, flag, &files, &mut cluster.settings, report);
                 }
             }
             "certSANs" if component == "apiServer" => {
                 for san in report.items(&field, value) {
-                    add_san(&field, &yaml::text(san), wanted, report);
+                    add_san(&field, &yaml::text(san), cluster, report);
                 }
             }
             // A server can access every file on its node, so `extraVolumes` is only used to resolve
             // the paths in flags.
             "extraVolumes" => {}
             "timeoutForControlPlane" => {
-                report.no_effect(&field, "the cluster is not set up by kubeadm")
+                report.ignore(&field, "the cluster is not set up by kubeadm")
             }
             "extraEnvs" => {
-                report.refuse(&field, "remove it; servers inherit the environment of `kontiki up`")
+                report.reject(&field, "remove it; servers inherit the environment of `kontiki up`")
             }
-            _ => report.unknown(&field),
+            _ => report.reject_unknown(&field),
         }
     }
 }
 
-fn add_san(field: &str, san: &str, wanted: &mut KindCluster, report: &mut Report) {
+fn add_san(field: &str, san: &str, cluster: &mut KindCluster, report: &mut Report) {
     let san = san.to_lowercase();
     if san.parse::<IpAddr>().is_ok()
         || names::dns_subdomain(san.strip_prefix("*.").unwrap_or(&san)).is_empty()
     {
-        wanted.settings.cert_sans.insert(san);
+        cluster.settings.cert_sans.insert(san);
     } else {
-        report.refuse(&format!("{field} {san:?}"), "use an IP address or a DNS name");
+        report.reject(&format!("{field} {san:?}"), "use an IP address or a DNS name");
     }
 }
 
-pub fn kube_proxy(document: &Value, report: &mut Report) {
+pub fn translate_kube_proxy(document: &Value, report: &mut Report) {
     for (name, value) in report.fields(KUBE_PROXY, document) {
         let field = format!("{KUBE_PROXY} {name}");
         match name {
-            "mode" => networking::proxy_mode(&field, &yaml::text(value), report),
-            "featureGates" => features::gates(&field, value, report),
+            "mode" => networking::check_proxy_mode(&field, &yaml::text(value), report),
+            "featureGates" => features::check_gates(&field, value, report),
             "iptables" | "nftables" if yaml::boolean(&value["masqueradeAll"]) == Some(true) => {
-                report.refuse(
+                report.reject(
                     &format!("{field}.masqueradeAll"),
                     "traffic from pods to Services keeps its source; remove it",
                 );
@@ -160,12 +162,12 @@ pub fn kube_proxy(document: &Value, report: &mut Report) {
             "iptables" | "nftables" | "ipvs" | "conntrack" | "clientConnection"
             | "configSyncPeriod" | "logging" | "oomScoreAdj" | "bindAddress"
             | "healthzBindAddress" | "metricsBindAddress" | "enableProfiling" | "clusterCIDR" => {
-                report.no_effect(&field, "the built-in Service proxy has no such setting");
+                report.ignore(&field, "the built-in Service proxy has no such setting");
             }
             "nodePortAddresses" => {
-                report.refuse(&field, "node ports are open on the node's addresses; remove it")
+                report.reject(&field, "node ports are open on the node's addresses; remove it")
             }
-            _ => report.unknown(&field),
+            _ => report.reject_unknown(&field),
         }
     }
 }

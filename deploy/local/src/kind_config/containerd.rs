@@ -40,11 +40,13 @@ pub fn translate(file: &File, report: &mut Report) -> Containerd {
     for (index, text) in items(&file.containerd_config_patches) {
         match toml::from_str::<Value>(text) {
             Ok(patch) => json_patch::merge(&mut config, &patch),
-            Err(error) => report.refuse(&format!("{FIELD}[{index}]"), toml_error(text, &error)),
+            Err(error) => {
+                report.reject(&format!("{FIELD}[{index}]"), format_toml_error(text, &error))
+            }
         }
     }
     if items(&file.containerd_json_patches).any(|(_, patch)| !patch.trim().is_empty()) {
-        report.refuse(
+        report.reject(
             "containerdConfigPatchesJSON6902",
             format!("there is no containerd configuration to edit; use {FIELD}"),
         );
@@ -58,7 +60,7 @@ pub fn translate(file: &File, report: &mut Report) -> Containerd {
                     if CRI_PLUGINS.contains(&plugin) {
                         containerd.cri(value, report);
                     } else {
-                        report.no_effect(
+                        report.ignore(
                             &format!("{FIELD} plugins.{plugin}"),
                             "the runtime is built in",
                         );
@@ -67,9 +69,9 @@ pub fn translate(file: &File, report: &mut Report) -> Containerd {
             }
             "debug" | "metrics" | "grpc" | "timeouts" | "oom_score" | "root" | "state"
             | "proxy_plugins" => {
-                report.no_effect(&format!("{FIELD} {name}"), "the runtime is built in");
+                report.ignore(&format!("{FIELD} {name}"), "the runtime is built in");
             }
-            _ => report.unknown(&format!("{FIELD} {name}")),
+            _ => report.reject_unknown(&format!("{FIELD} {name}")),
         }
     }
     containerd
@@ -77,7 +79,7 @@ pub fn translate(file: &File, report: &mut Report) -> Containerd {
 
 /// Formats a TOML error as one line with its line number. The source text is not quoted, because it
 /// may contain a password.
-pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
+pub fn format_toml_error(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
     format!("invalid TOML in line {}: {}", before.matches('\n').count() + 1, error.message())
 }
@@ -93,7 +95,7 @@ impl Containerd {
         {
             if name.ends_with("_file") {
                 *file = json!(
-                    tls_file(
+                    resolve_tls_file(
                         &format!("{FIELD} {name}"),
                         Path::new(&yaml::text(file)),
                         mounts,
@@ -106,33 +108,34 @@ impl Containerd {
         }
         // Errors in files that are found implicitly, at default paths, do not prevent the cluster
         // from starting.
-        let mut implied = Report::default();
-        registry_files::docker_config(mounts, &mut registries, &mut implied);
+        let mut implicit_report = Report::default();
+        registry_files::add_docker_config(mounts, &mut registries, &mut implicit_report);
         match &self.config_path {
             Some(path) => {
-                if !registry_files::host_directories(path, mounts, &mut registries, report) {
+                if !registry_files::add_host_directories(path, mounts, &mut registries, report) {
                     let reason = "no extraMounts provide files there; a registry on localhost \
                                   needs no configuration";
-                    report.no_effect(&format!("{FIELD} registry.config_path"), reason);
+                    report.ignore(&format!("{FIELD} registry.config_path"), reason);
                 }
             }
-            None => drop(registry_files::host_directories(
+            None => drop(registry_files::add_host_directories(
                 DEFAULT_CONFIG_PATH,
                 mounts,
                 &mut registries,
-                &mut implied,
+                &mut implicit_report,
             )),
         }
-        report.add_as_notes(implied);
+        report.add_as_notes(implicit_report);
         (!yaml::is_empty(&registries)).then_some(registries)
     }
 
+    #[deprecated(note = "cri=>translate_cri")]
     fn cri(&mut self, plugin: &Value, report: &mut Report) {
         for (name, value) in report.fields(FIELD, plugin) {
             let field = format!("{FIELD} {name}");
             match name {
                 "registry" => self.registry(value, report),
-                "containerd" => runtimes(&field, value, report),
+                "containerd" => check_runtimes(&field, value, report),
                 "sandbox_image"
                 | "pinned_images"
                 | "snapshotter"
@@ -149,13 +152,14 @@ impl Containerd {
                 | "max_container_log_line_size"
                 | "systemd_cgroup"
                 | "enable_cdi" => {
-                    report.no_effect(&field, "the runtime is built in");
+                    report.ignore(&field, "the runtime is built in");
                 }
-                _ => report.refuse(&field, "the built-in runtime has no such setting; remove it"),
+                _ => report.reject(&field, "the built-in runtime has no such setting; remove it"),
             }
         }
     }
 
+    #[deprecated(note = "registry=>translate_registry")]
     fn registry(&mut self, registry: &Value, report: &mut Report) {
         for (name, value) in report.fields(FIELD, registry) {
             let field = format!("{FIELD} registry.{name}");
@@ -181,12 +185,13 @@ impl Containerd {
                         }
                     }
                     "auths" => self.config(&field, host, "auth", entry, report),
-                    _ => report.unknown(&field),
+                    _ => report.reject_unknown(&field),
                 }
             }
         }
     }
 
+    #[deprecated(note = "mirror=>translate_mirror")]
     fn mirror(&mut self, field: &str, host: &str, mirror: &Value, report: &mut Report) {
         for (name, value) in report.fields(field, mirror) {
             let field = format!("{field}.{name}");
@@ -195,11 +200,12 @@ impl Containerd {
                     report.items(&field, value).into_iter().map(yaml::text).collect();
                 self.registries["mirrors"][host]["endpoint"] = json!(endpoints);
             } else {
-                report.unknown(&field);
+                report.reject_unknown(&field);
             }
         }
     }
 
+    #[deprecated(note = "config=>translate_config")]
     fn config(
         &mut self,
         field: &str,
@@ -214,7 +220,7 @@ impl Containerd {
                 ("auth", "username" | "password" | "auth")
                 | ("tls", "ca_file" | "cert_file" | "key_file" | "insecure_skip_verify") => name,
                 _ => {
-                    report.unknown(&format!("{field}.{name}"));
+                    report.reject_unknown(&format!("{field}.{name}"));
                     continue;
                 }
             };
@@ -224,42 +230,43 @@ impl Containerd {
 }
 
 /// Checks the `containerd` table, which configures the snapshotter and runtime handlers.
-fn runtimes(field: &str, table: &Value, report: &mut Report) {
-    const ONE_RUNTIME: &str = "there is one built-in runtime, which behaves like runc; remove it";
+fn check_runtimes(field: &str, table: &Value, report: &mut Report) {
+    const ONE_RUNTIME_REASON: &str =
+        "there is one built-in runtime, which behaves like runc; remove it";
     for (name, value) in report.fields(field, table) {
         let field = format!("{field}.{name}");
         match name {
             "default_runtime_name" if value != "runc" && value != "crun" => {
-                report.refuse(&field, ONE_RUNTIME)
+                report.reject(&field, ONE_RUNTIME_REASON)
             }
             "runtimes" => {
                 for (handler, _) in report.fields(&field, value) {
                     if matches!(handler, "runc" | "crun") {
-                        report.no_effect(&format!("{field}.{handler}"), "the runtime is built in");
+                        report.ignore(&format!("{field}.{handler}"), "the runtime is built in");
                     } else {
-                        report.refuse(&format!("{field}.{handler}"), ONE_RUNTIME);
+                        report.reject(&format!("{field}.{handler}"), ONE_RUNTIME_REASON);
                     }
                 }
             }
-            _ => report.no_effect(&field, "the runtime is built in"),
+            _ => report.ignore(&field, "the runtime is built in"),
         }
     }
 }
 
 /// Resolves the node path of a certificate or key to its host path. Reports an error if no mount
 /// provides the file.
-pub fn tls_file(
+pub fn resolve_tls_file(
     field: &str,
     path: &Path,
     mounts: &[Mount],
     report: &mut Report,
 ) -> Option<PathBuf> {
-    let found = host_path(mounts, path).filter(|path| path.is_file());
-    if found.is_none() {
-        report.refuse(
+    let resolved = host_path(mounts, path).filter(|path| path.is_file());
+    if resolved.is_none() {
+        report.reject(
             &format!("{field} {}", path.display()),
             "provide this file to every node with extraMounts",
         );
     }
-    found
+    resolved
 }

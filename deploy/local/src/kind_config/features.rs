@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{report::Report, yaml};
 
 /// Gates that Kubernetes removed after their feature became permanent.
-const GRADUATED: &str = "\
+const GRADUATED_GATES: &str = "\
     APIListChunking APIPriorityAndFairness APISelfSubjectReview AdmissionWebhookMatchConditions \
     AdvancedAuditing AggregatedDiscoveryEndpoint AppArmor AppArmorFields BlockVolume \
     BoundServiceAccountTokenVolume CPUManager CSIBlockVolume CSIDriverRegistry CSIInlineVolume \
@@ -45,7 +45,7 @@ const GRADUATED: &str = "\
     VolumeSubpathEnvExpansion WarningHeaders WatchBookmark";
 
 /// API versions that Kubernetes 1.36 cannot serve, whatever `--runtime-config` is.
-const REMOVED: &str = "\
+const REMOVED_API_VERSIONS: &str = "\
     apiextensions.k8s.io/v1beta1 apiregistration.k8s.io/v1beta1 apps/v1beta1 apps/v1beta2 \
     auditregistration.k8s.io/v1alpha1 autoscaling/v2beta1 autoscaling/v2beta2 batch/v1beta1 \
     batch/v2alpha1 discovery.k8s.io/v1alpha1 discovery.k8s.io/v1beta1 events.k8s.io/v1beta1 \
@@ -53,33 +53,35 @@ const REMOVED: &str = "\
     flowcontrol.apiserver.k8s.io/v1beta3 node.k8s.io/v1beta1 policy/v1beta1 \
     rbac.authorization.k8s.io/v1beta1 settings.k8s.io/v1alpha1";
 
-/// Parses a flag value such as `A=true,B=false` into the map that `gates` and `runtime_config`
-/// take. A name without a value means true.
-pub fn from_flag(list: &str) -> Value {
+/// Parses a flag value such as `A=true,B=false` into the map that `check_gates` and
+/// `check_runtime_config` take. A name without a value means true.
+pub fn parse_flag_map(list: &str) -> Value {
     let entries = yaml::split(list).map(|entry| entry.split_once('=').unwrap_or((entry, "true")));
     Value::Object(
         entries.map(|(name, value)| (name.trim().to_owned(), json!(value.trim()))).collect(),
     )
 }
 
-pub fn gates(field: &str, gates: &Value, report: &mut Report) {
+pub fn check_gates(field: &str, gates: &Value, report: &mut Report) {
     for (gate, value) in report.fields(field, gates) {
         let field = format!("{field} {gate}");
         let enabled = report.boolean(&field, value);
         let default = [true, false].into_iter().find(|state| is_default(gate, *state));
-        match default.or_else(|| GRADUATED.split(' ').any(|known| known == gate).then_some(true)) {
+        match default.or_else(|| {
+            GRADUATED_GATES.split(' ').any(|graduated| graduated == gate).then_some(true)
+        }) {
             Some(default) if default == enabled => {}
             _ if gate == "KubeletInUserNamespace" => {
-                report.no_effect(&field, "nodes do not run in a user namespace")
+                report.ignore(&field, "nodes do not run in a user namespace")
             }
             Some(default) => {
                 let state = if default { "on" } else { "off" };
-                report.refuse(
+                report.reject(
                     &field,
                     format!("it is always {state}, as by default in Kubernetes 1.36; remove it"),
                 );
             }
-            None => report.refuse(
+            None => report.reject(
                 &field,
                 "Kubernetes 1.36 has no such feature gate; check its spelling or remove it",
             ),
@@ -93,11 +95,11 @@ fn is_default(gate: &str, enabled: bool) -> bool {
     Configuration::parse(&json!({ "featureGates": { gate: enabled } }).to_string()).is_ok()
 }
 
-pub fn runtime_config(field: &str, entries: &Value, report: &mut Report) {
+pub fn check_runtime_config(field: &str, entries: &Value, report: &mut Report) {
     for (api, value) in report.fields(field, entries) {
         let field = format!("{field} {api}");
         let enabled = report.boolean(&field, value);
-        let holds = match api {
+        let matches_default = match api {
             "api/all" => false,
             "api/ga" => enabled,
             "api/alpha" | "api/beta" => {
@@ -107,13 +109,13 @@ pub fn runtime_config(field: &str, entries: &Value, report: &mut Report) {
             }
             _ => enabled == is_served(api),
         };
-        if holds {
+        if matches_default {
             continue;
         }
-        if REMOVED.split(' ').any(|removed| api.starts_with(removed)) {
-            report.no_effect(&field, "Kubernetes 1.36 has removed this version");
+        if REMOVED_API_VERSIONS.split(' ').any(|removed| api.starts_with(removed)) {
+            report.ignore(&field, "Kubernetes 1.36 has removed this version");
         } else {
-            report.refuse(
+            report.reject(
                 &field,
                 "exactly the APIs that Kubernetes 1.36 serves by default are served; remove it",
             );

@@ -1,5 +1,5 @@
-//! The fields of kind's `v1alpha4` Cluster. Each field may be absent or null, and `others` collects
-//! unknown fields.
+//! The fields of kind's `v1alpha4` Cluster. Each field may be absent or null, and `unknown_fields`
+//! collects unknown fields.
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -31,7 +31,7 @@ pub struct File {
     #[serde(rename = "containerdConfigPatchesJSON6902")]
     pub containerd_json_patches: List<String>,
     #[serde(flatten)]
-    pub others: Map<String, Value>,
+    pub unknown_fields: Map<String, Value>,
 }
 
 #[derive(Default, Deserialize)]
@@ -46,7 +46,7 @@ pub struct Node {
     #[serde(rename = "kubeadmConfigPatchesJSON6902")]
     pub kubeadm_json_patches: List<JsonPatch>,
     #[serde(flatten)]
-    pub others: Map<String, Value>,
+    pub unknown_fields: Map<String, Value>,
 }
 
 #[derive(Default, Deserialize)]
@@ -81,7 +81,7 @@ pub struct Networking {
     pub kube_proxy_mode: Option<String>,
     pub dns_search: List<String>,
     #[serde(flatten)]
-    pub others: Map<String, Value>,
+    pub unknown_fields: Map<String, Value>,
 }
 
 /// An RFC 6902 patch for one kubeadm document.

@@ -13,30 +13,30 @@ use crate::spec::{
     IpFamily, LINK_ADDRESS, LINK_NETWORK_V6, LINK_PREFIX_LENGTH, LINK_PREFIX_LENGTH_V6,
 };
 
-pub fn translate(networking: &Networking, wanted: &mut KindCluster, report: &mut Report) {
-    fn given(value: &Option<String>) -> Option<&str> {
+pub fn translate(networking: &Networking, cluster: &mut KindCluster, report: &mut Report) {
+    fn non_empty(value: &Option<String>) -> Option<&str> {
         value.as_deref().filter(|value| !value.is_empty())
     }
-    report.unknown_fields("networking.", &networking.others);
-    if let Some(family) = given(&networking.ip_family) {
-        wanted.ip_family = family.parse().ok();
-        if wanted.ip_family.is_none() {
-            report.refuse(
+    report.reject_unknown_fields("networking.", &networking.unknown_fields);
+    if let Some(family) = non_empty(&networking.ip_family) {
+        cluster.ip_family = family.parse().ok();
+        if cluster.ip_family.is_none() {
+            report.reject(
                 &format!("networking.ipFamily {family}"),
                 "use ipv4, or dual for IPv4 and IPv6",
             );
         }
     }
     if let Some(port) = networking.api_server_port.filter(|port| *port > 0) {
-        wanted.port = u16::try_from(port).ok();
-        if wanted.port.is_none() {
-            report.refuse(&format!("networking.apiServerPort {port}"), "use 1 to 65535");
+        cluster.port = u16::try_from(port).ok();
+        if cluster.port.is_none() {
+            report.reject(&format!("networking.apiServerPort {port}"), "use 1 to 65535");
         }
     }
-    if let Some(address) = given(&networking.api_server_address) {
+    if let Some(address) = non_empty(&networking.api_server_address) {
         match address.parse() {
-            Ok(address) => wanted.settings.api_address = address,
-            Err(_) => report.refuse(
+            Ok(address) => cluster.settings.api_address = address,
+            Err(_) => report.reject(
                 &format!("networking.apiServerAddress {address}"),
                 "use an IP address of this machine",
             ),
@@ -45,13 +45,18 @@ pub fn translate(networking: &Networking, wanted: &mut KindCluster, report: &mut
     for (name, list) in
         [("podSubnet", &networking.pod_subnet), ("serviceSubnet", &networking.service_subnet)]
     {
-        set_subnet(&format!("networking.{name}"), given(list).unwrap_or_default(), wanted, report);
+        set_subnet(
+            &format!("networking.{name}"),
+            non_empty(list).unwrap_or_default(),
+            cluster,
+            report,
+        );
     }
-    wanted.settings.disable_default_cni =
+    cluster.settings.disable_default_cni =
         report.boolean("networking.disableDefaultCNI", &networking.disable_default_cni);
-    match given(&networking.kube_proxy_mode).unwrap_or_default() {
-        "none" => wanted.settings.disable_service_proxy = true,
-        mode => proxy_mode("networking.kubeProxyMode", mode, report),
+    match non_empty(&networking.kube_proxy_mode).unwrap_or_default() {
+        "none" => cluster.settings.disable_service_proxy = true,
+        mode => check_proxy_mode("networking.kubeProxyMode", mode, report),
     }
     if networking.dns_search.is_some() {
         let domains: Vec<String> =
@@ -60,27 +65,27 @@ pub fn translate(networking: &Networking, wanted: &mut KindCluster, report: &mut
             if !names::dns_subdomain_with_underscores(&domain.trim_end_matches('.').to_lowercase())
                 .is_empty()
             {
-                report.refuse(&format!("networking.dnsSearch {domain:?}"), "use a DNS domain");
+                report.reject(&format!("networking.dnsSearch {domain:?}"), "use a DNS domain");
             }
         }
-        wanted.settings.dns_search = Some(domains);
+        cluster.settings.dns_search = Some(domains);
     }
 }
 
-pub fn proxy_mode(field: &str, mode: &str, report: &mut Report) {
+pub fn check_proxy_mode(field: &str, mode: &str, report: &mut Report) {
     let field = format!("{field} {mode}");
     match mode {
         "" | "nftables" => {}
-        "iptables" | "ipvs" => report.no_effect(&field, "Services are implemented with nftables"),
+        "iptables" | "ipvs" => report.ignore(&field, "Services are implemented with nftables"),
         _ => report
-            .refuse(&field, "use nftables, iptables or ipvs, or `networking.kubeProxyMode: none`"),
+            .reject(&field, "use nftables, iptables or ipvs, or `networking.kubeProxyMode: none`"),
     }
 }
 
 /// Sets the CIDRs of a `field` whose name ends with `podSubnet` or `serviceSubnet`. A family that
 /// is not listed keeps its CIDR.
-pub fn set_subnet(field: &str, list: &str, wanted: &mut KindCluster, report: &mut Report) {
-    let settings = &mut wanted.settings;
+pub fn set_subnet(field: &str, list: &str, cluster: &mut KindCluster, report: &mut Report) {
+    let settings = &mut cluster.settings;
     let (v4, v6) = if field.ends_with("podSubnet") {
         (&mut settings.pod_cidr, &mut settings.pod_cidr_v6)
     } else {
@@ -88,17 +93,18 @@ pub fn set_subnet(field: &str, list: &str, wanted: &mut KindCluster, report: &mu
     };
     let field = format!("{field} {list}");
     let Some(cidrs) = yaml::split(list).map(Cidr::parse).collect::<Option<Vec<_>>>() else {
-        return report.refuse(&field, format!("use a CIDR such as {v4}"));
+        return report.reject(&field, format!("use a CIDR such as {v4}"));
     };
     match cidrs.as_slice() {
         [] => {}
         [only] if !only.is_v6() => *v4 = only.to_string(),
         [first, second]
-            if !first.is_v6() && second.is_v6() && wanted.ip_family == Some(IpFamily::Dual) =>
+            if !first.is_v6() && second.is_v6() && cluster.ip_family == Some(IpFamily::Dual) =>
         {
-            (*v4, *v6) = (first.to_string(), second.to_string());
+            *v4 = first.to_string();
+            *v6 = second.to_string();
         }
-        _ => report.refuse(
+        _ => report.reject(
             &field,
             "use one IPv4 CIDR, or with `ipFamily: dual` an IPv4 CIDR followed by an IPv6 CIDR",
         ),
@@ -107,35 +113,36 @@ pub fn set_subnet(field: &str, list: &str, wanted: &mut KindCluster, report: &mu
 
 /// Checks the final subnets: they are large enough, and overlap neither each other nor a reserved
 /// range.
-pub fn validate(wanted: &KindCluster, report: &mut Report) {
-    let settings = &wanted.settings;
-    let nodes = u32::from(wanted.servers) + u32::from(wanted.agents);
+pub fn validate(cluster: &KindCluster, report: &mut Report) {
+    let settings = &cluster.settings;
+    let nodes = u32::from(cluster.servers) + u32::from(cluster.agents);
     let families = [
         (&settings.pod_cidr, &settings.service_cidr, "node-cidr-mask-size", 24),
         (&settings.pod_cidr_v6, &settings.service_cidr_v6, "node-cidr-mask-size-ipv6", 64),
     ];
     for (pods, services, mask_flag, default_mask) in families {
-        let (Some(pods), Some(services)) = (Cidr::parse(pods), Cidr::parse(services)) else {
-            continue;
-        };
+        let Some(pods) = Cidr::parse(pods) else { continue };
+        let Some(services) = Cidr::parse(services) else { continue };
         let pod_field = format!("podSubnet {pods}");
         let service_field = format!("serviceSubnet {services}");
         for (field, cidr) in [(&pod_field, pods), (&service_field, services)] {
-            if let Some((range, purpose)) = reserved().find(|(range, _)| overlap(*range, cidr)) {
-                report.refuse(
+            if let Some((range, purpose)) =
+                reserved_cidrs().find(|(range, _)| overlap(*range, cidr))
+            {
+                report.reject(
                     field,
                     format!("it overlaps {range} ({purpose}); choose another range"),
                 );
             }
         }
         if overlap(pods, services) {
-            report.refuse(
+            report.reject(
                 &pod_field,
                 format!("it overlaps {service_field}; choose another range for one of them"),
             );
         }
         if services.host_bits() < 4 || services.host_bits() > 64 {
-            report.refuse(
+            report.reject(
                 &service_field,
                 "use a range of at least 16 addresses, and for IPv6 at most a /64",
             );
@@ -145,8 +152,8 @@ pub fn validate(wanted: &KindCluster, report: &mut Report) {
             .get(mask_flag)
             .and_then(|mask| mask.parse().ok())
             .unwrap_or(default_mask);
-        if let Some(reason) = node_ranges_refusal(pods, mask, nodes) {
-            report.refuse(
+        if let Some(reason) = node_cidr_error(pods, mask, nodes) {
+            report.reject(
                 &pod_field,
                 format!("{reason}; change the range or the controller manager's {mask_flag}"),
             );
@@ -156,7 +163,7 @@ pub fn validate(wanted: &KindCluster, report: &mut Report) {
 
 /// The reason why the pod CIDR `pods` cannot be split into one subnet of prefix length `mask` per
 /// node; `None` if it can.
-fn node_ranges_refusal(pods: Cidr, mask: u8, nodes: u32) -> Option<String> {
+fn node_cidr_error(pods: Cidr, mask: u8, nodes: u32) -> Option<String> {
     let (mask_max, bits_max) = if pods.is_v6() { (126, 16) } else { (30, 30) };
     match mask.checked_sub(pods.prefix()) {
         _ if mask > mask_max => Some(format!("a /{mask} is too small for a node")),
@@ -168,7 +175,7 @@ fn node_ranges_refusal(pods: Cidr, mask: u8, nodes: u32) -> Option<String> {
     }
 }
 
-fn reserved() -> impl Iterator<Item = (Cidr, &'static str)> {
+fn reserved_cidrs() -> impl Iterator<Item = (Cidr, &'static str)> {
     let ranges = [
         (format!("{LINK_ADDRESS}/{LINK_PREFIX_LENGTH}"), "the nodes' addresses"),
         (format!("{LINK_NETWORK_V6}/{LINK_PREFIX_LENGTH_V6}"), "the nodes' addresses"),
@@ -178,6 +185,6 @@ fn reserved() -> impl Iterator<Item = (Cidr, &'static str)> {
     ranges.into_iter().filter_map(|(range, purpose)| Some((Cidr::parse(&range)?, purpose)))
 }
 
-fn overlap(one: Cidr, other: Cidr) -> bool {
-    one.place(other.network()).is_some() || other.place(one.network()).is_some()
+fn overlap(left: Cidr, right: Cidr) -> bool {
+    left.place(right.network()).is_some() || right.place(left.network()).is_some()
 }

@@ -28,7 +28,7 @@ pub struct Documents {
     pub kubelet: Value,
     pub kube_proxy: Value,
     /// The fields of `kubelet` that the latest call of [`Self::patch`] changed.
-    pub own_kubelet: Value,
+    pub node_kubelet_patch: Value,
 }
 
 impl Default for Documents {
@@ -46,7 +46,7 @@ impl Default for Documents {
             }),
             kubelet: json!({ "evictionHard": {} }),
             kube_proxy: json!({ "mode": "", "iptables": {}, "conntrack": {} }),
-            own_kubelet: json!({}),
+            node_kubelet_patch: json!({}),
         }
     }
 }
@@ -67,7 +67,7 @@ impl Documents {
                 Ok(patches) => {
                     patches.into_iter().for_each(|patch| self.merge(&field, patch, report))
                 }
-                Err(error) => report.refuse(&field, format!("invalid YAML: {error}")),
+                Err(error) => report.reject(&field, format!("invalid YAML: {error}")),
             }
         }
         for (index, patch) in items(json_patches) {
@@ -77,13 +77,13 @@ impl Documents {
                 && let Err(error) =
                     apply_operations(document, patch.patch.as_deref().unwrap_or_default())
             {
-                report.refuse(
+                report.reject(
                     &field,
                     format!("{error}; write it as a merge patch in kubeadmConfigPatches"),
                 );
             }
         }
-        self.own_kubelet = changes(&kubelet, &self.kubelet);
+        self.node_kubelet_patch = diff(&kubelet, &self.kubelet);
     }
 
     /// Adds a note for each per-node patch to a document that kubeadm would not read on that node.
@@ -108,13 +108,13 @@ impl Documents {
                 INIT => "as in kind, this node reads JoinConfiguration instead",
                 _ => "as in kind, only the first control-plane node reads it",
             };
-            report.no_effect(&format!("{kind} of {field}"), reason);
+            report.ignore(&format!("{kind} of {field}"), reason);
         }
     }
 
     fn merge(&mut self, field: &str, mut patch: Value, report: &mut Report) {
         let Some(fields) = patch.as_object_mut() else {
-            return report.refuse(field, "expected a YAML map with a `kind`");
+            return report.reject(field, "expected a YAML map with a `kind`");
         };
         let kind = yaml::text(&fields.remove("kind").unwrap_or_default());
         fields.retain(|name, _| name != "apiVersion" && name != "metadata");
@@ -132,7 +132,7 @@ impl Documents {
             KUBELET => Some(&mut self.kubelet),
             KUBE_PROXY => Some(&mut self.kube_proxy),
             _ => {
-                report.no_effect(
+                report.ignore(
                     field,
                     format!("as in kind, there is no document of kind {kind:?} to patch"),
                 );
@@ -143,12 +143,10 @@ impl Documents {
 }
 
 /// A merge patch with the fields of `after` that differ from `before`.
-fn changes(before: &Value, after: &Value) -> Value {
+fn diff(before: &Value, after: &Value) -> Value {
     let Some(fields) = after.as_object() else { return after.clone() };
     let changed = fields.iter().filter(|(name, value)| before[name] != **value);
-    Value::Object(
-        changed.map(|(name, value)| (name.clone(), changes(&before[name], value))).collect(),
-    )
+    Value::Object(changed.map(|(name, value)| (name.clone(), diff(&before[name], value))).collect())
 }
 
 fn apply_operations(document: &mut Value, text: &str) -> Result<()> {
@@ -170,18 +168,18 @@ fn extra_args_to_maps(value: &mut Value) {
             continue;
         }
         let is_item = |item: &Value| item["name"].is_string();
-        let (mut arguments, listed) = match value {
-            Value::Array(listed) if listed.iter().all(is_item) => {
-                (Map::new(), std::mem::take(listed))
+        let (mut arguments, list_items) = match value {
+            Value::Array(list_items) if list_items.iter().all(is_item) => {
+                (Map::new(), std::mem::take(list_items))
             }
             Value::Object(map) => {
-                let listed = map.values().filter(|item| is_item(item)).cloned().collect();
+                let list_items = map.values().filter(|item| is_item(item)).cloned().collect();
                 map.retain(|_, item| !is_item(item));
-                (std::mem::take(map), listed)
+                (std::mem::take(map), list_items)
             }
             _ => continue,
         };
-        for item in listed {
+        for item in list_items {
             let entry = arguments.entry(yaml::text(&item["name"])).or_insert(Value::Null);
             // A list may repeat a flag that takes several values.
             let values = [yaml::text(entry), yaml::text(&item["value"])];

@@ -5,16 +5,16 @@ use kontiki_api::names;
 use serde_json::{Value, json};
 
 use super::{features, kubelet, node, report::Report, yaml};
-use crate::spec::{API_PORT, Extras, Settings};
+use crate::spec::{API_PORT, NodeExtras, Settings};
 
-const NO_KUBEADM: &str = "nodes are not set up by kubeadm";
+const NO_KUBEADM_REASON: &str = "nodes are not set up by kubeadm";
 
 /// Translates an InitConfiguration or JoinConfiguration, as named by `kind`. Kubelet flags with an
 /// equivalent KubeletConfiguration field are written to `configuration`.
 pub fn translate(
     kind: &str,
     document: &Value,
-    extras: &mut Extras,
+    extras: &mut NodeExtras,
     settings: &mut Settings,
     configuration: &mut Value,
     report: &mut Report,
@@ -24,12 +24,14 @@ pub fn translate(
     for (name, value) in report.fields(kind, document) {
         let field = format!("{kind} {name}");
         match name {
-            "nodeRegistration" => node_registration(&field, value, extras, configuration, report),
-            "skipPhases" => skip_phases(&field, value, extras, settings, report),
+            "nodeRegistration" => {
+                translate_node_registration(&field, value, extras, configuration, report)
+            }
+            "skipPhases" => translate_skip_phases(&field, value, extras, settings, report),
             "localAPIEndpoint"
                 if value["bindPort"].as_u64().is_some_and(|port| port != u64::from(API_PORT)) =>
             {
-                report.refuse(
+                report.reject(
                     &field,
                     format!(
                         "servers listen on {API_PORT}; networking.apiServerPort sets the port on \
@@ -39,22 +41,22 @@ pub fn translate(
             }
             "bootstrapTokens" | "certificateKey" | "controlPlane" | "discovery"
             | "localAPIEndpoint" | "timeouts" => {
-                report.no_effect(&field, NO_KUBEADM);
+                report.ignore(&field, NO_KUBEADM_REASON);
             }
-            "patches" => report.refuse(
+            "patches" => report.reject(
                 &field,
                 "the control plane has no static pods to patch; use extraArgs in a \
                  ClusterConfiguration, or a KubeletConfiguration",
             ),
-            _ => report.unknown(&field),
+            _ => report.reject_unknown(&field),
         }
     }
 }
 
-fn node_registration(
+fn translate_node_registration(
     field: &str,
     registration: &Value,
-    extras: &mut Extras,
+    extras: &mut NodeExtras,
     configuration: &mut Value,
     report: &mut Report,
 ) {
@@ -64,7 +66,7 @@ fn node_registration(
             "taints" => add_taints(&field, value, extras, report),
             "kubeletExtraArgs" => {
                 for (flag, value) in report.fields(&field, value) {
-                    kubelet_flag(
+                    translate_kubelet_flag(
                         &format!("{field}.{flag}"),
                         flag,
                         &yaml::text(value),
@@ -75,22 +77,22 @@ fn node_registration(
                 }
             }
             "criSocket" | "ignorePreflightErrors" | "imagePullPolicy" | "imagePullSerial" => {
-                report.no_effect(&field, NO_KUBEADM)
+                report.ignore(&field, NO_KUBEADM_REASON)
             }
-            "name" => report.refuse(
+            "name" => report.reject(
                 &field,
                 "nodes are named server-N and agent-N; remove it and select the node by a label",
             ),
-            _ => report.unknown(&field),
+            _ => report.reject_unknown(&field),
         }
     }
 }
 
-fn kubelet_flag(
+fn translate_kubelet_flag(
     field: &str,
     flag: &str,
     value: &str,
-    extras: &mut Extras,
+    extras: &mut NodeExtras,
     configuration: &mut Value,
     report: &mut Report,
 ) {
@@ -109,13 +111,13 @@ fn kubelet_flag(
             };
             add_taints(field, &yaml::split(value).map(taint).collect(), extras, report);
         }
-        "feature-gates" => features::gates(field, &features::from_flag(value), report),
-        _ => kubelet::flag(field, flag, value, configuration, report),
+        "feature-gates" => features::check_gates(field, &features::parse_flag_map(value), report),
+        _ => kubelet::translate_flag(field, flag, value, configuration, report),
     }
 }
 
 /// Adds a list of taints in the form of a Node's `spec.taints`.
-pub fn add_taints(field: &str, taints: &Value, extras: &mut Extras, report: &mut Report) {
+pub fn add_taints(field: &str, taints: &Value, extras: &mut NodeExtras, report: &mut Report) {
     for taint in report.items(field, taints) {
         let [key, value, effect] = ["key", "value", "effect"].map(|name| yaml::text(&taint[name]));
         let text = format!("{key}={value}:{effect}");
@@ -125,9 +127,9 @@ pub fn add_taints(field: &str, taints: &Value, extras: &mut Extras, report: &mut
         if let Some(reason) =
             names::qualified_name(&key).into_iter().chain(names::label_value(&value)).next()
         {
-            report.refuse(&format!("{field} {text}"), reason);
+            report.reject(&format!("{field} {text}"), reason);
         } else if !["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(&effect.as_str()) {
-            report.refuse(
+            report.reject(
                 &format!("{field} {text}"),
                 "the effect must be NoSchedule, PreferNoSchedule or NoExecute",
             );
@@ -137,10 +139,10 @@ pub fn add_taints(field: &str, taints: &Value, extras: &mut Extras, report: &mut
     }
 }
 
-fn skip_phases(
+fn translate_skip_phases(
     field: &str,
     phases: &Value,
-    extras: &mut Extras,
+    extras: &mut NodeExtras,
     settings: &mut Settings,
     report: &mut Report,
 ) {
@@ -153,7 +155,7 @@ fn skip_phases(
             "preflight" | "show-join-command" | "upload-certs" | "bootstrap-token" => {}
             "addon/kube-proxy" => settings.disable_service_proxy = true,
             "addon/coredns" => settings.disable_cluster_dns = true,
-            _ => report.refuse(
+            _ => report.reject(
                 &field,
                 "only addon/kube-proxy and addon/coredns can be left out; remove the phase",
             ),

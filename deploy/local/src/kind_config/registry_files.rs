@@ -12,7 +12,7 @@ use std::{
 use serde_json::{Value, json};
 
 use super::{
-    containerd::{tls_file, toml_error},
+    containerd::{format_toml_error, resolve_tls_file},
     report::Report,
     yaml,
 };
@@ -20,7 +20,7 @@ use crate::spec::{Mount, host_path};
 
 /// Adds the credentials from a Docker configuration mounted at `/var/lib/kubelet/config.json`,
 /// where kind's kubelet reads it.
-pub fn docker_config(mounts: &[Mount], registries: &mut Value, report: &mut Report) {
+pub fn add_docker_config(mounts: &[Mount], registries: &mut Value, report: &mut Report) {
     let Some(path) =
         host_path(mounts, Path::new("/var/lib/kubelet/config.json")).filter(|path| path.is_file())
     else {
@@ -29,16 +29,16 @@ pub fn docker_config(mounts: &[Mount], registries: &mut Value, report: &mut Repo
     let field = path.display().to_string();
     let config: Value = match read(&path).and_then(|text| Ok(serde_json::from_str(&text)?)) {
         Ok(config) => config,
-        Err(error) => return report.refuse(&field, format!("{error:#}")),
+        Err(error) => return report.reject(&field, format!("{error:#}")),
     };
     if !yaml::is_empty(&config["credsStore"]) || !yaml::is_empty(&config["credHelpers"]) {
-        report.no_effect(
+        report.ignore(
             &format!("the credential helper in {field}"),
             "as in kind, only `auths` is read",
         );
     }
     for (address, entry) in report.fields(&field, &config["auths"]) {
-        let host = match host_of(address) {
+        let host = match url_host(address) {
             "index.docker.io" | "docker.io" => "registry-1.docker.io",
             host => host,
         };
@@ -57,7 +57,7 @@ pub fn docker_config(mounts: &[Mount], registries: &mut Value, report: &mut Repo
 
 /// Adds the settings of each registry that has a directory in `config_path`. Returns whether any
 /// such directory was found.
-pub fn host_directories(
+pub fn add_host_directories(
     config_path: &str,
     mounts: &[Mount],
     registries: &mut Value,
@@ -65,10 +65,10 @@ pub fn host_directories(
 ) -> bool {
     let mut seen = BTreeSet::new();
     for root in config_path.split(':').filter(|root| !root.is_empty()).map(Path::new) {
-        for name in entries(root, mounts) {
+        for name in list_entries(root, mounts) {
             let directory =
                 Directory { path: root.join(&name), registry: registry_name(&name), mounts };
-            if !entries(&directory.path, mounts).is_empty()
+            if !list_entries(&directory.path, mounts).is_empty()
                 && seen.insert(directory.registry.clone())
             {
                 directory.translate(registries, report);
@@ -79,8 +79,8 @@ pub fn host_directories(
 }
 
 /// Lists the entries that a node's mounts provide in `directory`, a path on the node.
-fn entries(directory: &Path, mounts: &[Mount]) -> BTreeSet<String> {
-    let listed = host_path(mounts, directory)
+fn list_entries(directory: &Path, mounts: &[Mount]) -> BTreeSet<String> {
+    let host_entries = host_path(mounts, directory)
         .and_then(|path| fs::read_dir(path).ok())
         .into_iter()
         .flatten()
@@ -88,7 +88,7 @@ fn entries(directory: &Path, mounts: &[Mount]) -> BTreeSet<String> {
     let mounted = mounts
         .iter()
         .filter_map(|mount| Some(mount.to.strip_prefix(directory).ok()?.iter().next()?.to_owned()));
-    listed
+    host_entries
         .map(|entry| entry.file_name())
         .chain(mounted)
         .filter_map(|name| name.into_string().ok())
@@ -105,7 +105,7 @@ fn registry_name(directory: &str) -> String {
     }
 }
 
-fn host_of(url: &str) -> &str {
+fn url_host(url: &str) -> &str {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
     rest.split('/').next().unwrap_or(rest)
 }
@@ -131,31 +131,31 @@ impl Directory<'_> {
         };
         let field = file.display().to_string();
         let parse = |text: String| {
-            text.parse::<toml::Table>().map_err(|error| anyhow::anyhow!(toml_error(&text, &error)))
+            text.parse::<toml::Table>()
+                .map_err(|error| anyhow::anyhow!(format_toml_error(&text, &error)))
         };
-        let mut top = match read(&file).and_then(parse) {
+        let mut hosts_toml = match read(&file).and_then(parse) {
             Ok(table) => table,
-            Err(error) => return report.refuse(&field, format!("{error:#}")),
+            Err(error) => return report.reject(&field, format!("{error:#}")),
         };
         // Mirrors are tried in the file's order, and the server last.
-        let mirrors = top.remove("host");
+        let mirrors = hosts_toml.remove("host");
         let mirrors = mirrors.as_ref().and_then(toml::Value::as_table).into_iter().flatten();
         let mut endpoints: Vec<String> = mirrors
             .filter_map(|(url, fields)| self.host(&field, url, &json!(fields), registries, report))
             .collect();
-        let own = format!(
+        let default_server = format!(
             "https://{}",
             if self.registry == "docker.io" { "registry-1.docker.io" } else { &self.registry }
         );
-        let server = top
+        let server = hosts_toml
             .remove("server")
             .and_then(|server| Some(server.as_str()?.to_owned()))
-            .unwrap_or_else(|| own.clone());
-        let server = self.host(&field, &server, &json!(top), registries, report);
-        endpoints
-            .extend(server.filter(|server| {
-                *server != own && *server != format!("https://{}", self.registry)
-            }));
+            .unwrap_or_else(|| default_server.clone());
+        let server = self.host(&field, &server, &json!(hosts_toml), registries, report);
+        endpoints.extend(server.filter(|server| {
+            *server != default_server && *server != format!("https://{}", self.registry)
+        }));
         if !endpoints.is_empty() {
             registries["mirrors"][&self.registry]["endpoint"] = json!(endpoints);
         }
@@ -163,6 +163,7 @@ impl Directory<'_> {
 
     /// Adds the TLS settings of one host in `hosts.toml`. Returns the host's endpoint, or `None` if
     /// the host lacks the `pull` capability.
+    #[deprecated(note = "host=>translate_host")]
     fn host(
         &self,
         file: &str,
@@ -171,14 +172,14 @@ impl Directory<'_> {
         registries: &mut Value,
         report: &mut Report,
     ) -> Option<String> {
-        let host = host_of(url);
-        let mut is_pulled_from = true;
+        let host = url_host(url);
+        let mut can_pull = true;
         let mut has_full_path = false;
         for (name, value) in report.fields(file, fields) {
             let field = format!("{file}: {name} of {url}");
             match name {
                 "capabilities" => {
-                    is_pulled_from = report
+                    can_pull = report
                         .items(&field, value)
                         .into_iter()
                         .any(|capability| capability == "pull")
@@ -191,12 +192,14 @@ impl Directory<'_> {
                 "ca" | "client" => {
                     let files = match (name, strings(value).as_slice()) {
                         ("ca", &[ca]) => vec![("ca_file", ca)],
-                        ("client", &[both]) => vec![("cert_file", both), ("key_file", both)],
+                        ("client", &[combined_pem]) => {
+                            vec![("cert_file", combined_pem), ("key_file", combined_pem)]
+                        }
                         ("client", &[certificate, key]) if value[0].is_array() => {
                             vec![("cert_file", certificate), ("key_file", key)]
                         }
                         _ => {
-                            report.refuse(
+                            report.reject(
                                 &field,
                                 "use one file of CA certificates and one client certificate",
                             );
@@ -207,24 +210,25 @@ impl Directory<'_> {
                         self.set_tls_file(&field, host, key, path, registries, report);
                     }
                 }
-                "dial_timeout" => report.no_effect(&field, "the timeouts of pulls are fixed"),
+                "dial_timeout" => report.ignore(&field, "the timeouts of pulls are fixed"),
                 "header" => {
-                    report.refuse(
+                    report.reject(
                         &field,
                         "headers cannot be added; put credentials under `configs` in a \
                          --registries file",
                     );
                 }
-                _ => report.unknown(&field),
+                _ => report.reject_unknown(&field),
             }
         }
-        is_pulled_from.then(|| endpoint(url, has_full_path))
+        can_pull.then(|| endpoint(url, has_full_path))
     }
 
     /// Reads TLS files in Docker's `certs.d` layout, which containerd falls back to if there is no
     /// `hosts.toml`.
+    #[deprecated(note = "certificates=>translate_certificates")]
     fn certificates(&self, registries: &mut Value, report: &mut Report) {
-        let names = entries(&self.path, self.mounts);
+        let names = list_entries(&self.path, self.mounts);
         let field = self.path.display().to_string();
         for (extension, key) in [(".crt", "ca_file"), (".cert", "cert_file"), (".key", "key_file")]
         {
@@ -236,7 +240,7 @@ impl Directory<'_> {
             {
                 [] => {}
                 [name] => self.set_tls_file(&field, &self.registry, key, name, registries, report),
-                _ => report.refuse(
+                _ => report.reject(
                     &field,
                     format!(
                         "it has several {extension} files; keep one (CA certificates can be \
@@ -256,7 +260,7 @@ impl Directory<'_> {
         registries: &mut Value,
         report: &mut Report,
     ) {
-        if let Some(path) = tls_file(field, &self.path.join(path), self.mounts, report) {
+        if let Some(path) = resolve_tls_file(field, &self.path.join(path), self.mounts, report) {
             registries["configs"][host]["tls"][key] = json!(path.to_string_lossy());
         }
     }

@@ -9,15 +9,15 @@ use crate::spec::{ClusterSpec, Mount, PortMapping};
 
 const HEAD: &str = "kind: Cluster\napiVersion: kind.x-k8s.io/v1alpha4\n";
 
-fn parsed(body: &str) -> KindCluster {
+fn parse_valid(body: &str) -> KindCluster {
     parse(&format!("{HEAD}{body}")).unwrap()
 }
 
 fn spec(body: &str) -> ClusterSpec {
-    parsed(body).request().complete("c", None)
+    parse_valid(body).request().complete("c", None)
 }
 
-fn refusal(body: &str) -> String {
+fn parse_error(body: &str) -> String {
     format!("{:#}", parse(&format!("{HEAD}{body}")).unwrap_err())
 }
 
@@ -32,7 +32,7 @@ fn cluster_patch(text: &str) -> String {
 
 #[test]
 fn labels_mounts_and_ports_are_translated() {
-    let wanted = parsed(
+    let cluster = parse_valid(
         "name: demo
 networking: {apiServerPort: 7443}
 nodes:
@@ -46,7 +46,7 @@ nodes:
 ",
     );
     let from = std::env::current_dir().unwrap().join("data");
-    let extras = Extras {
+    let extras = NodeExtras {
         labels: BTreeMap::from([("tier".into(), "front".into()), ("ready".into(), "true".into())]),
         mounts: vec![Mount { from, to: "/data".into(), read_only: true, receives_mounts: true }],
         ports: vec![
@@ -65,11 +65,11 @@ nodes:
                 any_host_port: true,
             },
         ],
-        ..Extras::default()
+        ..NodeExtras::default()
     };
     let extras = BTreeMap::from([("agent-1".to_owned(), extras)]);
     assert_eq!(
-        wanted,
+        cluster,
         KindCluster {
             name: Some("demo".into()),
             servers: 1,
@@ -107,7 +107,11 @@ fn empty_keys_and_default_settings_change_nothing() {
         ),
         &cluster_patch("kind: InitConfiguration\nnodeRegistration:\n  kubeletExtraArgs:\n"),
     ] {
-        assert_eq!(parsed(body), KindCluster { servers: 1, ..KindCluster::default() }, "{body}");
+        assert_eq!(
+            parse_valid(body),
+            KindCluster { servers: 1, ..KindCluster::default() },
+            "{body}"
+        );
     }
 }
 
@@ -182,7 +186,7 @@ fn patches_reach_the_nodes_that_kubeadm_would_apply_them_to() {
         ["1Gi", "0%"]
     );
     assert!(matches!(
-        &parsed(&body).notes[..],
+        &parse_valid(&body).notes[..],
         [note] if note.starts_with("InitConfiguration of nodes[0] has no effect"),
     ));
 }
@@ -219,7 +223,7 @@ apiServer:
 controllerManager:
   extraArgs: [{name: node-monitor-grace-period, value: 1m}]",
     );
-    let settings = parsed(&format!(
+    let settings = parse_valid(&format!(
         "{patch}nodes: [{{extraMounts: [{{hostPath: {}, containerPath: /on-node}}]}}]
 kubeadmConfigPatchesJSON6902:
 - kind: ClusterConfiguration
@@ -248,8 +252,8 @@ fn containerd_patches_become_registries() {
         "[plugins.'io.containerd.cri.v1.images'.registry.configs.'shop.test']\n\
          auth = {username = 'u', identitytoken = 't'}\ntls = {insecure_skip_verify = true}",
     ]);
-    let wanted =
-        parsed(&format!("containerdConfigPatches: {texts}\nnodes: [{{}}, {{role: worker}}]"));
+    let cluster =
+        parse_valid(&format!("containerdConfigPatches: {texts}\nnodes: [{{}}, {{role: worker}}]"));
     let expected = json!({
         "mirrors": { "docker.io": { "endpoint": ["http://cache.test:5000"] } },
         "configs": {
@@ -259,7 +263,7 @@ fn containerd_patches_become_registries() {
             },
         },
     });
-    assert_eq!(json!(wanted.registries), json!({ "server-1": expected, "agent-1": expected }));
+    assert_eq!(json!(cluster.registries), json!({ "server-1": expected, "agent-1": expected }));
 }
 
 #[test]
@@ -306,19 +310,22 @@ fn mounted_registry_files_become_registries() {
         },
     });
     assert_eq!(
-        [&parsed(&mounts).registries["server-1"], &parsed(&explicit).registries["server-1"]],
+        [
+            &parse_valid(&mounts).registries["server-1"],
+            &parse_valid(&explicit).registries["server-1"]
+        ],
         [&expected; 2]
     );
 
     fs::write(directory.path().join("certs/_default/hosts.toml"), "\n[host").unwrap();
-    assert!(refusal(&explicit).contains("_default/hosts.toml: invalid TOML in line 2"));
-    assert!(parsed(&mounts).notes[0].contains("_default/hosts.toml"));
+    assert!(parse_error(&explicit).contains("_default/hosts.toml: invalid TOML in line 2"));
+    assert!(parse_valid(&mounts).notes[0].contains("_default/hosts.toml"));
 }
 
 #[test]
 fn cni_service_proxy_and_cluster_dns_can_be_disabled() {
     let disabled = |body: &str| {
-        let settings = parsed(body).settings;
+        let settings = parse_valid(body).settings;
         [settings.disable_default_cni, settings.disable_service_proxy, settings.disable_cluster_dns]
     };
     assert_eq!(disabled("networking: {disableDefaultCNI: true}"), [true, false, false]);
@@ -353,7 +360,7 @@ fn a_setting_without_effect_gets_one_note() {
         (containerd("plugins.cri.registry.config_path = '/etc/containerd/certs.d'"), "config_path"),
         (containerd("plugins.cri.containerd.snapshotter = 'native'"), "snapshotter"),
     ] {
-        let notes = parsed(&body).notes;
+        let notes = parse_valid(&body).notes;
         assert!(
             matches!(&notes[..], [note] if note.contains(&format!("{field} has no effect: "))),
             "{body}: {notes:?}"
@@ -418,15 +425,16 @@ fn each_error_names_the_field_and_suggests_a_fix() {
         (&kubelet("register-with-taints: a=b"), "the effect must be"),
         (&kubelet("cloud-provider: external"), "cloud-provider: remove it"),
     ] {
-        let error = refusal(body);
+        let error = parse_error(body);
         assert!(error.contains(expected), "{body}: {error}");
     }
 }
 
 #[test]
 fn all_errors_are_reported_together() {
-    let error =
-        refusal("featureGates: {A: true}\nnetworking: {podSubnet: x}\nnodes: [{role: worker}]\n");
+    let error = parse_error(
+        "featureGates: {A: true}\nnetworking: {podSubnet: x}\nnodes: [{role: worker}]\n",
+    );
     for part in
         ["3 problems", "featureGates A", "networking.podSubnet x", "needs the role control-plane"]
     {

@@ -35,14 +35,14 @@ pub fn documents(text: &str) -> Result<Vec<Value>> {
 
 /// Deserializes a YAML stream that must contain exactly one non-empty document.
 pub(super) fn single_document<T: DeserializeOwned>(text: &str) -> Result<T> {
-    let mut found = None;
+    let mut non_empty = None;
     for (index, document) in Deserializer::from_str(text).enumerate() {
         let document = Yaml::deserialize(document).context("invalid YAML")?;
-        if !document.is_null() && found.replace((index, document)).is_some() {
+        if !document.is_null() && non_empty.replace((index, document)).is_some() {
             bail!("the file has several YAML documents; keep only the Cluster");
         }
     }
-    let (index, document) = found
+    let (index, document) = non_empty
         .context("the file is empty; it needs at least `kind: Cluster` and an `apiVersion`")?;
     let mut merged = document.clone();
     merged.apply_merge()?;

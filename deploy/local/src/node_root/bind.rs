@@ -74,8 +74,10 @@ impl Bind {
                 // In a user namespace, a remount must keep these flags. `statvfs` reports them with
                 // the same bits.
                 let locked = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-                let kept = MsFlags::from_bits_truncate(statvfs(to)?.flags().bits()) & locked;
-                let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | kept;
+                let retained_flags =
+                    MsFlags::from_bits_truncate(statvfs(to)?.flags().bits()) & locked;
+                let flags =
+                    MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | retained_flags;
                 mount(None::<&str>, to, None::<&str>, flags, None::<&str>)?;
             }
             anyhow::Ok(())

@@ -35,8 +35,8 @@ pub(super) fn enter(paths: &Paths, node: &str, mounts: &[Mount]) -> Result<()> {
 }
 
 /// The path and its ancestors that do not exist yet, outermost first.
-fn missing(place: &Path) -> Vec<PathBuf> {
-    let mut missing: Vec<PathBuf> = place
+fn missing_ancestors(mount_point: &Path) -> Vec<PathBuf> {
+    let mut missing: Vec<PathBuf> = mount_point
         .ancestors()
         .take_while(|path| fs::symlink_metadata(path).is_err())
         .map(Path::to_owned)
@@ -45,8 +45,8 @@ fn missing(place: &Path) -> Vec<PathBuf> {
     missing
 }
 
-fn create_mount_point(paths: &Paths, place: &Path, is_directory: bool) -> Result<()> {
-    let missing = missing(place);
+fn create_mount_point(paths: &Paths, mount_point: &Path, is_directory: bool) -> Result<()> {
+    let missing = missing_ancestors(mount_point);
     let Some((last, parents)) = missing.split_last() else { return Ok(()) };
     let mut list = open_log(&paths.created_mount_points())?;
     let recorded = missing
@@ -65,16 +65,17 @@ fn create_mount_point(paths: &Paths, place: &Path, is_directory: bool) -> Result
 /// Removes the mount points that were created, if they are empty.
 pub(super) fn remove_mount_points(paths: &Paths) {
     let list = fs::read_to_string(paths.created_mount_points()).unwrap_or_default();
-    let mut places: Vec<&Path> = list.lines().map(Path::new).collect();
-    places.sort_by_key(|place| std::cmp::Reverse(place.components().count()));
-    for place in places {
-        let is_empty_file =
-            fs::metadata(place).is_ok_and(|found| found.is_file() && found.len() == 0);
-        let removed = if is_empty_file { fs::remove_file(place) } else { fs::remove_dir(place) };
+    let mut mount_points: Vec<&Path> = list.lines().map(Path::new).collect();
+    mount_points.sort_by_key(|mount_point| std::cmp::Reverse(mount_point.components().count()));
+    for mount_point in mount_points {
+        let is_empty_file = fs::metadata(mount_point)
+            .is_ok_and(|metadata| metadata.is_file() && metadata.len() == 0);
+        let removed =
+            if is_empty_file { fs::remove_file(mount_point) } else { fs::remove_dir(mount_point) };
         if let Err(error) = removed
             && error.kind() != std::io::ErrorKind::NotFound
         {
-            tracing::warn!("cannot remove {}: {error}", place.display());
+            tracing::warn!("cannot remove {}: {error}", mount_point.display());
         }
     }
 }
@@ -87,16 +88,16 @@ mod tests {
     #[test]
     fn only_created_and_empty_mount_points_are_removed() {
         let directory = tempfile::tempdir().unwrap();
-        let paths = Paths::below(directory.path(), "c").unwrap();
+        let paths = Paths::in_state_root(directory.path(), "c").unwrap();
         fs::create_dir_all(paths.root()).unwrap();
-        let there = directory.path().join("there");
-        fs::create_dir(&there).unwrap();
-        for to in [there.join("a/b"), there.clone(), there.join("kept")] {
+        let existing = directory.path().join("there");
+        fs::create_dir(&existing).unwrap();
+        for to in [existing.join("a/b"), existing.clone(), existing.join("kept")] {
             create_mount_point(&paths, &to, true).unwrap();
         }
-        fs::write(there.join("kept/mine"), "x").unwrap();
-        assert!(there.join("a/b").is_dir());
+        fs::write(existing.join("kept/mine"), "x").unwrap();
+        assert!(existing.join("a/b").is_dir());
         remove_mount_points(&paths);
-        assert!(!there.join("a").exists() && there.join("kept/mine").exists());
+        assert!(!existing.join("a").exists() && existing.join("kept/mine").exists());
     }
 }

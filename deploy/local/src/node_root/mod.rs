@@ -44,7 +44,7 @@ pub(super) fn enter(
     node: &str,
     setting_mounts: &[Mount],
 ) -> Result<()> {
-    let unified = Hierarchies::mounted()?.unified().map(Path::to_owned);
+    let unified = Hierarchies::from_mount_table()?.unified().map(Path::to_owned);
     let logs = Mount {
         from: paths.pod_logs(node),
         to: "/var/log".into(),
@@ -64,23 +64,23 @@ pub(super) fn enter(
     }
     // Remount cgroup2: a new mount is rooted at the node's cgroup namespace, so the node cannot
     // change the host's cgroups.
-    unified.map_or(Ok(()), |at| {
+    unified.map_or(Ok(()), |mount_point| {
         if user_namespace::is_inside() {
             // The host's mount is locked, and the kernel does not mount a file system directly on
             // itself.
-            mount_new("tmpfs", &at, MsFlags::MS_NOEXEC, "mode=755")?;
+            mount_new("tmpfs", &mount_point, MsFlags::MS_NOEXEC, "mode=755")?;
         } else {
-            umount2(&at, MntFlags::MNT_DETACH)
-                .with_context(|| format!("unmount {}", at.display()))?;
+            umount2(&mount_point, MntFlags::MNT_DETACH)
+                .with_context(|| format!("unmount {}", mount_point.display()))?;
         }
-        mount_new("cgroup2", &at, MsFlags::MS_NOEXEC, "")
+        mount_new("cgroup2", &mount_point, MsFlags::MS_NOEXEC, "")
     })
 }
 
 /// Removes what the nodes of a cluster created outside its directory.
 pub(super) fn clean_host(paths: &Paths) {
     host::remove_mount_points(paths);
-    kubelet_directory::leave(paths);
+    kubelet_directory::remove_if_unused(paths);
 }
 
 /// Mounts the node's `/proc` and an empty `/run`.
@@ -94,13 +94,19 @@ fn mount_volatile() -> Result<()> {
     create_directory(Path::new("/run/lock"))
 }
 
-fn mount_new(kind: &str, at: &Path, flags: MsFlags, options: &str) -> Result<()> {
-    create_directory(at)?;
-    mount(Some(kind), at, Some(kind), flags | MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some(options))
-        .with_context(|| format!("mount {kind} at {}", at.display()))
+fn mount_new(fs_type: &str, mount_point: &Path, flags: MsFlags, options: &str) -> Result<()> {
+    create_directory(mount_point)?;
+    mount(
+        Some(fs_type),
+        mount_point,
+        Some(fs_type),
+        flags | MsFlags::MS_NOSUID | MsFlags::MS_NODEV,
+        Some(options),
+    )
+    .with_context(|| format!("mount {fs_type} at {}", mount_point.display()))
 }
 
-fn set_propagation(at: &Path, flags: MsFlags) -> Result<()> {
-    mount(None::<&str>, at, None::<&str>, flags, None::<&str>)
-        .with_context(|| format!("set the mount propagation of {}", at.display()))
+fn set_propagation(mount_point: &Path, flags: MsFlags) -> Result<()> {
+    mount(None::<&str>, mount_point, None::<&str>, flags, None::<&str>)
+        .with_context(|| format!("set the mount propagation of {}", mount_point.display()))
 }

@@ -84,8 +84,8 @@ pub(super) fn enter(
         .iter()
         .filter_map(|directory| SystemDirectory::open(Path::new(directory), &storage).transpose());
     let system = system.collect::<Result<Vec<_>>>()?;
-    let files = files(paths, node)?;
-    let devices = [same_path(Path::new("/dev")), same_path(Path::new("/sys"))]
+    let files = read_node_files(paths, node)?;
+    let devices = [mount_at_same_path(Path::new("/dev")), mount_at_same_path(Path::new("/sys"))]
         .map(|mount| Bind::open(&mount));
     let binds = bind_mounts(paths, node, mounts, setting_mounts)
         .iter()
@@ -106,7 +106,7 @@ pub(super) fn enter(
     set_propagation(Path::new("/"), MsFlags::MS_PRIVATE)
 }
 
-fn same_path(path: &Path) -> Mount {
+fn mount_at_same_path(path: &Path) -> Mount {
     Mount { from: path.to_owned(), to: path.to_owned(), read_only: false, receives_mounts: false }
 }
 
@@ -125,16 +125,20 @@ fn bind_mounts(
         .iter()
         .filter(|mount| !is_system(&mount.from) && mount.from.exists())
         .cloned();
-    let kubelet =
-        Mount { to: kubelet_directory::MOUNT_POINT.into(), ..same_path(&paths.kubelet(node)) };
-    let own = [kubelet, same_path(&paths.node(node)), same_path(&paths.layers())];
-    let mut all: Vec<Mount> = settings.chain(own).chain(mounts.iter().cloned()).collect();
-    all.sort_by_key(|mount| mount.to.components().count());
-    all
+    let kubelet = Mount {
+        to: kubelet_directory::MOUNT_POINT.into(),
+        ..mount_at_same_path(&paths.kubelet(node))
+    };
+    let node_mounts =
+        [kubelet, mount_at_same_path(&paths.node(node)), mount_at_same_path(&paths.layers())];
+    let mut sorted: Vec<Mount> =
+        settings.chain(node_mounts).chain(mounts.iter().cloned()).collect();
+    sorted.sort_by_key(|mount| mount.to.components().count());
+    sorted
 }
 
 /// The files that are written at each start, with their contents.
-fn files(paths: &Paths, node: &str) -> Result<Vec<(PathBuf, Vec<u8>)>> {
+fn read_node_files(paths: &Paths, node: &str) -> Result<Vec<(PathBuf, Vec<u8>)>> {
     let mut files: Vec<_> = SYSTEM_FILES
         .iter()
         .filter_map(|file| Some((PathBuf::from(file), fs::read(file).ok()?)))
@@ -192,11 +196,11 @@ fn populate(files: &[(PathBuf, Vec<u8>)]) -> Result<()> {
 enum SystemDirectory<'a> {
     /// A symbolic link such as `/bin`, which points to `usr/bin` on most hosts.
     Link {
-        at: &'a Path,
+        path: &'a Path,
         target: PathBuf,
     },
     Overlay {
-        at: &'a Path,
+        path: &'a Path,
         lower: Source,
         upper: Source,
         work: Source,
@@ -204,22 +208,23 @@ enum SystemDirectory<'a> {
 }
 
 impl<'a> SystemDirectory<'a> {
-    fn open(at: &'a Path, storage: &Path) -> Result<Option<Self>> {
-        if !at.is_dir() {
+    fn open(path: &'a Path, storage: &Path) -> Result<Option<Self>> {
+        if !path.is_dir() {
             return Ok(None);
         }
-        if let Some(target) = fs::read_link(at).ok().filter(|_| at.parent() == Some(Path::new("/")))
+        if let Some(target) =
+            fs::read_link(path).ok().filter(|_| path.parent() == Some(Path::new("/")))
         {
-            return Ok(Some(Self::Link { at, target }));
+            return Ok(Some(Self::Link { path, target }));
         }
         let layer = |name: &str| {
-            let directory = storage.join(name).join(at.strip_prefix("/")?);
+            let directory = storage.join(name).join(path.strip_prefix("/")?);
             create_directory(&directory)?;
             Source::open(&directory)
         };
         Ok(Some(Self::Overlay {
-            at,
-            lower: Source::open(at)?,
+            path,
+            lower: Source::open(path)?,
             upper: layer("upper")?,
             work: layer("work")?,
         }))
@@ -227,9 +232,9 @@ impl<'a> SystemDirectory<'a> {
 
     fn attach(&self) -> Result<()> {
         match self {
-            Self::Link { at, target } => create_link(at, target),
-            Self::Overlay { at, lower, upper, work } => {
-                create_directory(at)?;
+            Self::Link { path, target } => create_link(path, target),
+            Self::Overlay { path, lower, upper, work } => {
+                create_directory(path)?;
                 let [lower, upper, work] =
                     [lower, upper, work].map(|layer| layer.path().display().to_string());
                 // With `index=on`, overlayfs rejects an upper layer that is still in use by the
@@ -241,7 +246,7 @@ impl<'a> SystemDirectory<'a> {
                 }
                 mount(
                     Some("overlay"),
-                    *at,
+                    *path,
                     Some("overlay"),
                     MsFlags::empty(),
                     Some(options.as_str()),
@@ -250,7 +255,7 @@ impl<'a> SystemDirectory<'a> {
                     format!(
                         "mount an overlay at {}; KONTIKI_STATE must be outside it, on a file \
                          system such as ext4, XFS or Btrfs",
-                        at.display()
+                        path.display()
                     )
                 })
             }

@@ -14,14 +14,14 @@ use crate::{
     join,
     lock::Lock,
     paths::Paths,
-    spec::{ClusterSpec, Formation, Node},
+    spec::{BootstrapMode, ClusterSpec, Node},
 };
 
 /// The file that a server uses.
-pub(super) fn file(paths: &Paths, spec: &ClusterSpec, server: &Node) -> PathBuf {
-    match spec.formation {
-        Formation::Explicit => paths.node_etc(&server.name).join(ENCRYPTION),
-        Formation::Join => join::state_directory(paths, server).join("pki").join(ENCRYPTION),
+pub(super) fn server_config_path(paths: &Paths, spec: &ClusterSpec, server: &Node) -> PathBuf {
+    match spec.bootstrap_mode {
+        BootstrapMode::Explicit => paths.node_etc(&server.name).join(ENCRYPTION),
+        BootstrapMode::Join => join::state_directory(paths, server).join("pki").join(ENCRYPTION),
     }
 }
 
@@ -31,25 +31,25 @@ fn joined_files(paths: &Paths, spec: &ClusterSpec) -> Vec<PathBuf> {
     spec.server_nodes()
         .iter()
         .filter(|server| join::has_joined(paths, server))
-        .map(|server| file(paths, spec, server))
+        .map(|server| server_config_path(paths, spec, server))
         .collect()
 }
 
 /// Copies the servers' file to `pki` if all their copies are identical, unless the file in `pki`
 /// was edited.
-pub(crate) fn collect(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
+pub(crate) fn copy_from_servers(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let Ok(synced) = fs::read(paths.synced_encryption()) else { return Ok(()) };
-    let mut of_servers =
+    let mut server_copies =
         joined_files(paths, spec).into_iter().map(|file| fs::read(file).unwrap_or_default());
-    let Some(current) = of_servers.next().filter(|first| !first.is_empty() && *first != synced)
+    let Some(current) = server_copies.next().filter(|first| !first.is_empty() && *first != synced)
     else {
         return Ok(());
     };
-    let own = paths.pki().join(ENCRYPTION);
-    if of_servers.all(|other| other == current)
-        && fs::read(&own).is_ok_and(|text| text == synced || text == current)
+    let host_file = paths.pki().join(ENCRYPTION);
+    if server_copies.all(|other| other == current)
+        && fs::read(&host_file).is_ok_and(|text| text == synced || text == current)
     {
-        write_atomically(&own, &current, SECRET)?;
+        write_atomically(&host_file, &current, SECRET)?;
         write_atomically(&paths.synced_encryption(), &current, SECRET)?;
     }
     Ok(())
@@ -58,24 +58,24 @@ pub(crate) fn collect(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
 /// Restores a deleted `pki/encryption.yaml`, so that no new key is generated for the existing
 /// Secrets.
 pub(super) fn recover(paths: &Paths) -> Result<()> {
-    let own = paths.pki().join(ENCRYPTION);
+    let host_file = paths.pki().join(ENCRYPTION);
     fs::read(paths.synced_encryption())
         .ok()
-        .filter(|_| !own.exists())
-        .map_or(Ok(()), |text| write_atomically(&own, &text, SECRET))
+        .filter(|_| !host_file.exists())
+        .map_or(Ok(()), |text| write_atomically(&host_file, &text, SECRET))
 }
 
 /// Writes `text`, the contents of `pki/encryption.yaml`, to every joined server if the user has
 /// edited that file. Otherwise writes it only to joined servers whose copy is missing.
-pub(super) fn distribute(
+pub(super) fn copy_to_servers(
     paths: &Paths,
     spec: &ClusterSpec,
     text: &str,
-    _held: &Lock,
+    _lock: &Lock,
 ) -> Result<()> {
     // If the file in `pki` differs from `text`, the supervisor has copied in a rotated key since
     // the caller read it. The stale `text` must not be treated as an edit.
-    let has_text = |path: PathBuf| fs::read_to_string(path).is_ok_and(|found| found == text);
+    let has_text = |path: PathBuf| fs::read_to_string(path).is_ok_and(|contents| contents == text);
     let is_edited = !has_text(paths.synced_encryption()) && has_text(paths.pki().join(ENCRYPTION));
     let mut files = joined_files(paths, spec);
     files.retain(|file| is_edited || !file.exists());

@@ -1,5 +1,5 @@
 //! The certificates and identity settings of a node with
-//! [`Formation::Explicit`](crate::spec::Formation::Explicit).
+//! [`BootstrapMode::Explicit`](crate::spec::Formation::Explicit).
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -9,7 +9,7 @@ use kontiki_pki::Leaf;
 use serde_json::json;
 
 use super::{
-    keys::{Keys, leaf},
+    keys::{Keys, ensure_certificate},
     settings::{self, Identity},
 };
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
 /// Signs the certificates that the node lacks.
 pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, keys: &Keys) -> Result<Identity> {
     let etc = paths.node_etc(&node.name);
-    let own =
+    let node_addresses =
         [spec.ip_family.on_link(node.address), vec![IpAddr::V4(Ipv4Addr::LOCALHOST)]].concat();
     let names = [node.name.clone(), "localhost".to_owned()];
     let user = format!("system:node:{}", node.name);
@@ -28,9 +28,9 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, keys: &Keys) ->
         common_name: &user,
         organizations: &["system:nodes"],
         dns_names: &names,
-        addresses: &own,
+        addresses: &node_addresses,
     };
-    leaf(&etc, "kubelet", &keys.cluster, &kubelet)?;
+    ensure_certificate(&etc, "kubelet", &keys.cluster, &kubelet)?;
     let agent = settings::explicit_agent(
         paths,
         spec,
@@ -41,38 +41,43 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, keys: &Keys) ->
     if node.role == Role::Agent {
         return Ok(Identity { agent, server: None });
     }
-    let to_kubelets = Leaf {
+    let kubelet_client = Leaf {
         common_name: "kube-apiserver-kubelet-client",
         organizations: &["system:masters"],
         ..Leaf::default()
     };
-    leaf(&etc, "apiserver-kubelet-client", &keys.cluster, &to_kubelets)?;
-    leaf(
+    ensure_certificate(&etc, "apiserver-kubelet-client", &keys.cluster, &kubelet_client)?;
+    ensure_certificate(
         &etc,
         "front-proxy-client",
         &keys.front_proxy,
         &Leaf { common_name: "front-proxy-client", ..Leaf::default() },
     )?;
-    leaf(
+    ensure_certificate(
         &etc,
         "store",
         &keys.store,
-        &Leaf { common_name: &node.name, organizations: &[], dns_names: &names, addresses: &own },
+        &Leaf {
+            common_name: &node.name,
+            organizations: &[],
+            dns_names: &names,
+            addresses: &node_addresses,
+        },
     )?;
-    let (dns_names, addresses) = api_sans(spec, node, &own);
+    let (dns_names, addresses) = api_sans(spec, node, &node_addresses);
     let serving = Leaf {
         common_name: "kube-apiserver",
         organizations: &[],
         dns_names: &dns_names,
         addresses: &addresses,
     };
-    leaf(&etc, "apiserver", &keys.cluster, &serving)?;
+    ensure_certificate(&etc, "apiserver", &keys.cluster, &serving)?;
     for (name, contents, mode) in [
         ("front-proxy-ca.crt", keys.front_proxy.certificate(), PUBLIC),
         ("ca.key", keys.cluster.key(), SECRET),
         ("store-ca.crt", keys.store.certificate(), PUBLIC),
-        ("service-account.key", &keys.service_account.0, SECRET),
-        ("service-account.pub", &keys.service_account.1, PUBLIC),
+        ("service-account.key", &keys.service_account.private, SECRET),
+        ("service-account.pub", &keys.service_account.public, PUBLIC),
     ] {
         write_atomically(&etc.join(name), contents.as_bytes(), mode)?;
     }
@@ -97,8 +102,13 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, keys: &Keys) ->
     Ok(Identity { agent, server: Some(server) })
 }
 
-/// Subject alternative names of an API server's certificate. `own` are the node's addresses.
-fn api_sans(spec: &ClusterSpec, node: &Node, own: &[IpAddr]) -> (Vec<String>, Vec<IpAddr>) {
+/// Subject alternative names of an API server's certificate. `node_addresses` are the node's
+/// addresses.
+fn api_sans(
+    spec: &ClusterSpec,
+    node: &Node,
+    node_addresses: &[IpAddr],
+) -> (Vec<String>, Vec<IpAddr>) {
     let qualified = format!("kubernetes.default.svc.{}", spec.settings.dns_domain);
     let names = [
         "kubernetes",
@@ -109,7 +119,7 @@ fn api_sans(spec: &ClusterSpec, node: &Node, own: &[IpAddr]) -> (Vec<String>, Ve
         &node.name,
     ];
     let mut names = names.map(str::to_owned).to_vec();
-    let mut addresses = [own, &[spec.kubernetes_service().into()]].concat();
+    let mut addresses = [node_addresses, &[spec.kubernetes_service().into()]].concat();
     for san in &settings::extra_sans(spec) {
         match san.parse() {
             Ok(address) if !addresses.contains(&address) => addresses.push(address),

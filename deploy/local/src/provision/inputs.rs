@@ -18,7 +18,7 @@ use crate::{
     mode::Mode,
     paths::Paths,
     simulated,
-    spec::{ClusterSpec, Formation, Node, Request, Runtime},
+    spec::{BootstrapMode, ClusterSpec, Node, Request, Runtime},
     supervisor,
 };
 
@@ -49,7 +49,7 @@ pub fn resolve(paths: &Paths, request: Request, sources: &RegistrySources) -> Re
             check_existing(paths, &stored, &spec)?;
             for node in spec.nodes() {
                 check_kubelet_config(paths, &spec, &node.name)?;
-                registries::check_kept(paths, &node.name, sources)?;
+                registries::check_existing(paths, &node.name, sources)?;
             }
         }
         None => {
@@ -65,7 +65,7 @@ pub fn resolve(paths: &Paths, request: Request, sources: &RegistrySources) -> Re
                 .iter()
                 .any(|node| has_store(node) && !join::has_joined(paths, node))
             {
-                spec.formation = Formation::Explicit;
+                spec.bootstrap_mode = BootstrapMode::Explicit;
                 spec.validate()?;
             }
         }
@@ -114,15 +114,15 @@ pub(super) fn check_existing(
             differences.join("; ")
         );
     }
-    let has_nodes = || stored.nodes().iter().any(|node| faults::running(paths, node).is_some());
+    let has_nodes = || stored.nodes().iter().any(|node| faults::init_pid(paths, node).is_some());
     if stored.max_agents.is_none() && requested.max_agents.is_some() {
         ensure!(
-            !has_nodes() && supervisor::running(paths)?.is_none(),
+            !has_nodes() && supervisor::running_pid(paths)?.is_none(),
             "cluster {name} is running without --max-agents: to add that, stop it with `kontiki \
              down --keep-data --name {name}`"
         );
     }
-    let switches = |spec: &ClusterSpec| {
+    let restart_only_flags = |spec: &ClusterSpec| {
         [
             ("profile", spec.profile.as_deref().unwrap_or("default").to_owned()),
             ("listen", spec.listen.unwrap_or(spec.settings.api_address).to_string()),
@@ -137,13 +137,13 @@ pub(super) fn check_existing(
             ("failover-after", spec.failover_after.as_deref().unwrap_or("never").to_owned()),
         ]
     };
-    let changed = switches(stored)
+    let changed = restart_only_flags(stored)
         .into_iter()
-        .zip(switches(requested))
+        .zip(restart_only_flags(requested))
         .find(|(stored, requested)| stored != requested);
     if let Some(((flag, value), _)) = changed {
         ensure!(
-            !has_nodes() && supervisor::running(paths)?.is_none(),
+            !has_nodes() && supervisor::running_pid(paths)?.is_none(),
             "cluster {name} is running with --{flag}={value}: to change that, stop it with \
              `kontiki down --keep-data --name {name}`"
         );
@@ -174,23 +174,24 @@ fn check_kubelet_config(paths: &Paths, spec: &ClusterSpec, node: &str) -> Result
 /// Lets the kernel choose the host ports that the user did not specify.
 fn allocate_host_ports(spec: &mut ClusterSpec) -> Result<()> {
     // The sockets stay open until all ports are chosen, so that none is chosen twice.
-    let mut held: Vec<OwnedFd> = Vec::new();
+    let mut sockets: Vec<OwnedFd> = Vec::new();
     for port in spec
         .extras
         .values_mut()
         .flat_map(|extras| &mut extras.ports)
         .filter(|port| port.any_host_port)
     {
-        let any = (port.listen, 0);
+        let ephemeral = (port.listen, 0);
         let bound = if port.udp {
-            UdpSocket::bind(any).and_then(|socket| Ok((socket.local_addr()?, socket.into())))
+            UdpSocket::bind(ephemeral).and_then(|socket| Ok((socket.local_addr()?, socket.into())))
         } else {
-            TcpListener::bind(any).and_then(|socket| Ok((socket.local_addr()?, socket.into())))
+            TcpListener::bind(ephemeral)
+                .and_then(|socket| Ok((socket.local_addr()?, socket.into())))
         };
         let (address, socket) =
             bound.with_context(|| format!("find a free port on {}", port.listen))?;
         port.host = address.port();
-        held.push(socket);
+        sockets.push(socket);
     }
     Ok(())
 }
@@ -203,14 +204,14 @@ mod tests {
     #[test]
     fn an_existing_cluster_keeps_its_ports_and_has_its_files_validated() {
         let directory = tempfile::tempdir().unwrap();
-        let paths = Paths::below(directory.path(), "c").unwrap();
+        let paths = Paths::in_state_root(directory.path(), "c").unwrap();
         let file = "{kind: Cluster, apiVersion: kind.x-k8s.io/v1alpha4, nodes: \
                     [{extraPortMappings: [{containerPort: 80}]}]}";
         let resolved = |request| resolve(&paths, request, &RegistrySources::default());
         let spec = resolved(kind_config::parse(file).unwrap().request()).unwrap();
         assert_ne!(spec.extras["server-1"].ports[0].host, 0);
         assert!(!paths.root().exists());
-        provision(&paths, &spec, None, &lock::take(&paths).unwrap()).unwrap();
+        provision(&paths, &spec, None, &lock::acquire(&paths).unwrap()).unwrap();
         assert_eq!(resolved(kind_config::parse(file).unwrap().request()).unwrap(), spec);
         assert!(resolved(Request { offline: Some(true), ..Request::default() }).unwrap().offline);
 

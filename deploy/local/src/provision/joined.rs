@@ -14,16 +14,16 @@ use crate::{
     spec::{ClusterSpec, Node, Role},
 };
 
-/// Returns the identity settings of a node that joins through the server `entry`, or that creates
-/// the cluster if `entry` is `None`.
+/// Returns the identity settings of a node that joins through the server `join_server`, or that
+/// creates the cluster if `join_server` is `None`.
 pub fn provision(
     paths: &Paths,
     spec: &ClusterSpec,
     node: &Node,
-    entry: Option<&Node>,
+    join_server: Option<&Node>,
     keys: &Keys,
 ) -> Result<Identity> {
-    let mut membership = match entry {
+    let mut membership = match join_server {
         Some(server) => {
             json!({ "join": server.api_server(), "token-file": paths.token(&node.name) })
         }
@@ -32,7 +32,7 @@ pub fn provision(
     if node.role == Role::Agent {
         return Ok(Identity { agent: membership, server: None });
     }
-    if entry.is_none() && !join::has_joined(paths, node) {
+    if join_server.is_none() && !join::has_joined(paths, node) {
         // A server writes its admin kubeconfig, which is outside its data, only after it has become
         // a member.
         ensure!(
@@ -64,14 +64,18 @@ pub fn provision(
     let mut agent = settings::explicit_agent(paths, spec, node, &certificate, &certificate);
     // The server's own file, which a CA rotation updates.
     agent["ca-file"] = json!(join::state_directory(paths, node).join("pki/ca.crt"));
-    Ok(Identity { agent, server: Some(settings::merged(server, membership)) })
+    Ok(Identity { agent, server: Some(settings::merge(server, membership)) })
 }
 
 /// Gives the first server the keys of the cluster's `pki` directory, which it uses instead of
 /// creating its own.
 fn seed_keys(paths: &Paths, server: &Node, keys: &Keys) -> Result<()> {
     let pki = join::state_directory(paths, server).join("pki");
-    write_atomically(&pki.join("service-account.key"), keys.service_account.0.as_bytes(), SECRET)?;
+    write_atomically(
+        &pki.join("service-account.key"),
+        keys.service_account.private.as_bytes(),
+        SECRET,
+    )?;
     write_atomically(&pki.join(ENCRYPTION), keys.encryption.as_bytes(), SECRET)?;
     // The cluster CA also serves as the node CA, so that a metrics scraper can verify kubelet
     // certificates with its ServiceAccount's `ca.crt`.

@@ -12,22 +12,30 @@ use kontiki_pki::{Authority, Leaf, Pair, service_account_key};
 pub const ENCRYPTION: &str = "encryption.yaml";
 
 pub struct Keys {
+    #[deprecated(note = "cluster=>cluster_ca")]
     pub cluster: Authority,
+    #[deprecated(note = "store=>store_ca")]
     pub store: Authority,
     /// Signs the certificate with which servers pass a user's identity to aggregated API servers.
+    #[deprecated(note = "front_proxy=>front_proxy_ca")]
     pub front_proxy: Authority,
-    /// The private and the public key for ServiceAccount tokens.
-    pub service_account: (String, String),
+    pub service_account: ServiceAccountKeys,
     /// The contents of [`ENCRYPTION`].
     pub encryption: String,
     pub administrator: Pair,
+}
+
+/// The key pair for ServiceAccount tokens, as PEM.
+pub struct ServiceAccountKeys {
+    pub private: String,
+    pub public: String,
 }
 
 impl Keys {
     pub fn read_or_generate(pki: &Path) -> Result<Self> {
         let cluster = Authority::read_or_generate(pki, "ca", "kubernetes")?;
         let store = Authority::read_or_generate(pki, "store-ca", "kontiki-store")?;
-        leaf(
+        ensure_certificate(
             pki,
             "store-client",
             &store,
@@ -35,19 +43,24 @@ impl Keys {
         )?;
         let administrator =
             Leaf { common_name: ADMIN_USER, organizations: &["system:masters"], ..Leaf::default() };
-        leaf(pki, "supervisor", &cluster, &Leaf { common_name: SUPERVISOR_USER, ..administrator })?;
+        ensure_certificate(
+            pki,
+            "supervisor",
+            &cluster,
+            &Leaf { common_name: SUPERVISOR_USER, ..administrator },
+        )?;
         Ok(Self {
-            administrator: leaf(pki, "admin", &cluster, &administrator)?,
+            administrator: ensure_certificate(pki, "admin", &cluster, &administrator)?,
             front_proxy: Authority::read_or_generate(pki, "front-proxy-ca", "front-proxy-ca")?,
-            service_account: service_account_files(pki)?,
-            encryption: encryption_configuration(pki)?,
+            service_account: ensure_service_account_keys(pki)?,
+            encryption: ensure_encryption_configuration(pki)?,
             cluster,
             store,
         })
     }
 }
 
-fn service_account_files(directory: &Path) -> Result<(String, String)> {
+fn ensure_service_account_keys(directory: &Path) -> Result<ServiceAccountKeys> {
     let private = directory.join("service-account.key");
     let public = directory.join("service-account.pub");
     if !private.exists() {
@@ -57,12 +70,12 @@ fn service_account_files(directory: &Path) -> Result<(String, String)> {
     }
     let read =
         |path: &Path| fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
-    Ok((read(&private)?, read(&public)?))
+    Ok(ServiceAccountKeys { private: read(&private)?, public: read(&public)? })
 }
 
 /// Reads or generates the EncryptionConfiguration that all servers share. Unencrypted Secrets
 /// remain readable.
-fn encryption_configuration(directory: &Path) -> Result<String> {
+fn ensure_encryption_configuration(directory: &Path) -> Result<String> {
     let path = directory.join(ENCRYPTION);
     if !path.exists() {
         let text = kontiki_pki::encryption_configuration()?;
@@ -72,11 +85,16 @@ fn encryption_configuration(directory: &Path) -> Result<String> {
 }
 
 /// Reads a certificate and its key, or signs and writes them if they do not exist.
-pub fn leaf(directory: &Path, name: &str, authority: &Authority, leaf: &Leaf<'_>) -> Result<Pair> {
+pub fn ensure_certificate(
+    directory: &Path,
+    name: &str,
+    ca: &Authority,
+    leaf: &Leaf<'_>,
+) -> Result<Pair> {
     if directory.join(format!("{name}.key")).exists() {
         return Pair::read(directory, name);
     }
-    let pair = authority.sign(leaf)?;
+    let pair = ca.sign(leaf)?;
     pair.write(directory, name)?;
     Ok(pair)
 }

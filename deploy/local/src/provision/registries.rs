@@ -111,7 +111,7 @@ pub(super) fn files(etc: &Path) -> [PathBuf; 3] {
 
 /// Validates a node's existing `registries.yaml`, which the user may have edited, unless
 /// `--registries` replaces it.
-pub(super) fn check_kept(paths: &Paths, node: &str, sources: &RegistrySources) -> Result<()> {
+pub(super) fn check_existing(paths: &Paths, node: &str, sources: &RegistrySources) -> Result<()> {
     let path = paths.node_etc(node).join(FILE);
     if sources.flag.is_none() && path.exists() {
         Registries::read(&path)?;
@@ -129,19 +129,19 @@ pub(super) fn provision(
     let [file, kind_file, flag_file] = files(&paths.node_etc(node));
     let current = read_optional(&file)?;
     let stored_kind = read_optional(&kind_file)?.unwrap_or_default();
-    let given_kind = sources.and_then(|sources| sources.kind.as_ref()).map(|nodes| nodes.get(node));
-    let given_flag = sources.and_then(|sources| sources.flag.as_ref());
+    let new_kind = sources.and_then(|sources| sources.kind.as_ref()).map(|nodes| nodes.get(node));
+    let new_flag = sources.and_then(|sources| sources.flag.as_ref());
     for (name, contents) in
-        given_kind.flatten().into_iter().chain(given_flag).flat_map(|source| &source.tls_files)
+        new_kind.flatten().into_iter().chain(new_flag).flat_map(|source| &source.tls_files)
     {
         write(&paths.node_etc(node).join(name), contents)?;
     }
-    let kind = match given_kind {
+    let kind = match new_kind {
         Some(source) => source.map(|source| source.text.clone()).unwrap_or_default(),
         None => stored_kind.clone(),
     };
-    let flag = match (given_flag.map(|source| source.text.clone()), current) {
-        (Some(given), _) => given,
+    let flag = match (new_flag.map(|source| source.text.clone()), current) {
+        (Some(text), _) => text,
         (None, Some(current)) if kind == stored_kind => return write(&file, &current),
         // No kind settings have been merged into the node's file, so treat its contents as the
         // `--registries` source.
@@ -186,11 +186,11 @@ fn read_optional(path: &Path) -> Result<Option<Vec<u8>>> {
     }
 }
 
-/// An entry of `over` in `mirrors` or `configs` replaces the entry of `under` for the same
+/// An entry of `overlay` in `mirrors` or `configs` replaces the entry of `base` for the same
 /// registry.
-fn merge(under: &[u8], over: &[u8]) -> Result<String> {
+fn merge(base: &[u8], overlay: &[u8]) -> Result<String> {
     let mut merged = json!({});
-    for source in [under, over] {
+    for source in [base, overlay] {
         for document in yaml::documents(&yaml::decode(source)?)? {
             for (section, entries) in document.as_object().into_iter().flatten() {
                 for (registry, entry) in entries.as_object().into_iter().flatten() {
@@ -218,7 +218,7 @@ mod tests {
     #[test]
     fn registries_flag_overrides_kind_config_and_omitted_source_is_retained() {
         let directory = tempfile::tempdir().unwrap();
-        let paths = Paths::below(directory.path(), "c").unwrap();
+        let paths = Paths::in_state_root(directory.path(), "c").unwrap();
         let file = paths.node_etc("n").join(FILE);
         let up = |kind: Option<Value>, flag: Option<Value>| -> Value {
             let source = |document: Value| Source {
@@ -269,7 +269,7 @@ mod tests {
             "configs": { "b.test": { "tls": { "ca_file": user.path().join("ca.crt") } } },
         });
         sources.set_kind(BTreeMap::from([("n".to_owned(), from_kind)])).unwrap();
-        let paths = Paths::below(state.path(), "c").unwrap();
+        let paths = Paths::in_state_root(state.path(), "c").unwrap();
         provision(&paths, "n", Some(&sources)).unwrap();
         drop(user);
         let (_, tls_files) =

@@ -1,4 +1,4 @@
-//! Makes the cluster's `pki` directory and the user's kubeconfig follow the servers' files through
+//! Makes the cluster's `pki` directory and the user's kubeconfig track the servers' files through
 //! `kontiki cert rotate-ca`.
 //!
 //! Invariant: once a server has joined, CAs are copied only from the servers to the host.
@@ -26,9 +26,17 @@ use crate::{
     spec::ClusterSpec,
 };
 
-/// Each CA, and the client certificates in `pki` that it signs.
-const CAS: [(&str, &[&str]); 3] =
-    [("ca", &["admin", "supervisor"]), ("store-ca", &["store-client"]), ("front-proxy-ca", &[])];
+/// A CA, and the client certificates in `pki` that it signs.
+struct CaFiles {
+    name: &'static str,
+    leaves: &'static [&'static str],
+}
+
+const CAS: [CaFiles; 3] = [
+    CaFiles { name: "ca", leaves: &["admin", "supervisor"] },
+    CaFiles { name: "store-ca", leaves: &["store-client"] },
+    CaFiles { name: "front-proxy-ca", leaves: &[] },
+];
 const SERVICE_ACCOUNT_KEY: &str = "service-account.key";
 
 /// The `pki` directories of the servers that have joined.
@@ -48,7 +56,7 @@ pub(crate) fn sync(
     for source in sources(paths, spec) {
         files.extend(
             CAS.iter()
-                .flat_map(|(name, _)| [format!("{name}.crt"), format!("{name}.key")])
+                .flat_map(|CaFiles { name, .. }| [format!("{name}.crt"), format!("{name}.key")])
                 .map(|name| source.join(name)),
         );
         files.push(source.join(SERVICE_ACCOUNT_KEY));
@@ -57,8 +65,8 @@ pub(crate) fn sync(
     if current == *synced {
         return Ok(());
     }
-    let Some(held) = lock::try_take(paths) else { return Ok(()) };
-    collect(paths, spec, &held)?;
+    let Some(lock) = lock::try_acquire(paths) else { return Ok(()) };
+    copy_from_servers(paths, spec, &lock)?;
     // A kubeconfig that cannot be written is not retried, because waiting for its lock would stall
     // the supervisor.
     *synced = current;
@@ -70,18 +78,21 @@ pub(crate) fn sync(
 
 /// Copies the servers' CAs and ServiceAccount key to `pki`, and reissues the client certificates of
 /// a replaced CA.
-pub(super) fn collect(paths: &Paths, spec: &ClusterSpec, _held: &Lock) -> Result<()> {
+pub(super) fn copy_from_servers(paths: &Paths, spec: &ClusterSpec, _lock: &Lock) -> Result<()> {
     copy(&sources(paths, spec), &paths.pki())
 }
 
 /// The latest write wins: no server enters a stage of a rotation before all have completed the
 /// previous one.
 fn copy(sources: &[PathBuf], pki: &Path) -> Result<()> {
-    for (name, leaves) in CAS {
+    for CaFiles { name, leaves } in CAS {
         let pairs = sources.iter().filter_map(|source| {
-            Some((modified(&source.join(format!("{name}.crt"))), Pair::read(source, name).ok()?))
+            Some((
+                modification_time(&source.join(format!("{name}.crt"))),
+                Pair::read(source, name).ok()?,
+            ))
         });
-        let consistent = pairs.filter(|(_, pair)| has_own_key(pair).unwrap_or(false));
+        let consistent = pairs.filter(|(_, pair)| key_matches_certificate(pair).unwrap_or(false));
         let Some((_, pair)) = consistent.max_by_key(|(time, _)| *time) else { continue };
         pair.write(pki, name)?;
         let ca = Authority::read(pki, name)?;
@@ -91,7 +102,8 @@ fn copy(sources: &[PathBuf], pki: &Path) -> Result<()> {
         }
     }
     let keys = sources.iter().map(|source| source.join(SERVICE_ACCOUNT_KEY));
-    let Some(key) = keys.max_by_key(|path| modified(path)).and_then(|path| read_text(&path).ok())
+    let Some(key) =
+        keys.max_by_key(|path| modification_time(path)).and_then(|path| read_text(&path).ok())
     else {
         return Ok(());
     };
@@ -106,18 +118,18 @@ fn copy(sources: &[PathBuf], pki: &Path) -> Result<()> {
     Ok(())
 }
 
-fn modified(path: &Path) -> Option<SystemTime> {
+fn modification_time(path: &Path) -> Option<SystemTime> {
     fs::metadata(path).and_then(|file| file.modified()).ok()
 }
 
-fn first_block(bundle: &str) -> Result<Pem> {
+fn first_pem_block(bundle: &str) -> Result<Pem> {
     Ok(x509_parser::pem::parse_x509_pem(bundle.as_bytes())?.1)
 }
 
 /// Whether the key belongs to the first certificate. It does not while only one of the two files
 /// has been replaced.
-fn has_own_key(pair: &Pair) -> Result<bool> {
-    let block = first_block(&pair.certificate)?;
+fn key_matches_certificate(pair: &Pair) -> Result<bool> {
+    let block = first_pem_block(&pair.certificate)?;
     let key = KeyPair::from_pem(&pair.key)?;
     let certificate = block.parse_x509()?;
     Ok(certificate.public_key().subject_public_key.data[..] == *key.der_bytes())
@@ -127,12 +139,12 @@ fn has_own_key(pair: &Pair) -> Result<bool> {
 /// validity period, on which a revocation depends.
 fn reissue(pki: &Path, name: &str, ca: &Authority) -> Result<()> {
     let pair = Pair::read(pki, name)?;
-    let own = first_block(&pair.certificate)?;
-    let of_ca = first_block(ca.certificate())?;
-    let old = own.parse_x509()?;
-    let issuer = of_ca.parse_x509()?;
+    let leaf_pem = first_pem_block(&pair.certificate)?;
+    let ca_pem = first_pem_block(ca.certificate())?;
+    let old = leaf_pem.parse_x509()?;
+    let issuer = ca_pem.parse_x509()?;
     if old.verify_signature(Some(issuer.public_key())).is_ok()
-        && has_own_key(&pair).unwrap_or(false)
+        && key_matches_certificate(&pair).unwrap_or(false)
     {
         return Ok(());
     }
@@ -142,8 +154,11 @@ fn reissue(pki: &Path, name: &str, ca: &Authority) -> Result<()> {
         .next()
         .context("the certificate has no common name")?
         .as_str()?;
-    let organizations: Vec<&str> =
-        old.subject().iter_organization().filter_map(|group| group.as_str().ok()).collect();
+    let organizations: Vec<&str> = old
+        .subject()
+        .iter_organization()
+        .filter_map(|organization| organization.as_str().ok())
+        .collect();
     let leaf = Leaf { common_name, organizations: &organizations, ..Leaf::default() };
     let [start, end] = [old.validity().not_before, old.validity().not_after]
         .map(|time| SystemTime::from(time.to_datetime()));

@@ -23,10 +23,10 @@ pub struct Identity {
     pub server: Option<Value>,
 }
 
-/// Shallow merge of two JSON objects; `more` takes precedence.
-pub fn merged(mut settings: Value, more: Value) -> Value {
-    if let (Some(settings), Value::Object(more)) = (settings.as_object_mut(), more) {
-        settings.extend(more);
+/// Shallow merge of two JSON objects; `overrides` takes precedence.
+pub fn merge(mut settings: Value, overrides: Value) -> Value {
+    if let (Some(settings), Value::Object(overrides)) = (settings.as_object_mut(), overrides) {
+        settings.extend(overrides);
     }
     settings
 }
@@ -62,7 +62,7 @@ pub fn server(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -
         "secure-port": spec.ports().api,
         "store-client-port": spec.ports().store_client,
         "store-peer-port": spec.ports().store_peer,
-        "encryption-provider-config": encryption::file(paths, spec, node),
+        "encryption-provider-config": encryption::server_config_path(paths, spec, node),
         "encryption-provider-config-automatic-reload": true,
         "service-cluster-ip-range": spec.service_cidrs(),
         "cluster-cidr": spec.pod_cidrs(),
@@ -89,14 +89,14 @@ pub fn server(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -
     if spec.max_agents.is_some() {
         settings["autoscaler-socket"] = json!(paths.autoscaler_socket(&node.name));
     }
-    merged(merged(settings, identity), json!(spec.settings.server_flags))
+    merge(merge(settings, identity), json!(spec.settings.server_flags))
 }
 
 pub fn agent(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -> Value {
     let etc = paths.node_etc(&node.name);
     let addresses: Vec<String> =
         spec.ip_family.on_link(node.address).iter().map(IpAddr::to_string).collect();
-    let labels = spec.labels(node).into_iter().filter(|(key, _)| !addons::needs_administrator(key));
+    let labels = spec.labels(node).into_iter().filter(|(key, _)| !addons::is_restricted_label(key));
     let mut labels: Vec<String> = labels.map(|(key, value)| format!("{key}={value}")).collect();
     if paths.mode() == Mode::Rootless {
         labels.push("kontiki.io/rootless=true".to_owned());
@@ -128,16 +128,16 @@ pub fn agent(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) ->
             json!({ "container-runtime-endpoint": format!("unix://{}", containerd::SOCKET) })
         }
     };
-    let mut settings = merged(merged(settings, runtime), network(spec));
+    let mut settings = merge(merge(settings, runtime), network_flags(spec));
     if let Some(profile) = &spec.profile {
         settings["profile"] = json!(profile);
     }
-    merged(merged(settings, process_runtime(paths, spec)), identity)
+    merge(merge(settings, process_runtime_flags(paths, spec)), identity)
 }
 
 /// The agent's process runtime flags. The cluster's directory is hidden from process pods, because
 /// it holds the server's keys and the other nodes' files.
-fn process_runtime(paths: &Paths, spec: &ClusterSpec) -> Value {
+fn process_runtime_flags(paths: &Paths, spec: &ClusterSpec) -> Value {
     match spec.process_runtime {
         Some(true) => {
             json!({ "enable-process-runtime": true, "process-hidden-paths": paths.root() })
@@ -149,7 +149,7 @@ fn process_runtime(paths: &Paths, spec: &ClusterSpec) -> Value {
 
 /// The agent's flags for the network components that the cluster's configuration replaces or
 /// disables. Other flags are omitted, so that environment variables can set them.
-fn network(spec: &ClusterSpec) -> Value {
+fn network_flags(spec: &ClusterSpec) -> Value {
     let settings = &spec.settings;
     let mut flags = match (spec.runtime, settings.disable_default_cni) {
         (Runtime::Embedded, true) => {

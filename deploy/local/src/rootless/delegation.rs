@@ -28,23 +28,23 @@ fn hierarchies() -> Vec<MountInfo> {
 }
 
 /// The directory of a process's cgroup in a hierarchy, from the text of its `/proc/PID/cgroup`.
-fn own_directory(hierarchy: &MountInfo, cgroups: &str) -> Option<PathBuf> {
+fn cgroup_directory(hierarchy: &MountInfo, cgroups: &str) -> Option<PathBuf> {
     let is_mounted =
         |controller: &str| hierarchy.super_options.split(',').any(|option| option == controller);
-    let is_meant = |controllers: &str| match hierarchy.fs_type.as_str() {
+    let matches_hierarchy = |controllers: &str| match hierarchy.fs_type.as_str() {
         "cgroup2" => controllers.is_empty(),
         _ => controllers.split(',').all(is_mounted),
     };
     let mut entries = cgroups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
-    let (_, path) = entries.find(|(controllers, _)| is_meant(controllers))?;
+    let (_, path) = entries.find(|(controllers, _)| matches_hierarchy(controllers))?;
     Some(hierarchy.point.join(Path::new(path).strip_prefix(&hierarchy.root).ok()?))
 }
 
 /// A delegated cgroup, unless this process can create cgroups below its own in every hierarchy.
-pub(super) fn missing() -> Option<Missing> {
+pub(super) fn missing_requirement() -> Option<Missing> {
     let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let is_writable = |hierarchy: &MountInfo| {
-        own_directory(hierarchy, &cgroups)
+        cgroup_directory(hierarchy, &cgroups)
             .is_some_and(|directory| access(&directory, AccessFlags::W_OK).is_ok())
     };
     let hierarchies = hierarchies();
@@ -62,14 +62,15 @@ pub(super) fn missing() -> Option<Missing> {
 pub(super) fn enter() -> Result<()> {
     let hierarchies = hierarchies();
     unshare(CloneFlags::CLONE_NEWCGROUP).context("create a cgroup namespace")?;
-    cover()?;
+    mask_host_cgroups()?;
     for MountInfo { point, fs_type, super_options, .. } in &hierarchies {
-        let is_kept = |option: &&str| {
+        let is_remount_option = |option: &&str| {
             fs_type == "cgroup"
                 && !matches!(*option, "rw" | "ro")
                 && !option.starts_with("release_agent=")
         };
-        let options = super_options.split(',').filter(is_kept).collect::<Vec<_>>().join(",");
+        let options =
+            super_options.split(',').filter(is_remount_option).collect::<Vec<_>>().join(",");
         create_directory(point)?;
         mount_new(fs_type, point, &options)?;
     }
@@ -77,12 +78,12 @@ pub(super) fn enter() -> Result<()> {
 }
 
 /// Hides the host's cgroups, among which root may have a cluster of the same name.
-pub(super) fn cover() -> Result<()> {
+pub(super) fn mask_host_cgroups() -> Result<()> {
     mount_new("tmpfs", Path::new(MOUNT_POINT), "mode=755")
 }
 
-fn mount_new(kind: &str, at: &Path, options: &str) -> Result<()> {
+fn mount_new(fs_type: &str, mount_point: &Path, options: &str) -> Result<()> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    mount(Some(kind), at, Some(kind), flags, Some(options))
-        .with_context(|| format!("mount {kind} at {}", at.display()))
+    mount(Some(fs_type), mount_point, Some(fs_type), flags, Some(options))
+        .with_context(|| format!("mount {fs_type} at {}", mount_point.display()))
 }

@@ -9,12 +9,23 @@ use kontiki_node::preflight::{self, Missing};
 use nix::unistd::{User, getegid, geteuid};
 
 /// The number of IDs that images use, up to `nobody`.
-const IDS_NEEDED: u32 = 65_535;
-/// The file with the subordinate IDs, and the program that maps them, for users and for groups.
-const KINDS: [(&str, &str); 2] = [("/etc/subuid", "newuidmap"), ("/etc/subgid", "newgidmap")];
+const ID_COUNT_MIN: u32 = 65_535;
+const UIDS: IdKind = IdKind { file: "/etc/subuid", program: "newuidmap" };
+const GIDS: IdKind = IdKind { file: "/etc/subgid", program: "newgidmap" };
 
-/// The first ID and the length of a range.
-type Range = (u32, u32);
+/// User IDs or group IDs.
+struct IdKind {
+    /// The file that lists the subordinate IDs.
+    file: &'static str,
+    /// The program that maps them.
+    program: &'static str,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct IdRange {
+    start: u32,
+    count: u32,
+}
 
 /// The user's name and ID, either of which can own a range.
 fn owners() -> Vec<String> {
@@ -24,28 +35,28 @@ fn owners() -> Vec<String> {
 
 /// The first sufficient range of one of `owners`. A later entry in the file must not change what
 /// stored files' owners map to.
-fn find_range(text: &str, owners: &[String]) -> Option<Range> {
+fn find_range(text: &str, owners: &[String]) -> Option<IdRange> {
     let parse = |line: &str| match line.trim().split(':').collect::<Vec<_>>()[..] {
-        [owner, first, length] if owners.iter().any(|name| name == owner) => {
-            first.parse().ok().zip(length.parse().ok())
+        [owner, start, count] if owners.iter().any(|name| name == owner) => {
+            Some(IdRange { start: start.parse().ok()?, count: count.parse().ok()? })
         }
         _ => None,
     };
-    text.lines().filter_map(parse).find(|(_, length)| *length >= IDS_NEEDED)
+    text.lines().filter_map(parse).find(|range| range.count >= ID_COUNT_MIN)
 }
 
-fn range(file: &str) -> Option<Range> {
+fn read_range(file: &str) -> Option<IdRange> {
     find_range(&fs::read_to_string(file).ok()?, &owners())
 }
 
-pub(super) fn missing() -> Vec<Missing> {
+pub(super) fn missing_requirements() -> Vec<Missing> {
     let mut missing = Vec::new();
-    if !KINDS.iter().all(|(_, program)| environment::has_program(program)) {
+    if ![UIDS, GIDS].iter().all(|kind| environment::has_program(kind.program)) {
         let remedy =
             "Debian and Ubuntu: apt-get install uidmap; RHEL: dnf install shadow-utils".to_owned();
         missing.push(Missing { what: "the program newuidmap".to_owned(), remedy });
     }
-    if KINDS.iter().any(|(file, _)| range(file).is_none()) {
+    if [UIDS, GIDS].iter().any(|kind| read_range(kind.file).is_none()) {
         let user = owners().swap_remove(0);
         missing.push(Missing {
             what: format!(
@@ -61,11 +72,14 @@ pub(super) fn missing() -> Vec<Missing> {
 }
 
 /// Writes the maps of the user namespace of the process `pid`.
-pub(super) fn map(pid: u32) -> Result<()> {
-    preflight::report(&missing())?;
-    for ((file, program), own) in KINDS.into_iter().zip([geteuid().as_raw(), getegid().as_raw()]) {
-        let (first, length) = range(file).with_context(|| format!("{file} has changed"))?;
-        let arguments = [pid, 0, own, 1, 1, first, length].map(|number| number.to_string());
+pub(super) fn write_id_maps(pid: u32) -> Result<()> {
+    preflight::report(&missing_requirements())?;
+    for (IdKind { file, program }, host_id) in
+        [(UIDS, geteuid().as_raw()), (GIDS, getegid().as_raw())]
+    {
+        let IdRange { start, count } =
+            read_range(file).with_context(|| format!("{file} has changed"))?;
+        let arguments = [pid, 0, host_id, 1, 1, start, count].map(|number| number.to_string());
         let output =
             Command::new(program).args(arguments).env("PATH", environment::search_path()).output();
         let output = output.with_context(|| format!("run {program}"))?;
@@ -86,7 +100,7 @@ mod tests {
                     dev:170000:1000\n\
                     1500:200000:65536\r\n\
                     dev:300000:65536\n";
-        assert_eq!(find_range(text, &owners), Some((200_000, 65_536)));
+        assert_eq!(find_range(text, &owners), Some(IdRange { start: 200_000, count: 65_536 }));
         assert_eq!(find_range("dev:170000:1000\ndev:x:65536\n", &owners), None);
     }
 }

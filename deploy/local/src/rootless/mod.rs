@@ -33,34 +33,34 @@ use crate::{
 const CREATED: &str = "created";
 
 /// What this machine lacks for a rootless cluster.
-pub fn missing(paths: &Paths) -> Vec<Missing> {
-    let mut missing = ids::missing();
+pub fn missing_requirements(paths: &Paths) -> Vec<Missing> {
+    let mut missing = ids::missing_requirements();
     if let Err(error) = NewNamespace::start() {
         missing.push(Missing {
             what: format!("permission to create a user namespace: {error:#}"),
             remedy: namespace_remedy(),
         });
     }
-    if Manager::of(paths).is_none() && holder(paths).is_none() {
-        missing.extend(delegation::missing());
+    if Manager::for_cluster(paths).is_none() && holder_pid(paths).is_none() {
+        missing.extend(delegation::missing_requirement());
     }
     missing
 }
 
 fn namespace_remedy() -> String {
-    let is = |setting: &str, value: &str| {
+    let sysctl_equals = |setting: &str, value: &str| {
         fs::read_to_string(format!("/proc/sys/{setting}")).is_ok_and(|text| text.trim() == value)
     };
-    if is("kernel/apparmor_restrict_unprivileged_userns", "1") {
+    if sysctl_equals("kernel/apparmor_restrict_unprivileged_userns", "1") {
         let program = this_program();
         format!(
             "AppArmor restricts them, as on Ubuntu 24.04. Install Kontiki's package, which has a \
              profile for /usr/bin/kontiki, or load the profile of docs/local-clusters.md for {}",
             program.display()
         )
-    } else if is("kernel/unprivileged_userns_clone", "0") {
+    } else if sysctl_equals("kernel/unprivileged_userns_clone", "0") {
         "sudo sysctl kernel.unprivileged_userns_clone=1".to_owned()
-    } else if is("user/max_user_namespaces", "0") {
+    } else if sysctl_equals("user/max_user_namespaces", "0") {
         "sudo sysctl user.max_user_namespaces=15000".to_owned()
     } else {
         "in a container, start it with --privileged".to_owned()
@@ -70,7 +70,7 @@ fn namespace_remedy() -> String {
 /// Whether systemd kills the cluster when the user's last session ends.
 #[must_use]
 pub fn ends_at_logout(paths: &Paths) -> bool {
-    let Some(Manager::User(user)) = Manager::of(paths) else { return false };
+    let Some(Manager::User(user)) = Manager::for_cluster(paths) else { return false };
     User::from_uid(user.into())
         .ok()
         .flatten()
@@ -78,26 +78,26 @@ pub fn ends_at_logout(paths: &Paths) -> bool {
 }
 
 /// A process in the namespaces of the running cluster.
-fn holder(paths: &Paths) -> Option<i32> {
-    pid_file::owner(&paths.holder_lock())
+fn holder_pid(paths: &Paths) -> Option<i32> {
+    pid_file::owner_pid(&paths.holder_lock())
         .ok()
         .flatten()
-        .or_else(|| supervisor::running(paths).ok().flatten())
+        .or_else(|| supervisor::running_pid(paths).ok().flatten())
 }
 
 /// Moves this process, which must have one thread, into the cluster's namespaces.
 pub(crate) fn enter(paths: &Paths) -> Result<()> {
-    let Some(pid) = holder(paths) else {
+    let Some(pid) = holder_pid(paths) else {
         let namespace = NewNamespace::start()
             .context("create a user namespace; `kontiki doctor` shows what is missing")?;
-        ids::map(namespace.0.id())?;
+        ids::write_id_maps(namespace.0.id())?;
         join(&namespace.0.id().to_string(), &[("user", CloneFlags::CLONE_NEWUSER)])?;
         unshare(CloneFlags::CLONE_NEWNS).context("create a mount namespace")?;
-        return match (Manager::of(paths), delegation::missing()) {
+        return match (Manager::for_cluster(paths), delegation::missing_requirement()) {
             (Some(_), _) => Ok(()),
             (None, None) => delegation::enter(),
             // The files of a stopped cluster can be removed without a cgroup.
-            (None, Some(_)) => delegation::cover(),
+            (None, Some(_)) => delegation::mask_host_cgroups(),
         };
     };
     let directory = std::env::current_dir();
@@ -168,7 +168,7 @@ pub fn create_for_parent() -> Result<()> {
 
 /// Starts the holder of this process's namespaces, unless it runs.
 pub(crate) fn start_holder(paths: &Paths) -> Result<()> {
-    if pid_file::owner(&paths.holder_lock())?.is_none() {
+    if pid_file::owner_pid(&paths.holder_lock())?.is_none() {
         let mut command = tokio::process::Command::new(this_program());
         command
             .args(["hold-namespaces", "--cluster", paths.name()])
@@ -180,11 +180,12 @@ pub(crate) fn start_holder(paths: &Paths) -> Result<()> {
 }
 
 /// `kontiki hold-namespaces`: waits until `kontiki down` kills the cluster's cgroup.
+#[deprecated(note = "hold=>hold_namespaces")]
 pub fn hold(cluster: &str) -> Result<()> {
     let paths = Paths::new(cluster)?;
     setsid().context("leave the supervisor's session")?;
     Cgroup::cluster(&paths).child("namespaces").enter()?;
-    let Some(_lock) = pid_file::take(&paths.holder_lock())? else { return Ok(()) };
+    let Some(_lock) = pid_file::acquire(&paths.holder_lock())? else { return Ok(()) };
     loop {
         pause();
     }

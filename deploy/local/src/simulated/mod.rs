@@ -23,8 +23,8 @@ use crate::{
 pub(crate) const SUBCOMMAND: &str = "node-simulate";
 /// The ports to choose from: below those of outgoing connections, and below the node ports of other
 /// clusters.
-const PORTS: std::ops::Range<u16> = 20_000..30_000;
-const ATTEMPTS: usize = 1000;
+const PORT_RANGE: std::ops::Range<u16> = 20_000..30_000;
+const PORT_ATTEMPTS: usize = 1000;
 
 /// Rejects the settings that only real nodes can honour.
 pub(crate) fn check(spec: &ClusterSpec) -> Result<()> {
@@ -47,13 +47,13 @@ pub(crate) fn check(spec: &ClusterSpec) -> Result<()> {
 /// on the host.
 pub(crate) fn allocate(spec: &mut ClusterSpec, has_port: bool) -> Result<()> {
     // The sockets stay open until all ports are chosen, so that none is chosen twice.
-    let mut held = Vec::new();
+    let mut listeners = Vec::new();
     let mut free_port = || {
-        let mut candidates = (0..ATTEMPTS).map(|_| rand::random_range(PORTS));
+        let mut candidates = (0..PORT_ATTEMPTS).map(|_| rand::random_range(PORT_RANGE));
         let bind = |port: u16| Some((port, TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).ok()?));
         let (port, listener) =
             candidates.find_map(bind).context("this machine has no free port")?;
-        held.push(listener);
+        listeners.push(listener);
         anyhow::Ok(port)
     };
     let ports = Ports {
@@ -76,17 +76,17 @@ pub(crate) fn allocate(spec: &mut ClusterSpec, has_port: bool) -> Result<()> {
 pub async fn run(cluster: &str, name: &str, cancel: CancellationToken) -> Result<()> {
     let paths = Paths::new(cluster)?;
     let spec = provision::read_spec(&paths)?;
-    let own = spec.find_node(name)?;
+    let node = spec.find_node(name)?;
     tracing::info!("{name} is simulated: its pods become Ready and run nothing");
     let transport = services::transport(&paths, spec.api_servers())?;
     let client = Client::new(transport.clone(), "kontiki-simulated-node");
     let work = async {
-        let report = node::report(&client, &transport, &paths, &spec, &own);
-        let serve = kubelet_api::serve(&paths, &own, spec.ports().kubelet);
+        let report = node::run_heartbeats(&client, &transport, &paths, &spec, &node);
+        let serve = kubelet_api::serve(&paths, &node, spec.ports().kubelet);
         tokio::try_join!(
             Box::pin(report),
             Box::pin(serve),
-            Box::pin(pods::run(&client, &own, &cancel))
+            Box::pin(pods::run(&client, &node, &cancel))
         )
         .map(drop)
     };

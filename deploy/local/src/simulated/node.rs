@@ -22,13 +22,13 @@ use crate::{
 
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 const LEASE_SECONDS: u64 = 40;
-const INTERVAL: Duration = Duration::from_secs(5);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The limit for one heartbeat, after which it is tried on another server.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Never returns, unless the list of servers is invalid.
-pub(super) async fn report(
+pub(super) async fn run_heartbeats(
     client: &Client,
     transport: &HttpsTransport,
     paths: &Paths,
@@ -37,12 +37,17 @@ pub(super) async fn report(
 ) -> Result<()> {
     let mut servers = spec.api_servers();
     loop {
-        let result = tokio::time::timeout(TIMEOUT, Box::pin(heartbeat(client, spec, node))).await;
+        let result =
+            tokio::time::timeout(HEARTBEAT_TIMEOUT, Box::pin(heartbeat(client, spec, node))).await;
         if let Ok(Err(error)) = &result {
             tracing::debug!(%error, "cannot report the node");
         }
-        sleep_with_jitter(if matches!(result, Ok(Ok(()))) { INTERVAL } else { RETRY_INTERVAL })
-            .await;
+        sleep_with_jitter(if matches!(result, Ok(Ok(()))) {
+            HEARTBEAT_INTERVAL
+        } else {
+            RETRY_INTERVAL
+        })
+        .await;
         if let Some(current) = provision::read_spec(paths)
             .ok()
             .map(|spec| spec.api_servers())
@@ -59,7 +64,7 @@ async fn heartbeat(client: &Client, spec: &ClusterSpec, node: &Node) -> Result<(
         Err(error) if error.is_not_found() => {
             client.create(NODES, "", &manifest(spec, node)).await?
         }
-        found => found?,
+        result => result?,
     };
     let time = format!("{:.6}", jiff::Timestamp::now());
     let renewal = Patch::Merge(json!({"spec": {"renewTime": time}}));
@@ -81,13 +86,13 @@ async fn heartbeat(client: &Client, spec: &ClusterSpec, node: &Node) -> Result<(
 
 fn manifest(spec: &ClusterSpec, node: &Node) -> Value {
     let mut labels = spec.labels(node);
-    let own = [
+    let built_in_labels = [
         (SIMULATED_LABEL, "true"),
         ("kubernetes.io/hostname", &node.name),
         ("kubernetes.io/os", "linux"),
         ("kubernetes.io/arch", "amd64"),
     ];
-    labels.extend(own.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    labels.extend(built_in_labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
     let taint = |text: &String| {
         let (key, effect) = text.rsplit_once(':')?;
         let (key, value) = key.split_once('=').unwrap_or((key, ""));

@@ -34,11 +34,11 @@ fn items(list: &Value) -> &[Value] {
 
 /// The stage that the node has to report next, if any.
 fn next_stage(pod: &Value) -> Option<Stage> {
-    let has_ended = matches!(text(pod, "/status/phase"), "Succeeded" | "Failed");
+    let is_terminal = matches!(text(pod, "/status/phase"), "Succeeded" | "Failed");
     if meta::is_deleting(pod) {
         // Without a grace period, only finalizers keep the pod.
         let is_deleted = pod["metadata"]["deletionGracePeriodSeconds"] == 0;
-        return if has_ended {
+        return if is_terminal {
             (!is_deleted).then_some(Stage::Deleted)
         } else {
             Some(Stage::Stopped)
@@ -46,11 +46,11 @@ fn next_stage(pod: &Value) -> Option<Stage> {
     }
     let is_ready = condition(pod, "Ready").is_some_and(|ready| ready["status"] == "True");
     let is_current = pod["status"]["observedGeneration"] == pod["metadata"]["generation"];
-    let is_of_job =
+    let is_job_pod =
         items(&pod["metadata"]["ownerReferences"]).iter().any(|owner| owner["kind"] == "Job");
-    match (has_ended, is_ready && is_current) {
+    match (is_terminal, is_ready && is_current) {
         (true, _) => None,
-        (false, true) => is_of_job.then_some(Stage::Stopped),
+        (false, true) => is_job_pod.then_some(Stage::Stopped),
         (false, false) => Some(Stage::Running),
     }
 }
@@ -73,12 +73,13 @@ pub(super) async fn run(client: &Client, node: &Node, cancel: &CancellationToken
         )
     };
     let pods = watch(PODS, "spec.nodeName");
-    let own = watch(NODES, "metadata.name");
+    let nodes = watch(NODES, "metadata.name");
     pods.synced().await;
     let mut addresses = Addresses::default();
     while cancel.run_until_cancelled(changed.notified()).await.is_some() {
-        let Some(cidr) =
-            own.get("", &node.name).and_then(|object| Cidr::parse(text(&object, "/spec/podCIDR")))
+        let Some(cidr) = nodes
+            .get("", &node.name)
+            .and_then(|object| Cidr::parse(text(&object, "/spec/podCIDR")))
         else {
             continue;
         };
@@ -87,7 +88,7 @@ pub(super) async fn run(client: &Client, node: &Node, cancel: &CancellationToken
         let mut has_failed = false;
         for pod in &pods {
             let Some(stage) = next_stage(pod) else { continue };
-            let Some(address) = addresses.of(pod, node, &cidr) else { continue };
+            let Some(address) = addresses.get_or_allocate(pod, node, &cidr) else { continue };
             has_failed |= Box::pin(advance(client, node, pod, stage, &address))
                 .await
                 .is_err_and(|error| !error.is_not_found());
@@ -108,16 +109,17 @@ impl Addresses {
     fn update(&mut self, pods: &[Arc<Value>]) {
         let address = |pod: &Arc<Value>| {
             let reported = pod["status"]["podIP"].as_str().map(str::to_owned);
-            let has_ended = matches!(text(pod, "/status/phase"), "Succeeded" | "Failed");
-            let address =
-                reported.or_else(|| self.0.get(meta::uid(pod)).cloned()).filter(|_| !has_ended)?;
+            let is_terminal = matches!(text(pod, "/status/phase"), "Succeeded" | "Failed");
+            let address = reported
+                .or_else(|| self.0.get(meta::uid(pod)).cloned())
+                .filter(|_| !is_terminal)?;
             Some((meta::uid(pod).to_owned(), address))
         };
         self.0 = pods.iter().filter_map(address).collect();
     }
 
     /// `None` if the node's range is exhausted.
-    fn of(&mut self, pod: &Value, node: &Node, cidr: &Cidr) -> Option<String> {
+    fn get_or_allocate(&mut self, pod: &Value, node: &Node, cidr: &Cidr) -> Option<String> {
         if pod["spec"]["hostNetwork"] == true {
             return Some(node.address.to_string());
         }
@@ -127,9 +129,9 @@ impl Addresses {
             return Some(address.to_owned());
         }
         let used: BTreeSet<&String> = self.0.values().collect();
-        let mut all =
+        let mut candidates =
             (2..255).filter_map(|offset| cidr.address(offset)).map(|address| address.to_string());
-        let free = all.find(|address| !used.contains(address))?;
+        let free = candidates.find(|address| !used.contains(address))?;
         self.0.insert(meta::uid(pod).to_owned(), free.clone());
         Some(free)
     }

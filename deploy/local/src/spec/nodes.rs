@@ -6,19 +6,19 @@ use std::{net::Ipv4Addr, path::Path};
 use anyhow::{Context, Result, ensure};
 
 use super::{
-    AGENTS_MAX, ClusterSpec, Extras, Formation, LINK_PREFIX, Node, Role, SERVERS_MAX,
+    AGENTS_MAX, BootstrapMode, ClusterSpec, LINK_PREFIX, Node, NodeExtras, Role, SERVERS_MAX,
     STORE_PEER_PORT, node_name,
 };
 
 impl ClusterSpec {
-    fn numbered(&self, role: Role, number: u8) -> Node {
+    fn node_with_ordinal(&self, role: Role, ordinal: u8) -> Node {
         let [a, b, c] = self.loopback.map_or(LINK_PREFIX, |loopback| loopback.prefix);
-        let first = if role == Role::Server { 10 } else { 100 };
+        let octet_base = if role == Role::Server { 10 } else { 100 };
         let api_port = self.loopback.map(|loopback| loopback.ports.api);
         Node {
-            name: node_name(role, number),
+            name: node_name(role, ordinal),
             role,
-            address: Ipv4Addr::new(a, b, c, first + number),
+            address: Ipv4Addr::new(a, b, c, octet_base + ordinal),
             api_port,
         }
     }
@@ -26,8 +26,11 @@ impl ClusterSpec {
     /// The nodes that the cluster was created with.
     #[must_use]
     pub fn initial_nodes(&self) -> Vec<Node> {
-        let servers = (1..=self.servers).map(|number| self.numbered(Role::Server, number));
-        servers.chain((1..=self.agents).map(|number| self.numbered(Role::Agent, number))).collect()
+        let servers =
+            (1..=self.servers).map(|ordinal| self.node_with_ordinal(Role::Server, ordinal));
+        servers
+            .chain((1..=self.agents).map(|ordinal| self.node_with_ordinal(Role::Agent, ordinal)))
+            .collect()
     }
 
     /// All nodes, servers first.
@@ -47,19 +50,19 @@ impl ClusterSpec {
     /// agents. An added server also inherits the mounts that server flags refer to. Other writable
     /// mounts are not inherited, because they may hold the first node's data.
     #[must_use]
-    pub fn extras(&self, name: &str) -> Extras {
+    pub fn extras(&self, name: &str) -> NodeExtras {
         let configured = |name: &str| self.extras.get(name).cloned().unwrap_or_default();
         let Some(added) = self.node(name).filter(|node| !self.initial_nodes().contains(node))
         else {
             return configured(name);
         };
         let role = if self.agents == 0 { Role::Server } else { added.role };
-        let Extras { mut mounts, schedulable, kubelet, .. } = configured(&node_name(role, 1));
+        let NodeExtras { mut mounts, schedulable, kubelet, .. } = configured(&node_name(role, 1));
         let flags = self.settings.server_flags.values().filter(|_| added.role == Role::Server);
         mounts.retain(|mount| {
             mount.read_only || flags.clone().any(|value| Path::new(value).starts_with(&mount.to))
         });
-        Extras { mounts, schedulable, kubelet, ..Extras::default() }
+        NodeExtras { mounts, schedulable, kubelet, ..NodeExtras::default() }
     }
 
     #[must_use]
@@ -96,11 +99,11 @@ impl ClusterSpec {
 
     /// Adds a node with the lowest free number of its role. Returns the new spec and the node.
     pub fn with_node(&self, role: Role) -> Result<(Self, Node)> {
-        self.check_changeable()?;
+        self.check_membership_mutable()?;
         let mut nodes = self.nodes();
         let limit = if role == Role::Server { SERVERS_MAX } else { AGENTS_MAX };
         let node = (1..=limit)
-            .map(|number| self.numbered(role, number))
+            .map(|ordinal| self.node_with_ordinal(role, ordinal))
             .find(|node| !nodes.contains(node));
         let node = node.with_context(|| {
             format!("cluster {} has {limit} nodes of this role, which is the limit", self.name)
@@ -115,9 +118,9 @@ impl ClusterSpec {
     #[must_use]
     pub fn free_agents(&self) -> Vec<Node> {
         let nodes = self.nodes();
-        let numbers = self.agents.saturating_add(1)..=AGENTS_MAX;
-        let free = numbers
-            .map(|number| self.numbered(Role::Agent, number))
+        let ordinals = self.agents.saturating_add(1)..=AGENTS_MAX;
+        let free = ordinals
+            .map(|ordinal| self.node_with_ordinal(Role::Agent, ordinal))
             .filter(|node| !nodes.contains(node));
         free.take(usize::from(self.max_agents.unwrap_or(0)).saturating_sub(self.count(Role::Agent)))
             .collect()
@@ -125,7 +128,7 @@ impl ClusterSpec {
 
     /// Adds the named agent from [`Self::free_agents`]. Returns the new spec and the node.
     pub fn with_autoscaled_agent(&self, name: &str) -> Result<(Self, Node)> {
-        self.check_changeable()?;
+        self.check_membership_mutable()?;
         let node = self.free_agents().into_iter().find(|node| node.name == name);
         let node = node.with_context(|| {
             format!("the name {name} is taken, or the cluster has reached --max-agents")
@@ -139,7 +142,7 @@ impl ClusterSpec {
     }
 
     pub fn without_node(&self, node: &Node) -> Result<Self> {
-        self.check_changeable()?;
+        self.check_membership_mutable()?;
         let nodes: Vec<Node> = self.nodes().into_iter().filter(|other| other != node).collect();
         let has_server = nodes.iter().any(|node| node.role == Role::Server);
         ensure!(
@@ -153,9 +156,9 @@ impl ClusterSpec {
         Ok(Self { members: Some(nodes), autoscaled, ..self.clone() })
     }
 
-    fn check_changeable(&self) -> Result<()> {
+    fn check_membership_mutable(&self) -> Result<()> {
         ensure!(
-            self.formation == Formation::Join,
+            self.bootstrap_mode == BootstrapMode::Join,
             "the nodes of cluster {} are fixed, because version 0.1.0 created it or it was \
              restored into a new directory",
             self.name
@@ -201,7 +204,7 @@ mod tests {
         let certificates = mount("/certs", true);
         let mounts = vec![policy.clone(), certificates.clone(), mount("/data", false)];
         let mut spec = ClusterSpec::new("c", 1, 0, 1);
-        spec.extras.insert("server-1".into(), Extras { mounts, ..Extras::default() });
+        spec.extras.insert("server-1".into(), NodeExtras { mounts, ..NodeExtras::default() });
         spec.settings
             .server_flags
             .insert("audit-policy-file".into(), "/etc/policy/audit.yaml".into());

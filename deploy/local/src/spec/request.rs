@@ -6,7 +6,7 @@ use std::{
     net::IpAddr,
 };
 
-use super::{API_PORT, ClusterSpec, Extras, IpFamily, Role, Runtime, Settings};
+use super::{API_PORT, ClusterSpec, IpFamily, NodeExtras, Role, Runtime, Settings};
 
 /// The values that were given by flags or a configuration file.
 #[derive(Clone, Debug, Default)]
@@ -43,7 +43,7 @@ pub struct Request {
     /// Defaults to false in a new cluster.
     pub disable_failure_detection: Option<bool>,
     /// Per-node settings, by node name.
-    pub extras: Option<BTreeMap<String, Extras>>,
+    pub extras: Option<BTreeMap<String, NodeExtras>>,
     /// Cluster-wide settings.
     pub settings: Option<Settings>,
 }
@@ -63,13 +63,13 @@ impl Request {
         }
         // After `kontiki node add`, accept either the initial or the current node count as matching
         // the existing cluster.
-        let other =
+        let changed_count =
             |count: Option<u8>, role| count.filter(|count| usize::from(*count) != base.count(role));
         let mut settings = self.settings.unwrap_or_else(|| base.settings.clone());
         settings.cert_sans.extend(self.tls_sans);
         ClusterSpec {
-            servers: other(self.servers, Role::Server).unwrap_or(base.servers),
-            agents: other(self.agents, Role::Agent).unwrap_or(base.agents),
+            servers: changed_count(self.servers, Role::Server).unwrap_or(base.servers),
+            agents: changed_count(self.agents, Role::Agent).unwrap_or(base.agents),
             max_agents: self.max_agents.or(base.max_agents),
             process_runtime: self.process_runtime.or(base.process_runtime),
             profile: self.profile.or(base.profile),
@@ -96,13 +96,13 @@ impl ClusterSpec {
     /// example "--servers 1, not 3".
     #[must_use]
     pub fn differences(&self, requested: &Self) -> Vec<String> {
-        let values = self.fixed_values().into_iter().zip(requested.fixed_values());
+        let values = self.immutable_values().into_iter().zip(requested.immutable_values());
         let differing = values.filter(|(stored, requested)| stored != requested);
-        let mut found: Vec<_> = differing
+        let mut differences: Vec<_> = differing
             .map(|((name, stored), (_, new))| format!("{name} {stored}, not {new}"))
             .collect();
         if self.runtime != requested.runtime {
-            found.push(format!("--runtime {}, not {}", self.runtime, requested.runtime));
+            differences.push(format!("--runtime {}, not {}", self.runtime, requested.runtime));
         }
         let stored = &self.settings;
         let new = &requested.settings;
@@ -111,30 +111,30 @@ impl ClusterSpec {
             ("certSANs or --tls-san", stored.cert_sans != new.cert_sans),
             ("extraArgs", stored.server_flags != new.server_flags),
         ];
-        found.extend(
+        differences.extend(
             lists.iter().filter(|(_, differs)| *differs).map(|(name, _)| format!("other {name}")),
         );
         for node in self.extras.keys().chain(requested.extras.keys()).collect::<BTreeSet<_>>() {
             let stored = self.extras(node);
             let new = requested.extras(node);
-            let parts = [
+            let node_settings = [
                 ("labels", stored.labels != new.labels),
                 ("mounts", stored.mounts != new.mounts),
                 ("port mappings", stored.ports != new.ports),
                 ("taints", (&stored.taints, stored.schedulable) != (&new.taints, new.schedulable)),
                 ("kubelet settings", stored.kubelet != new.kubelet),
             ];
-            found.extend(
-                parts
+            differences.extend(
+                node_settings
                     .iter()
                     .filter(|(_, differs)| *differs)
                     .map(|(name, _)| format!("other {name} on {node}")),
             );
         }
-        found
+        differences
     }
 
-    fn fixed_values(&self) -> [(&'static str, String); 11] {
+    fn immutable_values(&self) -> [(&'static str, String); 11] {
         let Settings {
             pod_cidr,
             pod_cidr_v6,

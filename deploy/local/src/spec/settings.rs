@@ -76,11 +76,11 @@ impl Settings {
     #[must_use]
     pub fn with_dns_search(&self, resolv_conf: String) -> String {
         let Some(domains) = &self.dns_search else { return resolv_conf };
-        let kept = resolv_conf
+        let other_lines = resolv_conf
             .lines()
             .filter(|line| !matches!(line.split_whitespace().next(), Some("search" | "domain")));
         let search = (!domains.is_empty()).then(|| format!("search {}", domains.join(" ")));
-        kept.chain(search.as_deref()).flat_map(|line| [line, "\n"]).collect()
+        other_lines.chain(search.as_deref()).flat_map(|line| [line, "\n"]).collect()
     }
 }
 

@@ -47,8 +47,10 @@ fn single_node_has_control_plane_label_but_no_taint() {
 
 #[test]
 fn cluster_name_may_contain_dots_but_not_start_with_one_or_be_too_long() {
-    assert_eq!(check_name("integration-tests-for-k8s-v1.36.0"), Ok(()));
-    assert!([".hidden", &"a".repeat(NAME_MAX + 1)].iter().all(|name| check_name(name).is_err()));
+    check_name("integration-tests-for-k8s-v1.36.0").unwrap();
+    assert!(
+        [".hidden", &"a".repeat(NAME_LENGTH_MAX + 1)].iter().all(|name| check_name(name).is_err())
+    );
 }
 
 #[test]

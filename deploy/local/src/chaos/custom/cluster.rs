@@ -37,8 +37,10 @@ impl Cluster {
     ) -> Result<T> {
         let mut servers = self.spec.server_nodes();
         servers.sort_by_key(|server| Some(server.name.as_str()) == victim);
-        let client =
-            services::client_of(&self.paths, servers.iter().map(Node::api_server).collect())?;
+        let client = services::client_for_servers(
+            &self.paths,
+            servers.iter().map(Node::api_server).collect(),
+        )?;
         link::inside(&self.paths.link(), async move |_| {
             timeout(TIMEOUT, read(client)).await.context("the API did not respond")?
         })
@@ -46,6 +48,7 @@ impl Cluster {
 
     /// Returns the node name of each Ready pod that matches `selector`, excluding pods on `victim`.
     /// Fails if there is no such pod.
+    #[deprecated(note = "ready_pods=>nodes_of_ready_pods")]
     pub fn ready_pods(&self, selector: &str, victim: Option<&str>) -> Result<Vec<String>> {
         let namespace = self.namespace.clone();
         let params = ListParams { label_selector: selector.to_owned(), ..ListParams::default() };
@@ -67,6 +70,7 @@ impl Cluster {
     }
 
     /// The cluster IP and port that a probe's requests go to.
+    #[deprecated(note = "address=>resolve_address")]
     pub fn address(&self, protocol: &Protocol) -> Result<SocketAddr> {
         let (Protocol::Http(uri) | Protocol::Tcp(uri)) = protocol else {
             return Ok(SocketAddr::from((self.spec.cluster_dns(), 53)));
@@ -85,7 +89,9 @@ impl Cluster {
         })?;
         let mut ports = service["spec"]["ports"].as_array().into_iter().flatten();
         ensure!(
-            ports.any(|one| one["port"] == port && one["protocol"] == "TCP"),
+            ports
+                .any(|service_port| service_port["port"] == port
+                    && service_port["protocol"] == "TCP"),
             "Service {host} has no TCP port {port}"
         );
         let ip = service["spec"]["clusterIP"].as_str().and_then(|ip| ip.parse::<IpAddr>().ok());
@@ -94,7 +100,7 @@ impl Cluster {
 
     /// Whether a node's kubelet accepts connections. The Node's Ready condition is not used,
     /// because it is stale after a short fault.
-    pub fn has_kubelet(&self, node: &Node) -> bool {
+    pub fn is_kubelet_listening(&self, node: &Node) -> bool {
         let address = (node.address, KUBELET_PORT);
         link::inside(&self.paths.link(), async move |_| {
             Ok(timeout(TIMEOUT, TcpStream::connect(address)).await?.is_ok())
@@ -107,7 +113,7 @@ fn node_if_ready(pod: &Value) -> Option<&str> {
     let is_ready = pod["status"]["conditions"]
         .as_array()?
         .iter()
-        .any(|one| one["type"] == "Ready" && one["status"] == "True");
+        .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
     pod["spec"]["nodeName"]
         .as_str()
         .filter(|_| is_ready && pod["metadata"]["deletionTimestamp"].is_null())

@@ -54,11 +54,11 @@ impl Prober {
         let requests = Arc::new(Mutex::new(Vec::new()));
         let cancel = CancellationToken::new();
         let probe = endpoint.probe.clone();
-        let record = Arc::clone(&requests);
+        let completed = Arc::clone(&requests);
         let stop = cancel.clone().drop_guard();
         let thread = std::thread::spawn(move || {
             link::inside(&namespace, async move |_| {
-                endpoint.run(epoch, &record, &cancel).await;
+                endpoint.run(epoch, &completed, &cancel).await;
                 Ok(())
             })
         });
@@ -74,14 +74,14 @@ impl Prober {
             requests
                 .iter()
                 .rev()
-                .find_map(|one| one.outcome.clone().err())
+                .find_map(Request::error_message)
                 .unwrap_or_else(|| "too few responses".to_owned())
         };
-        let seen = steady_responses(&requests, since)
+        let distinct_count = steady_responses(&requests, since)
             .with_context(|| format!("probe {name} is failing: {}", last_error()))?;
         ensure!(
-            seen >= responses,
-            "probe {name} received {seen} of {responses} distinct responses"
+            distinct_count >= responses,
+            "probe {name} received {distinct_count} of {responses} distinct responses"
         );
         Ok(())
     }
@@ -95,27 +95,32 @@ impl Prober {
 }
 
 impl Endpoint {
-    async fn run(&self, epoch: Instant, record: &Mutex<Vec<Request>>, cancel: &CancellationToken) {
-        let mut ticks = tokio::time::interval(self.probe.period());
+    async fn run(
+        &self,
+        epoch: Instant,
+        completed: &Mutex<Vec<Request>>,
+        cancel: &CancellationToken,
+    ) {
+        let mut ticks = tokio::time::interval(self.probe.interval());
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         // The probe's rate and timeout bound the number of requests in flight.
         let mut in_flight = FuturesOrdered::new();
         loop {
             tokio::select! {
                 _ = ticks.tick(), if !cancel.is_cancelled() => in_flight.push_back(self.measure(epoch)),
-                Some(request) = in_flight.next() => record.lock().push(request),
+                Some(request) = in_flight.next() => completed.lock().push(request),
                 else => break,
             }
         }
     }
 
     async fn measure(&self, epoch: Instant) -> Request {
-        let started = epoch.elapsed();
+        let started_at = epoch.elapsed();
         let outcome = match tokio::time::timeout(self.probe.timeout, self.send()).await {
-            Ok(outcome) => outcome.map_err(|error| format!("{error:#}")),
-            Err(_) => Err(format!("no response within {:?}", self.probe.timeout)),
+            Ok(outcome) => outcome,
+            Err(_) => Err(anyhow!("no response within {:?}", self.probe.timeout)),
         };
-        Request { started, ended: epoch.elapsed(), outcome }
+        Request { started_at, ended_at: epoch.elapsed(), outcome }
     }
 
     async fn send(&self) -> Result<u64> {

@@ -14,7 +14,7 @@ const STYLE: &str = ":root{color-scheme:light dark}body{font:15px \
                      auto}svg{width:100%;height:auto}td{padding:.2em .6em}.FAILED{color:#e5534b}";
 
 /// The name and contents of each report. `error` is why the run did not complete.
-pub fn files(
+pub fn render_files(
     scenario: &Scenario,
     injections: &[Injection],
     checks: &[Check],
@@ -25,7 +25,7 @@ pub fn files(
         Check { name: "the scenario completes".to_owned(), message, passed: error.is_none() };
     let checks: Vec<&Check> = checks.iter().chain([&completion]).collect();
     let title = escape(&scenario.name);
-    let svg = plot::svg(&scenario.probes, injections);
+    let svg = plot::render_svg(&scenario.probes, injections);
     let faults: Vec<Value> =
         injections.iter().map(|injection| measurements(injection, &scenario.probes)).collect();
     let results = json!({
@@ -34,8 +34,8 @@ pub fn files(
         "faults": faults,
     });
     [
-        ("junit.xml", junit(&title, &checks)),
-        ("report.html", html(&title, &svg, &checks)),
+        ("junit.xml", render_junit(&title, &checks)),
+        ("report.html", render_html(&title, &svg, &checks)),
         ("plot.svg", svg),
         ("results.json", format!("{results:#}\n")),
     ]
@@ -55,7 +55,7 @@ pub fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
-fn junit(title: &str, checks: &[&Check]) -> String {
+fn render_junit(title: &str, checks: &[&Check]) -> String {
     let tests = checks.len();
     let failures = checks.iter().filter(|check| !check.passed).count();
     let mut xml = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<testsuites>\n".to_owned();
@@ -75,7 +75,7 @@ fn junit(title: &str, checks: &[&Check]) -> String {
     xml + "</testsuite>\n</testsuites>\n"
 }
 
-fn html(title: &str, svg: &str, checks: &[&Check]) -> String {
+fn render_html(title: &str, svg: &str, checks: &[&Check]) -> String {
     let outcome = if checks.iter().all(|check| check.passed) { "passed" } else { "failed" };
     let mut page = format!(
         "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n<title>{title}</title>\n"
@@ -106,8 +106,8 @@ fn measurements(injection: &Injection, probes: &[Probe]) -> Value {
     });
     json!({
         "name": injection.name,
-        "began": injection.began.as_secs_f64(),
-        "ended": injection.ended.as_secs_f64(),
+        "began": injection.started_at.as_secs_f64(),
+        "ended": injection.ended_at.as_secs_f64(),
         "podsReady": injection.pods_ready.map(|time| time.as_secs_f64()),
         "probes": probes.collect::<Vec<_>>(),
     })
@@ -126,8 +126,8 @@ mod tests {
         scenario.name = text.into();
         let injection = Injection { name: text.into(), ..injection(&[30]) };
         let checks = injection.checks(1, &scenario.probes);
-        let [junit, html, svg, _] =
-            files(&scenario, &[injection], &checks, Some(text)).map(|(_, contents)| contents);
+        let [junit, html, svg, _] = render_files(&scenario, &[injection], &checks, Some(text))
+            .map(|(_, contents)| contents);
         assert!(junit.contains("tests=\"3\" failures=\"1\"") && html.contains(&svg), "{junit}");
         for report in [junit, html, svg] {
             assert!(

@@ -12,10 +12,16 @@ const STEADY_REQUESTS: usize = 30;
 const STEADY_TIME: Duration = Duration::from_secs(1);
 
 pub struct Request {
-    pub started: Duration,
-    pub ended: Duration,
+    pub started_at: Duration,
+    pub ended_at: Duration,
     /// The hash of the HTTP body, or the error.
-    pub outcome: Result<u64, String>,
+    pub outcome: anyhow::Result<u64>,
+}
+
+impl Request {
+    pub fn error_message(&self) -> Option<String> {
+        self.outcome.as_ref().err().map(|error| format!("{error:#}"))
+    }
 }
 
 /// One injection of a fault, with the recovery from it.
@@ -24,9 +30,9 @@ pub struct Injection {
     /// Display name, such as `power-cut of agent-1`.
     pub name: String,
     pub limits: Limits,
-    pub began: Duration,
-    pub ended: Duration,
-    /// Time from `began` until the pods selected by the `podsReady` limit were Ready on other
+    pub started_at: Duration,
+    pub ended_at: Duration,
+    /// Time from `started_at` until the pods selected by the `podsReady` limit were Ready on other
     /// nodes.
     pub pods_ready: Option<Duration>,
     /// The requests of each probe, ordered by start time.
@@ -56,8 +62,11 @@ pub struct Check {
 fn is_steady(successes: &[Request]) -> bool {
     matches!(
         successes,
-        [first, .., last]
-            if successes.len() >= STEADY_REQUESTS && last.started >= first.started + STEADY_TIME
+        [
+            first,
+            ..,
+            last,
+        ] if successes.len() >= STEADY_REQUESTS && last.started_at >= first.started_at + STEADY_TIME,
     )
 }
 
@@ -65,61 +74,74 @@ fn is_steady(successes: &[Request]) -> bool {
 /// `since`. `None` if that run is too short to be steady.
 pub fn steady_responses(requests: &[Request], since: Duration) -> Option<usize> {
     let series =
-        requests.rsplit(|request| request.outcome.is_err() || request.started < since).next()?;
-    is_steady(series)
-        .then(|| series.iter().map(|request| &request.outcome).collect::<BTreeSet<_>>().len())
+        requests.rsplit(|request| request.outcome.is_err() || request.started_at < since).next()?;
+    is_steady(series).then(|| {
+        series
+            .iter()
+            .filter_map(|request| request.outcome.as_ref().ok())
+            .collect::<BTreeSet<_>>()
+            .len()
+    })
 }
 
 impl Injection {
     /// Summarizes one probe's requests, ignoring requests that completed before the fault.
     pub fn summarize(&self, probe: &Probe, requests: &[Request]) -> Summary {
-        let counted =
-            || requests.iter().enumerate().filter(|(_, request)| request.ended >= self.began);
-        let failed: Vec<usize> = counted()
+        let relevant_requests = || {
+            requests.iter().enumerate().filter(|(_, request)| request.ended_at >= self.started_at)
+        };
+        let failed: Vec<usize> = relevant_requests()
             .filter(|(_, request)| request.outcome.is_err())
             .map(|(index, _)| index)
             .collect();
-        let start = |index: usize| requests[index].started;
+        let start = |index: usize| requests[index].started_at;
         let outages = failed.chunk_by(|earlier, later| !is_steady(&requests[earlier + 1..*later]));
-        let lengths = outages.map(|outage| {
-            start(outage[outage.len() - 1]).saturating_sub(start(outage[0])) + probe.period()
+        let durations = outages.map(|outage| {
+            start(outage[outage.len() - 1]).saturating_sub(start(outage[0])) + probe.interval()
         });
         let (during, after) =
-            failed.split_at(failed.partition_point(|index| start(*index) < self.ended));
+            failed.split_at(failed.partition_point(|index| start(*index) < self.ended_at));
         Summary {
-            requests: counted().count(),
+            requests: relevant_requests().count(),
             failed: failed.len(),
             failed_in_recovery: after.len(),
-            longest_outage: lengths.max().unwrap_or_default(),
+            longest_outage: durations.max().unwrap_or_default(),
             last_failure: during
                 .last()
-                .map_or(Duration::ZERO, |index| start(*index).saturating_sub(self.began)),
-            last_error: failed.last().and_then(|index| requests[*index].outcome.clone().err()),
+                .map_or(Duration::ZERO, |index| start(*index).saturating_sub(self.started_at)),
+            last_error: failed.last().and_then(|index| requests[*index].error_message()),
         }
     }
 
-    /// Compares the measurements with the limits. `number` is the 1-based index of this injection.
+    /// Compares the measurements with the limits. `ordinal` is the 1-based index of this injection.
     /// A measurement without a limit always passes.
-    pub fn checks(&self, number: usize, probes: &[Probe]) -> Vec<Check> {
+    #[deprecated(note = "checks=>check_limits")]
+    pub fn checks(&self, ordinal: usize, probes: &[Probe]) -> Vec<Check> {
         let mut checks = Vec::new();
-        let mut add = |subject: String, found: String, limit: Option<(String, bool)>| {
+        let mut add = |subject: String, measured: String, limit: Option<(String, bool)>| {
             let (limit, passed) = limit.unwrap_or_else(|| ("none".to_owned(), true));
             checks.push(Check {
-                name: format!("fault {number}: {subject}"),
-                message: format!("{}: {found}; limit {limit}", self.name),
+                name: format!("fault {ordinal}: {subject}"),
+                message: format!("{}: {measured}; limit {limit}", self.name),
                 passed,
             });
         };
         for (probe, requests) in probes.iter().zip(&self.requests) {
             let Summary { requests, failed, longest_outage, last_error, .. } =
                 self.summarize(probe, requests);
-            let limit =
-                self.limits.longest_outage.map(|limit| (seconds(limit), longest_outage <= limit));
-            add(format!("longestOutage of {}", probe.name()), seconds(longest_outage), limit);
+            let limit = self
+                .limits
+                .longest_outage
+                .map(|limit| (format_seconds(limit), longest_outage <= limit));
+            add(
+                format!("longestOutage of {}", probe.name()),
+                format_seconds(longest_outage),
+                limit,
+            );
             let limit = self
                 .limits
                 .failed_share
-                .map(|limit| (limit.to_string(), limit.covers(failed, requests)));
+                .map(|limit| (limit.to_string(), limit.allows(failed, requests)));
             let error = last_error.map(|error| format!(" ({error})")).unwrap_or_default();
             add(
                 format!("failedShare of {}", probe.name()),
@@ -128,20 +150,21 @@ impl Injection {
             );
         }
         if let Some(pods) = &self.limits.pods_ready {
-            let found =
-                self.pods_ready.map_or_else(|| "not Ready on other nodes".to_owned(), seconds);
+            let measured = self
+                .pods_ready
+                .map_or_else(|| "not Ready on other nodes".to_owned(), format_seconds);
             let passed = self.pods_ready.is_some_and(|time| time <= pods.within);
             add(
                 format!("podsReady of {}", pods.selector),
-                found,
-                Some((seconds(pods.within), passed)),
+                measured,
+                Some((format_seconds(pods.within), passed)),
             );
         }
         checks
     }
 }
 
-fn seconds(time: Duration) -> String {
+fn format_seconds(time: Duration) -> String {
     format!("{:.2} s", time.as_secs_f64())
 }
 
@@ -152,23 +175,23 @@ pub(super) mod tests {
     /// An injection with a fault from 1 s to 5 s and 200 requests over 10 s. `failed` lists the
     /// indexes of the requests that fail.
     pub fn injection(failed: &[u64]) -> Injection {
-        let request = |number: u64| {
-            let started = Duration::from_millis(50 * number);
+        let request = |index: u64| {
+            let started_at = Duration::from_millis(50 * index);
             Request {
-                started,
-                ended: started,
-                outcome: if failed.contains(&number) {
-                    Err("refused".into())
+                started_at,
+                ended_at: started_at,
+                outcome: if failed.contains(&index) {
+                    Err(anyhow::anyhow!("refused"))
                 } else {
-                    Ok(number % 2)
+                    Ok(index % 2)
                 },
             }
         };
-        let began = Duration::from_secs(1);
-        let ended = Duration::from_secs(5);
+        let started_at = Duration::from_secs(1);
+        let ended_at = Duration::from_secs(5);
         Injection {
-            began,
-            ended,
+            started_at,
+            ended_at,
             requests: vec![(0..200).map(request).collect()],
             ..Injection::default()
         }
@@ -206,7 +229,7 @@ pub(super) mod tests {
             Injection { limits, pods_ready, ..injection(failed) }
                 .checks(1, &scenario.probes)
                 .iter()
-                .map(|one| one.passed)
+                .map(|request| request.passed)
                 .collect()
         };
         assert_eq!(passed(&[30], Some(2)), [true; 3]);

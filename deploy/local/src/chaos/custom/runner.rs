@@ -27,10 +27,10 @@ use crate::{
     status,
 };
 
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for each precondition that must be met before a fault is injected.
-const START_DEADLINE: Duration = Duration::from_secs(60);
-const RECOVERY_DEADLINE: Duration = Duration::from_secs(180);
+const PRECONDITION_TIMEOUT: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The environment of a run. The callbacks take the cluster's name.
 pub struct Options {
@@ -81,7 +81,7 @@ pub fn run(scenario: &Scenario, options: &Options, cancel: &CancellationToken) -
         runner.write_reports(outcome.as_ref().err().map(|error| format!("{error:#}")).as_deref());
     outcome.and(written)?;
     let failed = runner.checks.iter().filter(|check| !check.passed).count();
-    runner.note(format_args!(
+    runner.log(format_args!(
         "{failed} of {} checks failed; reports are in {}",
         runner.checks.len(),
         options.report_dir.display()
@@ -90,7 +90,7 @@ pub fn run(scenario: &Scenario, options: &Options, cancel: &CancellationToken) -
 }
 
 impl Runner<'_> {
-    fn note(&self, text: impl Display) {
+    fn log(&self, text: impl Display) {
         // Ignore a closed stdout: the run must finish so that it undoes its fault.
         drop(kontiki_host::output::line(format_args!(
             "{:7.1} s  {text}",
@@ -101,7 +101,7 @@ impl Runner<'_> {
     fn write_reports(&self, error: Option<&str>) -> Result<()> {
         let directory = &self.options.report_dir;
         fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
-        report::files(self.scenario, &self.injections, &self.checks, error)
+        report::render_files(self.scenario, &self.injections, &self.checks, error)
             .into_iter()
             .try_for_each(|(name, text)| {
                 let path = directory.join(name);
@@ -110,15 +110,15 @@ impl Runner<'_> {
     }
 
     /// Retries until success or cancellation. After the deadline it returns the last error.
-    fn wait<T>(&self, deadline: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-        let end = Instant::now() + deadline;
+    fn retry<T>(&self, timeout: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+        let deadline = Instant::now() + timeout;
         loop {
             let result = attempt();
             ensure!(!self.cancel.is_cancelled(), "interrupted");
-            if result.is_ok() || Instant::now() >= end {
+            if result.is_ok() || Instant::now() >= deadline {
                 return result;
             }
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -126,8 +126,8 @@ impl Runner<'_> {
         let scenario = self.scenario;
         let options = self.options;
         let name = options.cluster.as_str();
-        self.note(format_args!("cluster {name}, scenario {}", scenario.name));
-        let before = self.wait(START_DEADLINE, || {
+        self.log(format_args!("cluster {name}, scenario {}", scenario.name));
+        let baseline = self.retry(PRECONDITION_TIMEOUT, || {
             ensure!(
                 status::is_healthy(name)?,
                 "cluster {name} is not healthy: see `kontiki status --name {name}`"
@@ -150,15 +150,16 @@ impl Runner<'_> {
         }
         for (index, fault) in scenario.faults.iter().enumerate() {
             for repetition in 0..fault.repeat.unwrap_or(1) {
-                let victim = self.wait(START_DEADLINE, || self.victim(fault, repetition));
+                let victim = self.retry(PRECONDITION_TIMEOUT, || self.victim(fault, repetition));
                 victim
-                    .and_then(|victim| self.inject(fault, &victim, &endpoints, &before))
+                    .and_then(|victim| self.inject(fault, &victim, &endpoints, &baseline))
                     .with_context(|| format!("faults[{index}]"))?;
             }
         }
         Ok(())
     }
 
+    #[deprecated(note = "victim=>select_victim")]
     fn victim(&self, fault: &Fault, repetition: usize) -> Result<Node> {
         let name = match &fault.target {
             Target::Node(name) => name.clone(),
@@ -198,15 +199,15 @@ impl Runner<'_> {
         fault: &Fault,
         victim: &Node,
         endpoints: &[Endpoint],
-        before: &Observed,
+        baseline: &Observed,
     ) -> Result<()> {
-        let (action, undo) = fault.actions()?;
+        let actions = fault.actions()?;
         // Wait until every node routes traffic to the victim: a fault on a node that receives no
         // traffic would trivially pass every limit.
-        self.wait(START_DEADLINE, || {
+        self.retry(PRECONDITION_TIMEOUT, || {
             for node in self.cluster.spec.nodes() {
                 ensure!(
-                    !faults::avoids(&self.cluster.paths, &node, &victim.name)?,
+                    !faults::considers_unreachable(&self.cluster.paths, &node, &victim.name)?,
                     "{} cannot reach {}",
                     node.name,
                     victim.name
@@ -218,72 +219,75 @@ impl Runner<'_> {
             .iter()
             .map(|endpoint| self.start_probe(endpoint, victim))
             .collect::<Result<Vec<_>>>()?;
-        let pods = self.wait(START_DEADLINE, || {
+        let expected_pods = self.retry(PRECONDITION_TIMEOUT, || {
             probers.iter().try_for_each(|prober| {
                 prober.check_steady(Duration::ZERO, prober.probe.distinct_responses)
             })?;
             self.count_pods(fault, None)
         })?;
         let name = format!("{} of {}", fault.kind, victim.name);
-        self.note(&name);
+        self.log(&name);
 
-        let began = self.epoch.elapsed();
+        let started_at = self.epoch.elapsed();
         let mut pods_ready = None::<Duration>;
         let mut poll_pods = || {
-            if pods > 0
+            if expected_pods > 0
                 && pods_ready.is_none()
-                && self.count_pods(fault, Some(&victim.name)).is_ok_and(|count| count >= pods)
+                && self
+                    .count_pods(fault, Some(&victim.name))
+                    .is_ok_and(|count| count >= expected_pods)
             {
-                pods_ready = Some(self.epoch.elapsed().saturating_sub(began));
+                pods_ready = Some(self.epoch.elapsed().saturating_sub(started_at));
             }
-            pods == 0 || pods_ready.is_some()
+            expected_pods == 0 || pods_ready.is_some()
         };
-        let steady =
+        let check_steady =
             |since: Duration| probers.iter().try_for_each(|prober| prober.check_steady(since, 1));
-        let injected = faults::act(&self.options.cluster, &victim.name, action);
-        let in_effect = self.epoch.elapsed();
+        let injected = faults::act(&self.options.cluster, &victim.name, actions.inject);
+        let injected_at = self.epoch.elapsed();
         while injected.is_ok()
             && !self.cancel.is_cancelled()
-            && self.epoch.elapsed() < in_effect + fault.duration
+            && self.epoch.elapsed() < injected_at + fault.duration
         {
-            if poll_pods() && fault.until_recovered && steady(in_effect).is_ok() {
+            if poll_pods() && fault.until_recovered && check_steady(injected_at).is_ok() {
                 break;
             }
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
-        let ended = self.epoch.elapsed();
+        let ended_at = self.epoch.elapsed();
         // Undo the fault even if its injection failed, because it may have been partially applied.
-        let undone =
-            undo.map_or(Ok(()), |undo| faults::act(&self.options.cluster, &victim.name, undo));
-        self.note(format_args!(
+        let undone = actions
+            .undo
+            .map_or(Ok(()), |undo| faults::act(&self.options.cluster, &victim.name, undo));
+        self.log(format_args!(
             "{name} {}",
             if undone.is_ok() { "has ended" } else { "could not be undone" }
         ));
 
         let mut recovered_at: Option<Instant> = None;
         let outcome = injected.and(undone).and_then(|()| {
-            self.wait(RECOVERY_DEADLINE + self.scenario.settle, || {
+            self.retry(RECOVERY_TIMEOUT + self.scenario.settle, || {
                 poll_pods();
                 // A failed check restarts the settling time.
                 let since = recovered_at.take();
-                let is_back = self.cluster.has_kubelet(victim)
-                    && timeline::has_recovered(before, &status::sample(&self.options.cluster)?);
-                recovered_at = is_back.then(|| since.unwrap_or_else(Instant::now));
+                let is_recovered = self.cluster.is_kubelet_listening(victim)
+                    && timeline::has_recovered(baseline, &status::sample(&self.options.cluster)?);
+                recovered_at = is_recovered.then(|| since.unwrap_or_else(Instant::now));
                 let has_settled =
-                    recovered_at.is_some_and(|at| at.elapsed() >= self.scenario.settle);
+                    recovered_at.is_some_and(|time| time.elapsed() >= self.scenario.settle);
                 ensure!(
                     has_settled,
-                    "the cluster did not recover within {RECOVERY_DEADLINE:?}: see `kontiki status`"
+                    "the cluster did not recover within {RECOVERY_TIMEOUT:?}: see `kontiki status`"
                 );
-                steady(ended)
+                check_steady(ended_at)
             })
         });
         let requests = probers.into_iter().map(Prober::finish).collect::<Result<_>>()?;
         self.record(Injection {
             name,
             limits: fault.limits.clone(),
-            began,
-            ended,
+            started_at,
+            ended_at,
             pods_ready,
             requests,
         });
@@ -292,7 +296,7 @@ impl Runner<'_> {
 
     fn record(&mut self, injection: Injection) {
         for check in injection.checks(self.injections.len() + 1, &self.scenario.probes) {
-            self.note(format_args!(
+            self.log(format_args!(
                 "  {} {}: {}",
                 report::verdict(&check),
                 check.name,

@@ -23,7 +23,7 @@ pub struct Scenario {
     #[serde(skip)]
     pub(super) name: String,
     pub(super) namespace: String,
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "deserialize_duration")]
     pub(super) settle: Duration,
     pub(super) probes: Vec<Probe>,
     pub(super) faults: Vec<Fault>,
@@ -53,7 +53,7 @@ pub struct Probe {
     tcp: Option<String>,
     dns: Option<String>,
     rate: u32,
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "deserialize_duration")]
     pub timeout: Duration,
     pub distinct_responses: usize,
 }
@@ -85,9 +85,9 @@ pub struct Fault {
     pub kind: String,
     pub target: Target,
     direction: Option<Direction>,
-    #[serde(default, deserialize_with = "percent")]
+    #[serde(default, deserialize_with = "deserialize_percent")]
     share: Option<Percent>,
-    #[serde(default, deserialize_with = "duration")]
+    #[serde(default, deserialize_with = "deserialize_duration")]
     pub duration: Duration,
     #[serde(default)]
     pub until_recovered: bool,
@@ -102,15 +102,15 @@ pub enum Target {
     Node(String),
     Leader,
     /// The node of a Ready pod that matches the label selector.
-    Pod(#[serde(deserialize_with = "selector")] String),
+    Pod(#[serde(deserialize_with = "deserialize_selector")] String),
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub struct Limits {
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "deserialize_duration")]
     pub longest_outage: Option<Duration>,
-    #[serde(deserialize_with = "percent")]
+    #[serde(deserialize_with = "deserialize_percent")]
     pub failed_share: Option<Percent>,
     pub pods_ready: Option<PodsReady>,
 }
@@ -118,9 +118,9 @@ pub struct Limits {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PodsReady {
-    #[serde(deserialize_with = "selector")]
+    #[serde(deserialize_with = "deserialize_selector")]
     pub selector: String,
-    #[serde(deserialize_with = "duration")]
+    #[serde(deserialize_with = "deserialize_duration")]
     pub within: Duration,
 }
 
@@ -168,7 +168,7 @@ impl Probe {
         self.http.as_deref().or(self.tcp.as_deref()).or(self.dns.as_deref()).unwrap_or_default()
     }
 
-    pub fn period(&self) -> Duration {
+    pub fn interval(&self) -> Duration {
         Duration::from_secs(1) / self.rate
     }
 
@@ -220,11 +220,15 @@ impl Probe {
     }
 }
 
-impl Fault {
-    /// Returns the action that injects the fault and the action that undoes it. The undo action is
+pub struct FaultActions {
+    pub inject: Action,
     /// `None` if the node recovers by itself.
-    pub fn actions(&self) -> Result<(Action, Option<Action>)> {
-        Ok(match self.kind.as_str() {
+    pub undo: Option<Action>,
+}
+
+impl Fault {
+    pub fn actions(&self) -> Result<FaultActions> {
+        let (inject, undo) = match self.kind.as_str() {
             "power-cut" => (Action::PowerCut, Some(Action::Start)),
             "pause" => (Action::Pause, Some(Action::Resume)),
             "isolate" => (Action::Isolate, Some(Action::Rejoin)),
@@ -243,11 +247,12 @@ impl Fault {
                 "kind: {other:?} is not power-cut, pause, isolate, one-way, loss, kill, crash or \
                  agent-restart"
             ),
-        })
+        };
+        Ok(FaultActions { inject, undo })
     }
 
     fn validate(&self) -> Result<()> {
-        let (inject, undo) = self.actions()?;
+        let FaultActions { inject, undo } = self.actions()?;
         ensure!(
             self.direction.is_none() || matches!(inject, Action::OneWay(_)),
             "direction: applies only to one-way"
@@ -275,7 +280,7 @@ impl Fault {
 
 /// A visitor that parses a string during deserialization, so that the deserializer adds the key to
 /// any parse error.
-struct Parser<T>(fn(&str) -> Result<T, String>);
+struct Parser<T>(fn(&str) -> Result<T>);
 
 impl<T> de::Visitor<'_> for Parser<T> {
     type Value = T;
@@ -285,29 +290,33 @@ impl<T> de::Visitor<'_> for Parser<T> {
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<T, E> {
-        (self.0)(text).map_err(E::custom)
+        (self.0)(text).map_err(|error| E::custom(format_args!("{error:#}")))
     }
 }
 
-fn duration<'de, D: Deserializer<'de>, T: From<Duration>>(deserializer: D) -> Result<T, D::Error> {
+fn deserialize_duration<'de, D: Deserializer<'de>, T: From<Duration>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
     let parser = Parser::<Duration>(|text| {
         let duration =
             text.parse::<SignedDuration>().ok().and_then(|signed| Duration::try_from(signed).ok());
-        duration.filter(|duration| *duration <= Duration::from_hours(1)).ok_or_else(|| {
+        duration.filter(|duration| *duration <= Duration::from_hours(1)).with_context(|| {
             format!("{text:?} is not a duration with a unit, such as 10s, of at most 1h")
         })
     });
     deserializer.deserialize_str(parser).map(T::from)
 }
 
-fn percent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Percent>, D::Error> {
+fn deserialize_percent<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Percent>, D::Error> {
     deserializer.deserialize_str(Parser(str::parse::<Percent>)).map(Some)
 }
 
-fn selector<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+fn deserialize_selector<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     deserializer.deserialize_str(Parser::<String>(|text| match text.trim() {
-        "" => Err("the selector must not be blank".to_owned()),
-        text => LabelSelector::parse(text).map(|_| text.to_owned()),
+        "" => bail!("the selector must not be blank"),
+        text => LabelSelector::parse(text).map(|_| text.to_owned()).map_err(anyhow::Error::msg),
     }))
 }
 

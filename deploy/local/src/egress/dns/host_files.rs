@@ -4,31 +4,53 @@ use std::{fs, os::unix::fs::MetadataExt, path::Path, sync::Arc};
 
 use parking_lot::Mutex;
 
-/// Device, inode, size and change time; `None` if the file is missing.
-type Version = Option<(u64, u64, u64, i64, i64)>;
+/// The metadata that differs when a file was modified or replaced.
+#[derive(PartialEq, Eq)]
+struct FileVersion {
+    device: u64,
+    inode: u64,
+    size_bytes: u64,
+    ctime: i64,
+    ctime_nsec: i64,
+}
+
+struct CacheEntry<T> {
+    /// `None` if the file is missing.
+    version: Option<FileVersion>,
+    contents: Arc<T>,
+}
 
 /// A parsed file. Each access costs one `stat` while the file is unchanged.
 pub struct CachedFile<T> {
     path: &'static str,
     parse: fn(&str) -> T,
-    cached: Mutex<(Version, Arc<T>)>,
+    cached: Mutex<CacheEntry<T>>,
 }
 
 impl<T> CachedFile<T> {
     pub fn new(path: &'static str, parse: fn(&str) -> T) -> Self {
-        Self { path, parse, cached: Mutex::new((None, Arc::new(parse("")))) }
+        Self {
+            path,
+            parse,
+            cached: Mutex::new(CacheEntry { version: None, contents: Arc::new(parse("")) }),
+        }
     }
 
     /// The parsed contents, reloaded first if the file has changed.
     pub fn current(&self) -> Arc<T> {
-        let version = fs::metadata(self.path)
-            .ok()
-            .map(|file| (file.dev(), file.ino(), file.len(), file.ctime(), file.ctime_nsec()));
+        let version = fs::metadata(self.path).ok().map(|metadata| FileVersion {
+            device: metadata.dev(),
+            inode: metadata.ino(),
+            size_bytes: metadata.len(),
+            ctime: metadata.ctime(),
+            ctime_nsec: metadata.ctime_nsec(),
+        });
         let mut cached = self.cached.lock();
-        if cached.0 != version {
-            *cached = (version, Arc::new((self.parse)(&read(self.path.as_ref()))));
+        if cached.version != version {
+            let contents = Arc::new((self.parse)(&read(self.path.as_ref())));
+            *cached = CacheEntry { version, contents };
         }
-        Arc::clone(&cached.1)
+        Arc::clone(&cached.contents)
     }
 }
 
@@ -44,7 +66,7 @@ pub fn read(path: &Path) -> String {
 }
 
 /// Splits each line into whitespace-separated fields, dropping comments.
-pub fn lines(text: &str) -> impl Iterator<Item = impl Iterator<Item = &str>> {
+pub fn split_fields(text: &str) -> impl Iterator<Item = impl Iterator<Item = &str>> {
     text.trim_start_matches('\u{feff}')
         .lines()
         .map(|line| line.split(['#', ';']).next().unwrap_or_default().split_whitespace())

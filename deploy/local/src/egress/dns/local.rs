@@ -29,11 +29,11 @@ impl Hosts {
     /// Desktop adds its own `host.docker.internal` entry.
     pub fn parse(text: &str) -> Self {
         let mut hosts = Self { addresses: HashMap::new(), names: HashMap::new() };
-        for mut words in host_files::lines(text) {
-            let Some(address) = words.next().and_then(|word| word.parse::<IpAddr>().ok()) else {
+        for mut fields in host_files::split_fields(text) {
+            let Some(address) = fields.next().and_then(|field| field.parse::<IpAddr>().ok()) else {
                 continue;
             };
-            for name in words.map(normalize) {
+            for name in fields.map(normalize) {
                 hosts.names.entry(address).or_insert_with(|| name.clone());
                 let addresses = hosts.addresses.entry(name).or_default();
                 if !addresses.contains(&address) {
@@ -106,10 +106,10 @@ fn normalize(name: &str) -> String {
 /// pods query such names first. They get a local NXDOMAIN, so that an unreachable nameserver or a
 /// wildcard record cannot prevent the lookup of the intended name.
 fn is_search_expansion(name: &str) -> bool {
-    let is_after_alias = HOST_NAMES
+    let extends_alias = HOST_NAMES
         .iter()
         .any(|alias| name.strip_prefix(alias).is_some_and(|rest| rest.starts_with('.')));
-    is_after_alias || name.contains(&format!(".{CLUSTER_DOMAIN}."))
+    extends_alias || name.contains(&format!(".{CLUSTER_DOMAIN}."))
 }
 
 #[cfg(test)]

@@ -108,8 +108,8 @@ impl Resolver {
         mut stream: TcpStream,
         permit: Arc<OwnedSemaphorePermit>,
     ) -> io::Result<()> {
-        let end = Instant::now() + CONNECTION_LIFETIME;
-        while Instant::now() < end {
+        let deadline = Instant::now() + CONNECTION_LIFETIME;
+        while Instant::now() < deadline {
             let query = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await??;
             let Some(response) =
                 self.resolve(&query, Transport::Tcp, Some(Arc::clone(&permit))).await
@@ -133,10 +133,10 @@ impl Resolver {
             .ok()
             .filter(|message| message.metadata.message_type == MessageType::Query)?;
         if let Some(response) = self.hosts.current().respond(&query) {
-            let whole = response.to_vec().ok()?;
+            let encoded = response.to_vec().ok()?;
             let fits =
-                transport == Transport::Tcp || whole.len() <= usize::from(query.max_payload());
-            return if fits { Some(whole) } else { response.truncate().to_vec().ok() };
+                transport == Transport::Tcp || encoded.len() <= usize::from(query.max_payload());
+            return if fits { Some(encoded) } else { response.truncate().to_vec().ok() };
         }
         if let Some(permit) = permit
             && let Some(response) = self

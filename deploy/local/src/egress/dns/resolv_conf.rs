@@ -20,24 +20,26 @@ pub struct ResolvConf {
 
 impl ResolvConf {
     /// Reads the host's file.
-    pub fn of_host() -> Self {
+    pub fn read_host_file() -> Self {
         Self::parse(&host_files::read(PATH.as_ref()))
     }
 
     /// Ignores invalid and unknown entries, as the C library does.
     pub fn parse(text: &str) -> Self {
         let mut parsed = Self { nameservers: Vec::new(), search: Vec::new(), ndots: None };
-        for mut words in host_files::lines(text) {
-            match words.next() {
-                Some("nameserver") => parsed.nameservers.extend(words.next().and_then(nameserver)),
+        for mut fields in host_files::split_fields(text) {
+            match fields.next() {
+                Some("nameserver") => {
+                    parsed.nameservers.extend(fields.next().and_then(parse_nameserver))
+                }
                 Some("search" | "domain") => {
-                    let domains = words
+                    let domains = fields
                         .map(|domain| domain.trim_end_matches('.'))
                         .filter(|domain| !domain.is_empty());
                     parsed.search = domains.map(str::to_owned).collect();
                 }
                 Some("options") => {
-                    parsed.ndots = words
+                    parsed.ndots = fields
                         .filter_map(|option| option.strip_prefix("ndots:")?.parse().ok())
                         .last()
                         .or(parsed.ndots);
@@ -66,7 +68,7 @@ impl ResolvConf {
 }
 
 /// Parses an address with an optional zone, as in `fe80::1%wlan0`. Never looks up a name.
-fn nameserver(text: &str) -> Option<SocketAddr> {
+fn parse_nameserver(text: &str) -> Option<SocketAddr> {
     text.split('%').next()?.parse::<IpAddr>().ok()?;
     (text, PORT).to_socket_addrs().ok()?.next()
 }

@@ -25,7 +25,7 @@ const FAILOVER_DELAY: Duration = Duration::from_millis(750);
 /// Timeout after which a nameserver counts as unresponsive.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long an unresponsive nameserver stays at the end of the query order.
-const DEMOTION: Duration = Duration::from_secs(15);
+const DEMOTION_DURATION: Duration = Duration::from_secs(15);
 const HEADER_BYTES: usize = 12;
 /// Response codes after which the C library tries the next nameserver: SERVFAIL, NOTIMP and
 /// REFUSED.
@@ -54,11 +54,11 @@ impl Upstream {
         transport: Transport,
         permit: Arc<OwnedSemaphorePermit>,
     ) -> Option<Vec<u8>> {
-        let mut waiting = self.ordered(nameservers, Instant::now()).into_iter();
+        let mut untried = self.responsive_first(nameservers, Instant::now()).into_iter();
         let mut attempts = FuturesUnordered::new();
         let mut failure = None;
         loop {
-            if let Some(nameserver) = waiting.next() {
+            if let Some(nameserver) = untried.next() {
                 let query = query.to_vec();
                 let demoted_until = Arc::clone(&self.demoted_until);
                 let permit = Arc::clone(&permit);
@@ -70,15 +70,15 @@ impl Upstream {
                     drop(permit);
                     match result {
                         Ok(_) => demoted_until.lock().remove(&nameserver),
-                        Err(_) => {
-                            demoted_until.lock().insert(nameserver, Instant::now() + DEMOTION)
-                        }
+                        Err(_) => demoted_until
+                            .lock()
+                            .insert(nameserver, Instant::now() + DEMOTION_DURATION),
                     };
                     result?
                 }));
             }
             tokio::select! {
-                () = sleep(FAILOVER_DELAY), if waiting.len() > 0 => {}
+                () = sleep(FAILOVER_DELAY), if untried.len() > 0 => {}
                 finished = attempts.next() => match finished {
                     Some(Ok(Ok(response))) if FAILURE_CODES.contains(&(response[3] & 0x0f)) => failure = Some(response),
                     Some(Ok(Ok(response))) => return Some(response),
@@ -89,12 +89,12 @@ impl Upstream {
         }
     }
 
-    fn ordered(&self, nameservers: &[SocketAddr], now: Instant) -> Vec<SocketAddr> {
+    fn responsive_first(&self, nameservers: &[SocketAddr], now: Instant) -> Vec<SocketAddr> {
         let mut demoted = self.demoted_until.lock();
         demoted.retain(|_, until| *until > now);
-        let mut ordered = nameservers.to_vec();
-        ordered.sort_by_key(|nameserver| demoted.contains_key(nameserver));
-        ordered
+        let mut responsive_first = nameservers.to_vec();
+        responsive_first.sort_by_key(|nameserver| demoted.contains_key(nameserver));
+        responsive_first
     }
 }
 
@@ -116,12 +116,12 @@ async fn exchange(
             Err(io::ErrorKind::InvalidData.into())
         };
     }
-    let any: IpAddr = if nameserver.is_ipv4() {
+    let wildcard: IpAddr = if nameserver.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
         Ipv6Addr::UNSPECIFIED.into()
     };
-    let socket = UdpSocket::bind((any, 0)).await?;
+    let socket = UdpSocket::bind((wildcard, 0)).await?;
     socket.connect(nameserver).await?;
     socket.send(query).await?;
     let mut response = Vec::with_capacity(u16::MAX.into());
@@ -180,23 +180,29 @@ mod tests {
 
     #[tokio::test]
     async fn a_failing_nameserver_is_skipped_but_nxdomain_is_final() {
-        let silent = nameserver(None).await;
+        let unresponsive = nameserver(None).await;
         let refusing = nameserver(Some(REFUSED)).await;
         let unknown = nameserver(Some(NXDOMAIN)).await;
         let good = nameserver(Some(0)).await;
         let upstream = Upstream::default();
-        assert_eq!(response_code(&upstream, &[silent, refusing, good]).await, Some(0));
+        assert_eq!(response_code(&upstream, &[unresponsive, refusing, good]).await, Some(0));
         assert_eq!(response_code(&upstream, &[unknown, good]).await, Some(NXDOMAIN));
         assert_eq!(response_code(&upstream, &[refusing]).await, Some(REFUSED));
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_unresponsive_nameserver_is_queried_last_for_a_while() {
-        let silent = nameserver(None).await;
+        let unresponsive = nameserver(None).await;
         let other = nameserver(None).await;
         let upstream = Upstream::default();
-        assert_eq!(response_code(&upstream, &[silent]).await, None);
-        assert_eq!(upstream.ordered(&[silent, other], Instant::now()), [other, silent]);
-        assert_eq!(upstream.ordered(&[silent, other], Instant::now() + DEMOTION), [silent, other]);
+        assert_eq!(response_code(&upstream, &[unresponsive]).await, None);
+        assert_eq!(
+            upstream.responsive_first(&[unresponsive, other], Instant::now()),
+            [other, unresponsive]
+        );
+        assert_eq!(
+            upstream.responsive_first(&[unresponsive, other], Instant::now() + DEMOTION_DURATION),
+            [unresponsive, other]
+        );
     }
 }

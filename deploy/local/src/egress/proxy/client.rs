@@ -16,15 +16,20 @@ use crate::{cgroup::Cgroup, egress::socket_table, faults, paths::Paths, spec::No
 
 /// Number of attempts to find a socket in `/proc/PID/net/tcp`. The table is not a snapshot, so a
 /// read can skip a socket while other sockets are being closed.
-const TABLE_READS: usize = 3;
+const TABLE_READ_ATTEMPTS: usize = 3;
 
 /// Succeeds if the connection from `peer` to `proxy` is owned by one of a node's own processes
 /// rather than by a container. Does blocking I/O.
-pub fn check(paths: &Paths, nodes: &[Node], peer: SocketAddr, proxy: SocketAddr) -> Result<()> {
+pub fn authenticate(
+    paths: &Paths,
+    nodes: &[Node],
+    peer: SocketAddr,
+    proxy: SocketAddr,
+) -> Result<()> {
     let node =
         nodes.iter().find(|node| node.address == peer.ip()).context("the client is not a node")?;
-    let init = faults::running(paths, node).context("the client's node is not running")?;
-    let inode = (0..TABLE_READS)
+    let init = faults::init_pid(paths, node).context("the client's node is not running")?;
+    let inode = (0..TABLE_READ_ATTEMPTS)
         .find_map(|_| socket_inode(init, peer, proxy))
         .context("the client's socket is closed")?;
     let socket = PathBuf::from(format!("socket:[{inode}]"));

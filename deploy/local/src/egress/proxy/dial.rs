@@ -23,8 +23,8 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 use tower::ServiceExt;
 
-use super::environment::{Parent, Scheme, Target};
-use crate::egress::{host, link_sockets::tune};
+use super::environment::{ParentProxy, Scheme, Target};
+use crate::egress::{host, link_sockets::set_stream_options};
 
 /// Total connect timeout, divided among all addresses that a name resolves to.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,19 +41,19 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// Connects to `target`, through the `parent` proxy if there is one.
-pub async fn connect(target: &Target, parent: Option<&Parent>) -> Result<Box<dyn Stream>> {
+pub async fn connect(target: &Target, parent: Option<&ParentProxy>) -> Result<Box<dyn Stream>> {
     match parent {
-        None => Ok(Box::new(direct(target).await?)),
+        None => Ok(Box::new(connect_direct(target).await?)),
         Some(parent) if parent.scheme == Scheme::Socks5 => {
-            Ok(Box::new(socks(target, parent).await?))
+            Ok(Box::new(connect_socks(target, parent).await?))
         }
-        Some(parent) => tunnel(target, parent).await,
+        Some(parent) => connect_tunnel(target, parent).await,
     }
 }
 
 /// Connects to an HTTP or HTTPS parent proxy without opening a tunnel.
-pub async fn connect_to_parent(parent: &Parent) -> Result<Box<dyn Stream>> {
-    let stream = direct(&parent.target).await?;
+pub async fn connect_to_parent(parent: &ParentProxy) -> Result<Box<dyn Stream>> {
+    let stream = connect_direct(&parent.target).await?;
     if parent.scheme != Scheme::Https {
         return Ok(Box::new(stream));
     }
@@ -72,7 +72,7 @@ pub async fn connect_to_parent(parent: &Parent) -> Result<Box<dyn Stream>> {
     ))
 }
 
-async fn direct(target: &Target) -> Result<TcpStream> {
+async fn connect_direct(target: &Target) -> Result<TcpStream> {
     let stream = if target.is_localhost() || target.is_host_alias() {
         match TcpStream::connect((Ipv4Addr::LOCALHOST, target.port)).await {
             Ok(stream) => stream,
@@ -87,11 +87,11 @@ async fn direct(target: &Target) -> Result<TcpStream> {
         connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
         connector.oneshot(uri(target)?).await?.into_inner()
     };
-    tune(&stream)?;
+    set_stream_options(&stream)?;
     Ok(stream)
 }
 
-async fn tunnel(target: &Target, parent: &Parent) -> Result<Box<dyn Stream>> {
+async fn connect_tunnel(target: &Target, parent: &ParentProxy) -> Result<Box<dyn Stream>> {
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(connect_to_parent(parent).await?)).await?;
     tokio::spawn(connection.with_upgrades());
@@ -106,17 +106,17 @@ async fn tunnel(target: &Target, parent: &Parent) -> Result<Box<dyn Stream>> {
     Ok(Box::new(TokioIo::new(hyper::upgrade::on(response).await?)))
 }
 
-async fn socks(target: &Target, parent: &Parent) -> Result<TcpStream> {
+async fn connect_socks(target: &Target, parent: &ParentProxy) -> Result<TcpStream> {
     let mut connector = SocksV5::new(uri(&parent.target)?, HttpConnector::new());
-    if let Some((user, password)) = parent.credentials.clone() {
-        connector = connector.with_auth(user, password);
+    if let Some(credentials) = parent.credentials.clone() {
+        connector = connector.with_auth(credentials.user, credentials.password);
     }
     let stream = connector
         .oneshot(uri(target)?)
         .await
         .map_err(|error| anyhow!("SOCKS: {error:?}"))?
         .into_inner();
-    tune(&stream)?;
+    set_stream_options(&stream)?;
     Ok(stream)
 }
 

@@ -63,16 +63,21 @@ pub enum Scheme {
     Socks5,
 }
 
+#[derive(Clone)]
+pub struct Credentials {
+    pub user: String,
+    pub password: String,
+}
+
 /// A proxy that the host uses. It is displayed without its credentials.
-pub struct Parent {
+pub struct ParentProxy {
     variable: &'static str,
     pub scheme: Scheme,
     pub target: Target,
-    /// User name and password.
-    pub credentials: Option<(String, String)>,
+    pub credentials: Option<Credentials>,
 }
 
-impl Parent {
+impl ParentProxy {
     /// Errors do not quote the value, which may hold a password.
     fn parse(variable: &'static str, value: &str) -> Result<Self> {
         let url = if value.contains("://") {
@@ -96,14 +101,16 @@ impl Parent {
             Target::new(url.host_str().context("empty host")?, url.port().unwrap_or(default_port));
         let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let has_credentials = !url.username().is_empty() || url.password().is_some();
-        let credentials = has_credentials
-            .then(|| (decode(url.username()), decode(url.password().unwrap_or_default())));
+        let credentials = has_credentials.then(|| Credentials {
+            user: decode(url.username()),
+            password: decode(url.password().unwrap_or_default()),
+        });
         Ok(Self { variable, scheme, target, credentials })
     }
 
     /// The value of the `Proxy-Authorization` header.
     pub fn authorization(&self) -> Option<HeaderValue> {
-        let (user, password) = self.credentials.as_ref()?;
+        let Credentials { user, password } = self.credentials.as_ref()?;
         HeaderValue::try_from(format!(
             "Basic {}",
             BASE64_STANDARD.encode(format!("{user}:{password}"))
@@ -112,7 +119,7 @@ impl Parent {
     }
 }
 
-impl fmt::Display for Parent {
+impl fmt::Display for ParentProxy {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "the proxy {} ({})", self.target, self.variable)
     }
@@ -120,8 +127,8 @@ impl fmt::Display for Parent {
 
 /// The host's proxy settings.
 pub struct ProxyEnvironment {
-    https: Option<Parent>,
-    http: Option<Parent>,
+    https: Option<ParentProxy>,
+    http: Option<ParentProxy>,
     no_proxy: NoProxy,
 }
 
@@ -152,7 +159,7 @@ impl ProxyEnvironment {
             let invalid = |error| {
                 anyhow!("{name} is not a proxy URL such as http://proxy.example.com:3128: {error}")
             };
-            Parent::parse(name, &value).map_err(invalid)
+            ParentProxy::parse(name, &value).map_err(invalid)
         };
         Ok(Self {
             https: first(["HTTPS_PROXY", "https_proxy"]).map(parent).transpose()?,
@@ -163,7 +170,7 @@ impl ProxyEnvironment {
 
     /// The parent proxy for a tunnel (`CONNECT`) or a plain HTTP request. The host itself is always
     /// reached directly.
-    pub fn parent(&self, target: &Target, is_tunnel: bool) -> Option<&Parent> {
+    pub fn parent(&self, target: &Target, is_tunnel: bool) -> Option<&ParentProxy> {
         let is_loopback = target
             .address()
             .is_some_and(|address| address.is_loopback() || address.is_unspecified());
@@ -208,7 +215,8 @@ pub(super) mod tests {
             (plain.to_string().as_str(), plain.scheme),
             ("the proxy [2001:db8::1]:443 (http_proxy)", Scheme::Https)
         );
-        assert_eq!(plain.credentials, Some(("me".into(), "p@ss".into())));
+        let credentials = plain.credentials.as_ref().unwrap();
+        assert_eq!([&credentials.user, &credentials.password], ["me", "p@ss"]);
         for direct in [
             "Git.Corp.test.",
             "localhost",

@@ -12,7 +12,7 @@ use tokio::{io::copy_bidirectional_with_sizes, sync::OwnedSemaphorePermit, time:
 
 use super::{
     dial::{self, Stream},
-    environment::{Parent, ProxyEnvironment, Scheme, Target},
+    environment::{ParentProxy, ProxyEnvironment, Scheme, Target},
 };
 use crate::egress::destination::Networks;
 
@@ -47,8 +47,8 @@ impl Forwarder {
         permit: Arc<OwnedSemaphorePermit>,
     ) -> Response<Body> {
         let is_tunnel = request.method() == Method::CONNECT;
-        let Some(target) = target(request.uri(), is_tunnel) else {
-            return failure(
+        let Some(target) = parse_target(request.uri(), is_tunnel) else {
+            return error_response(
                 StatusCode::BAD_REQUEST,
                 "expected CONNECT host:port or an absolute http:// URL",
             );
@@ -56,7 +56,7 @@ impl Forwarder {
         if !target.is_host_alias()
             && target.address().is_some_and(|address| self.networks.contains(address))
         {
-            return failure(
+            return error_response(
                 StatusCode::FORBIDDEN,
                 &format!("{target} is inside the cluster and is reached without the proxy"),
             );
@@ -74,13 +74,13 @@ impl Forwarder {
             // Also log the cause, because HTTP clients discard the response body of a failed
             // CONNECT.
             tracing::warn!("{cause}");
-            failure(StatusCode::BAD_GATEWAY, &cause)
+            error_response(StatusCode::BAD_GATEWAY, &cause)
         })
     }
 }
 
 /// An error response with `cause` as its plain-text body.
-pub fn failure(status: StatusCode, cause: &str) -> Response<Body> {
+pub fn error_response(status: StatusCode, cause: &str) -> Response<Body> {
     let mut response = Response::new(Either::Right(Full::from(format!("{cause}\n"))));
     *response.status_mut() = status;
     response
@@ -89,7 +89,7 @@ pub fn failure(status: StatusCode, cause: &str) -> Response<Body> {
     response
 }
 
-fn target(uri: &Uri, is_tunnel: bool) -> Option<Target> {
+fn parse_target(uri: &Uri, is_tunnel: bool) -> Option<Target> {
     let port = if is_tunnel {
         uri.port_u16()?
     } else {
@@ -98,7 +98,9 @@ fn target(uri: &Uri, is_tunnel: bool) -> Option<Target> {
     Some(Target::new(uri.host()?, port)).filter(|target| !target.host.is_empty())
 }
 
-async fn in_time(dial: impl Future<Output = Result<Box<dyn Stream>>>) -> Result<Box<dyn Stream>> {
+async fn with_dial_timeout(
+    dial: impl Future<Output = Result<Box<dyn Stream>>>,
+) -> Result<Box<dyn Stream>> {
     timeout(DIAL_TIMEOUT, Box::pin(dial))
         .await
         .map_err(|_| anyhow!("no connection within {DIAL_TIMEOUT:?}"))?
@@ -107,10 +109,10 @@ async fn in_time(dial: impl Future<Output = Result<Box<dyn Stream>>>) -> Result<
 async fn tunnel(
     request: Request<Incoming>,
     target: &Target,
-    parent: Option<&Parent>,
+    parent: Option<&ParentProxy>,
     permit: Arc<OwnedSemaphorePermit>,
 ) -> Result<Response<Body>> {
-    let mut server = in_time(dial::connect(target, parent)).await?;
+    let mut server = with_dial_timeout(dial::connect(target, parent)).await?;
     tokio::spawn(async move {
         if let Ok(client) = hyper::upgrade::on(request).await {
             // Either side may end the connection with a reset.
@@ -130,7 +132,7 @@ async fn tunnel(
 async fn send(
     mut request: Request<Incoming>,
     target: &Target,
-    parent: Option<&Parent>,
+    parent: Option<&ParentProxy>,
 ) -> Result<Response<Body>> {
     remove_hop_by_hop(request.headers_mut());
     *request.version_mut() = Version::HTTP_11;
@@ -140,11 +142,11 @@ async fn send(
         request
             .headers_mut()
             .extend(parent.authorization().map(|value| (header::PROXY_AUTHORIZATION, value)));
-        in_time(dial::connect_to_parent(parent)).await?
+        with_dial_timeout(dial::connect_to_parent(parent)).await?
     } else {
         *request.uri_mut() =
             request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default();
-        in_time(dial::connect(target, parent)).await?
+        with_dial_timeout(dial::connect(target, parent)).await?
     };
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     // The connection task ends when the response body is complete or the client disconnects.
@@ -160,12 +162,13 @@ async fn send(
 }
 
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let listed = headers
+    let connection_options = headers
         .get_all(header::CONNECTION)
         .iter()
         .filter_map(|value| value.to_str().ok())
         .flat_map(|list| list.split(','));
-    let names: Vec<String> = listed.chain(HOP_BY_HOP).map(|name| name.trim().to_owned()).collect();
+    let names: Vec<String> =
+        connection_options.chain(HOP_BY_HOP).map(|name| name.trim().to_owned()).collect();
     for name in names {
         headers.remove(name);
     }

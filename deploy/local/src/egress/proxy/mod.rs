@@ -26,7 +26,7 @@ use self::forward::Forwarder;
 use super::{
     destination::Networks,
     limits::Limits,
-    link_sockets::{LinkSockets, accept, tune},
+    link_sockets::{LinkSockets, accept, set_stream_options},
 };
 use crate::{
     paths::Paths,
@@ -60,7 +60,7 @@ pub async fn start(
         .listen(address)
         .await
         .with_context(|| format!("listen on {address} on the link"))?;
-    let forwarder = Forwarder { environment, networks: Networks::of(spec)? };
+    let forwarder = Forwarder { environment, networks: Networks::from_spec(spec)? };
     let proxy = Arc::new(Proxy { paths: paths.clone(), forwarder });
     let permits = Arc::new(Semaphore::new(limits.proxy_connections));
     services.spawn(async move {
@@ -84,19 +84,24 @@ impl Proxy {
         peer: SocketAddr,
         permit: Arc<OwnedSemaphorePermit>,
     ) -> Result<()> {
-        tune(&stream)?;
+        set_stream_options(&stream)?;
         let proxy = Arc::clone(&self);
         let local = stream.local_addr()?;
         let check = move || {
-            client::check(&proxy.paths, &provision::read_spec(&proxy.paths)?.nodes(), peer, local)
+            client::authenticate(
+                &proxy.paths,
+                &provision::read_spec(&proxy.paths)?.nodes(),
+                peer,
+                local,
+            )
         };
-        let checked = tokio::task::spawn_blocking(check).await?;
+        let authentication = tokio::task::spawn_blocking(check).await?;
         let mut builder = http1::Builder::new();
         let stream = TokioIo::new(stream);
         builder.timer(TokioTimer::new());
-        if let Err(error) = checked {
+        if let Err(error) = authentication {
             let reject = service_fn(|_| async {
-                Ok::<_, Infallible>(forward::failure(StatusCode::FORBIDDEN, FORBIDDEN))
+                Ok::<_, Infallible>(forward::error_response(StatusCode::FORBIDDEN, FORBIDDEN))
             });
             builder
                 .header_read_timeout(REJECTION_TIMEOUT)

@@ -6,14 +6,14 @@ use futures::future::select;
 use socket2::SockRef;
 use tokio::{io::Interest, net::TcpStream, time::timeout};
 
-use crate::egress::link_sockets::tune;
+use crate::egress::link_sockets::set_stream_options;
 
 const CHUNK_BYTES: usize = 64 * 1024;
 /// How long the data that a peer sent before its reset may take to be delivered.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How one direction ended.
-enum End<'a> {
+enum CopyOutcome<'a> {
     /// The given source stream reached EOF.
     Finished(&'a TcpStream),
     /// Writing to the destination failed. Data that the destination sent earlier may still be
@@ -23,48 +23,48 @@ enum End<'a> {
 }
 
 /// Returns when both directions have ended. After an error, dropping the streams resets them.
-pub async fn bidirectional(one: &TcpStream, other: &TcpStream) -> io::Result<()> {
-    tune(one)?;
-    tune(other)?;
-    let forward = pin!(copy(one, other));
-    let backward = pin!(copy(other, one));
+pub async fn bidirectional(left: &TcpStream, right: &TcpStream) -> io::Result<()> {
+    set_stream_options(left)?;
+    set_stream_options(right)?;
+    let forward = pin!(copy(left, right));
+    let backward = pin!(copy(right, left));
     let (first, remaining) = select(forward, backward).await.factor_first();
     let end = match first {
-        End::Finished(source) => tokio::select! {
+        CopyOutcome::Finished(source) => tokio::select! {
             end = remaining => end,
             // The finished source is not read again, so watch it for errors. Otherwise a reset or
             // keepalive timeout would go unnoticed.
-            _ = source.ready(Interest::ERROR) => End::ReadFailed(io::ErrorKind::ConnectionReset.into()),
+            _ = source.ready(Interest::ERROR) => CopyOutcome::ReadFailed(io::ErrorKind::ConnectionReset.into()),
         },
-        End::WriteFailed(_) => {
+        CopyOutcome::WriteFailed(_) => {
             // Drain with a timeout, because the remaining peer may be blocked in a write and never
             // read.
             let _ = timeout(DRAIN_TIMEOUT, remaining).await;
             first
         }
-        End::ReadFailed(_) => first,
+        CopyOutcome::ReadFailed(_) => first,
     };
     match end {
-        End::Finished(_) => Ok(()),
-        End::WriteFailed(error) | End::ReadFailed(error) => {
-            one.set_zero_linger().and(other.set_zero_linger()).and(Err(error))
+        CopyOutcome::Finished(_) => Ok(()),
+        CopyOutcome::WriteFailed(error) | CopyOutcome::ReadFailed(error) => {
+            left.set_zero_linger().and(right.set_zero_linger()).and(Err(error))
         }
     }
 }
 
-async fn copy<'a>(from: &'a TcpStream, to: &TcpStream) -> End<'a> {
+async fn copy<'a>(from: &'a TcpStream, to: &TcpStream) -> CopyOutcome<'a> {
     loop {
         let chunk = match read(from).await {
             Ok(chunk) => chunk,
-            Err(error) => return End::ReadFailed(error),
+            Err(error) => return CopyOutcome::ReadFailed(error),
         };
         if chunk.is_empty() {
             return SockRef::from(to)
                 .shutdown(Shutdown::Write)
-                .map_or_else(End::WriteFailed, |()| End::Finished(from));
+                .map_or_else(CopyOutcome::WriteFailed, |()| CopyOutcome::Finished(from));
         }
         if let Err(error) = write_all(to, &chunk).await {
-            return End::WriteFailed(error);
+            return CopyOutcome::WriteFailed(error);
         }
         tokio::task::coop::consume_budget().await;
     }
@@ -111,9 +111,9 @@ mod tests {
                 listener.accept().await.unwrap().0,
             )
         };
-        let (client, one) = pair().await;
-        let (other, server) = pair().await;
-        (client, server, tokio::spawn(async move { bidirectional(&one, &other).await }))
+        let (client, left) = pair().await;
+        let (right, server) = pair().await;
+        (client, server, tokio::spawn(async move { bidirectional(&left, &right).await }))
     }
 
     #[tokio::test]

@@ -16,8 +16,8 @@ pub const PACKET_BYTES_MAX: usize = 2048;
 const TCP: u8 = 6;
 const IPV6_HEADER_BYTES: usize = 40;
 /// Offsets in the TCP header.
-const FLAGS: usize = 13;
-const CHECKSUM: usize = 16;
+const FLAGS_OFFSET: usize = 13;
+const CHECKSUM_OFFSET: usize = 16;
 const SYN: u8 = 0x02;
 /// SYN, RST and ACK.
 const HANDSHAKE_FLAGS: u8 = 0x16;
@@ -45,29 +45,32 @@ impl Syn {
     /// Parses an IP packet. Returns `None` unless it is a TCP SYN that is unfragmented and has no
     /// IPv6 extension headers.
     pub fn parse(packet: &[u8]) -> Option<Self> {
-        let word = |at: usize| Some(u16::from_be_bytes(*packet.get(at..)?.first_chunk()?));
+        let read_u16 =
+            |offset: usize| Some(u16::from_be_bytes(*packet.get(offset..)?.first_chunk()?));
         let (start, end, addresses) = match packet.first()? >> 4 {
-            4 if *packet.get(9)? == TCP && word(6)? & 0x3fff == 0 => {
-                (usize::from(packet[0] & 0x0f) * 4, usize::from(word(2)?), packet.get(12..20)?)
+            4 if *packet.get(9)? == TCP && read_u16(6)? & 0x3fff == 0 => {
+                (usize::from(packet[0] & 0x0f) * 4, usize::from(read_u16(2)?), packet.get(12..20)?)
             }
-            6 if *packet.get(6)? == TCP => {
-                (IPV6_HEADER_BYTES, IPV6_HEADER_BYTES + usize::from(word(4)?), packet.get(8..40)?)
-            }
+            6 if *packet.get(6)? == TCP => (
+                IPV6_HEADER_BYTES,
+                IPV6_HEADER_BYTES + usize::from(read_u16(4)?),
+                packet.get(8..40)?,
+            ),
             _ => return None,
         };
         let header: &[u8; 20] = packet.get(start..end)?.first_chunk()?;
-        if start < 20 || header[FLAGS] & HANDSHAKE_FLAGS != SYN {
+        if start < 20 || header[FLAGS_OFFSET] & HANDSHAKE_FLAGS != SYN {
             return None;
         }
         let (source, destination) = addresses.split_at(addresses.len() / 2);
-        let client = SocketAddr::new(ip_from_bytes(source)?, word(start)?);
-        let server = SocketAddr::new(ip_from_bytes(destination)?, word(start + 2)?);
+        let client = SocketAddr::new(ip_from_bytes(source)?, read_u16(start)?);
+        let server = SocketAddr::new(ip_from_bytes(destination)?, read_u16(start + 2)?);
         let mut packet = packet[..end].to_vec();
         let segment = &mut packet[start..];
-        segment[CHECKSUM..CHECKSUM + 2].fill(0);
+        segment[CHECKSUM_OFFSET..CHECKSUM_OFFSET + 2].fill(0);
         let length = u16::try_from(segment.len()).ok()?.to_be_bytes();
         let sum = checksum(&[addresses, &[0, TCP], &length, segment].concat());
-        segment[CHECKSUM..CHECKSUM + 2].copy_from_slice(&sum);
+        segment[CHECKSUM_OFFSET..CHECKSUM_OFFSET + 2].copy_from_slice(&sum);
         Some(Self {
             endpoints: Endpoints { client, server },
             sequence: u32::from_be_bytes(*header[4..].first_chunk()?),
@@ -81,8 +84,8 @@ fn checksum(bytes: &[u8]) -> [u8; 2] {
     let words = bytes
         .chunks(2)
         .map(|pair| u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]));
-    let sum = words.fold(0_u16, |sum, word| {
-        let (sum, carry) = sum.overflowing_add(word);
+    let sum = words.fold(0_u16, |sum, read_u16| {
+        let (sum, carry) = sum.overflowing_add(read_u16);
         sum + u16::from(carry)
     });
     (!sum).to_be_bytes()
@@ -106,7 +109,7 @@ pub fn filter(is_ipv4: bool) -> [SockFilter; 10] {
         instruction(BPF_LD | BPF_B | BPF_ABS, protocol_offset),
         if_equal(TCP.into(), 0, 5),
         load_header_length,
-        instruction(BPF_LD | BPF_B | BPF_IND, FLAGS as u32),
+        instruction(BPF_LD | BPF_B | BPF_IND, FLAGS_OFFSET as u32),
         instruction(BPF_ALU | BPF_AND | BPF_K, HANDSHAKE_FLAGS.into()),
         if_equal(SYN.into(), 0, 1),
         instruction(BPF_RET | BPF_K, PACKET_BYTES_MAX as u32),
@@ -135,12 +138,12 @@ mod tests {
         for length in 0..packet.len() {
             assert!(Syn::parse(&packet[..length]).is_none(), "truncated to {length} bytes");
         }
-        for (what, at, value) in
+        for (description, offset, value) in
             [("SYN-ACK", 33, 0x12), ("UDP", 9, 17), ("fragment", 7, 1), ("long header", 0, 0x4f)]
         {
             let mut other = packet.clone();
-            other[at] = value;
-            assert!(Syn::parse(&other).is_none(), "{what}");
+            other[offset] = value;
+            assert!(Syn::parse(&other).is_none(), "{description}");
         }
     }
 }

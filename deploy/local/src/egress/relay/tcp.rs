@@ -48,8 +48,8 @@ struct Relay {
     networks: Networks,
     permits: Arc<Semaphore>,
     /// Raw sockets that set [`ACCEPT_MARK`] and [`RESET_MARK`].
-    accepting: Socket,
-    resetting: Socket,
+    accept_socket: Socket,
+    reset_socket: Socket,
     /// Endpoints and initial sequence number of each connection that has a task.
     connections: Mutex<HashSet<(Endpoints, u32)>>,
     /// Tasks that are connected to the server and wait for the client's connection.
@@ -73,13 +73,19 @@ pub async fn start(
     capture.attach_filter(&syn::filter(address.is_ipv4()))?;
     super::set_receive_buffer(&capture, CAPTURE_BUFFER_BYTES)?;
     let raw = || sockets.socket(Domain::for_address(address), Type::RAW, Some(IPPROTO_RAW.into()));
-    let accepting = raw().await?;
-    let resetting = raw().await?;
-    accepting.set_mark(ACCEPT_MARK)?;
-    resetting.set_mark(RESET_MARK)?;
-    let (connections, handshakes) = Default::default();
-    let relay =
-        Arc::new(Relay { networks, permits, accepting, resetting, connections, handshakes });
+    let accept_socket = raw().await?;
+    let reset_socket = raw().await?;
+    accept_socket.set_mark(ACCEPT_MARK)?;
+    reset_socket.set_mark(RESET_MARK)?;
+
+    let relay = Arc::new(Relay {
+        networks,
+        permits,
+        accept_socket,
+        reset_socket,
+        connections: Mutex::default(),
+        handshakes: Mutex::default(),
+    });
     // `UdpSocket::recv` works on any datagram socket.
     services.spawn(Arc::clone(&relay).capture(UdpSocket::from_std(capture.into())?));
     services.spawn(relay.accept(listener));
@@ -104,8 +110,8 @@ impl Relay {
         loop {
             let (stream, client) = accept(&listener).await;
             let Ok(server) = stream.local_addr() else { continue };
-            if let Some(waiting) = self.handshakes.lock().remove(&Endpoints { client, server }) {
-                drop(waiting.send(stream));
+            if let Some(handshake) = self.handshakes.lock().remove(&Endpoints { client, server }) {
+                drop(handshake.send(stream));
             }
         }
     }
@@ -120,13 +126,13 @@ impl Relay {
         let key = (syn.endpoints, syn.sequence);
         if self.connections.lock().contains(&key) {
             if self.handshakes.lock().contains_key(&syn.endpoints) {
-                resend(&self.accepting, &syn);
+                resend(&self.accept_socket, &syn);
             }
             return;
         }
         let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
             tracing::debug!(%client, %server, "egress: too many TCP connections");
-            return resend(&self.resetting, &syn);
+            return resend(&self.reset_socket, &syn);
         };
         self.connections.lock().insert(key);
         let relay = Arc::clone(self);
@@ -148,14 +154,14 @@ impl Relay {
         };
         let server = timeout(CONNECT_TIMEOUT, connect)
             .await?
-            .inspect_err(|_| resend(&self.resetting, syn))?;
+            .inspect_err(|_| resend(&self.reset_socket, syn))?;
         let (sender, accepted) = oneshot::channel();
         self.handshakes.lock().insert(syn.endpoints, sender);
-        resend(&self.accepting, syn);
+        resend(&self.accept_socket, syn);
         let Ok(Ok(client)) = timeout(HANDSHAKE_TIMEOUT, accepted).await else {
             // Remove only entries whose receiver is gone: a newer connection between the same ports
             // may have replaced this connection's entry.
-            self.handshakes.lock().retain(|_, waiting| !waiting.is_closed());
+            self.handshakes.lock().retain(|_, handshake| !handshake.is_closed());
             return Err(io::Error::other("the client did not complete the handshake"));
         };
         copy::bidirectional(&client, &server).await

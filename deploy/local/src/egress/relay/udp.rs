@@ -132,50 +132,55 @@ impl Relay {
 struct Flow {
     /// Used only to send replies, because the link's rules deliver every client datagram to the
     /// listener.
-    on_link: UdpSocket,
+    link_socket: UdpSocket,
     client: SocketAddr,
-    on_host: UdpSocket,
+    host_socket: UdpSocket,
     target: SocketAddr,
     last_used: Mutex<Instant>,
 }
 
 impl Flow {
-    async fn open(on_link: UdpSocket, client: SocketAddr, target: SocketAddr) -> io::Result<Self> {
+    async fn open(
+        link_socket: UdpSocket,
+        client: SocketAddr,
+        target: SocketAddr,
+    ) -> io::Result<Self> {
         let source: IpAddr = match target.ip() {
-            host::FALLBACK => host::FALLBACK,
+            host::FALLBACK_ADDRESS => host::FALLBACK_ADDRESS,
             IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
-        let on_host = UdpSocket::bind((source, 0)).await?;
-        Ok(Self { on_link, client, on_host, target, last_used: Mutex::new(Instant::now()) })
+        let host_socket = UdpSocket::bind((source, 0)).await?;
+        Ok(Self { link_socket, client, host_socket, target, last_used: Mutex::new(Instant::now()) })
     }
 
     /// Drops the datagram if the socket's buffer is full, so that one slow flow does not delay the
     /// others.
     fn send(&self, datagram: &[u8]) -> io::Result<()> {
         *self.last_used.lock() = Instant::now();
-        SockRef::from(&self.on_host).send_to(datagram, &self.target.into()).map(drop)
+        SockRef::from(&self.host_socket).send_to(datagram, &self.target.into()).map(drop)
     }
 
     fn is_target(&self, source: SocketAddr) -> bool {
         // For a reply sent to any loopback address, the kernel uses 127.0.0.1 as the source
         // address.
-        let is_fallback_reply = self.target.ip() == host::FALLBACK && source.ip().is_loopback();
+        let is_fallback_reply =
+            self.target.ip() == host::FALLBACK_ADDRESS && source.ip().is_loopback();
         source.port() == self.target.port()
             && (source.ip() == self.target.ip() || is_fallback_reply)
     }
 
     async fn relay_replies(self: Arc<Self>) {
-        while self.on_host.readable().await.is_ok() {
+        while self.host_socket.readable().await.is_ok() {
             let mut reply = Vec::with_capacity(DATAGRAM_BYTES_MAX);
             if self
-                .on_host
+                .host_socket
                 .try_recv_buf_from(&mut reply)
                 .is_ok_and(|(_, source)| self.is_target(source))
             {
                 *self.last_used.lock() = Instant::now();
                 // Ignore send errors, which are equivalent to packet loss.
-                let _ = self.on_link.send_to(&reply, self.client).await;
+                let _ = self.link_socket.send_to(&reply, self.client).await;
             }
             tokio::task::coop::consume_budget().await;
         }
@@ -218,7 +223,7 @@ mod tests {
             |port: u16| Endpoints { client: (Ipv4Addr::LOCALHOST, port).into(), server };
         // The `LinkSockets` thread is unused, because the test creates each flow's sockets itself.
         let sockets = LinkSockets::new("/proc/self/ns/net".as_ref()).unwrap();
-        let networks = Networks::of(&ClusterSpec::new("c", 1, 0, 1)).unwrap();
+        let networks = Networks::from_spec(&ClusterSpec::new("c", 1, 0, 1)).unwrap();
         let mut relay = Relay { sockets, networks, flows: HashMap::new(), flows_max: 2 };
         for port in [1, 2, 3] {
             let flow = Flow::open(

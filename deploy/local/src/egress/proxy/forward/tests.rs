@@ -19,7 +19,7 @@ const EMPTY_OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
 /// Sends a request with this request line through a proxy configured with these environment
 /// variables.
 async fn request(variables: &[(&str, &str)], line: &str) -> DuplexStream {
-    let networks = Networks::of(&ClusterSpec::new("c", 1, 0, 1)).unwrap();
+    let networks = Networks::from_spec(&ClusterSpec::new("c", 1, 0, 1)).unwrap();
     let forwarder = Arc::new(Forwarder { environment: environment(variables).unwrap(), networks });
     let permit = Arc::new(Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap());
     let service = service_fn(move |request| {
