@@ -48,7 +48,7 @@ pub enum Support {
     Refused(&'static str),
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct Flag {
     /// The name without leading dashes.
     pub name: &'static str,
@@ -68,6 +68,30 @@ pub const fn flag(
     help: &'static str,
 ) -> Flag {
     Flag { name, kind, default, support, help }
+}
+
+/// The number of flags in all `sections`.
+pub const fn total_len(mut sections: &[&[Flag]]) -> usize {
+    let mut len = 0;
+    while let [section, rest @ ..] = sections {
+        len += section.len();
+        sections = rest;
+    }
+    len
+}
+
+/// Concatenates `sections` at compile time. `N` must be their [`total_len`].
+pub const fn concat<const N: usize>(mut sections: &[&[Flag]]) -> [Flag; N] {
+    let mut flags = [flag("", Kind::Text, "", Support::Honoured, ""); N];
+    let mut unfilled = flags.as_mut_slice();
+    while let [section, rest @ ..] = sections {
+        let (target, remainder) = unfilled.split_at_mut(section.len());
+        target.copy_from_slice(section);
+        unfilled = remainder;
+        sections = rest;
+    }
+    assert!(unfilled.is_empty());
+    flags
 }
 
 /// All flags of a program. Drives argument parsing, environment variables and `--help`.

@@ -1,8 +1,6 @@
 //! `kontiki apiserver`: a standalone API server with kube-apiserver's flags, backed by etcd or by
 //! Kontiki's store.
 
-mod audit_flags;
-mod auth_flags;
 pub(crate) mod flags;
 mod options;
 

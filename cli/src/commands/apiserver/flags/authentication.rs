@@ -1,10 +1,13 @@
-//! kube-apiserver's authentication, authorization and admission flags.
+//! kube-apiserver's authentication flags.
 
-use crate::flags::Kind::{Bool, Duration, Groups, List, Number, OneOf, Text};
-use crate::flags::Support::{Honoured, Refused};
-use crate::flags::{Flag, flag};
+use crate::flags::{
+    Flag,
+    Kind::{Bool, Duration, Groups, List, OneOf, Text},
+    Support::{Honoured, Refused},
+    flag,
+};
 
-pub const AUTHENTICATION: &[Flag] = &[
+pub(super) const FLAGS: &[Flag] = &[
     flag(
         "client-ca-file",
         Text,
@@ -198,97 +201,5 @@ pub const AUTHENTICATION: &[Flag] = &[
         "",
         Honoured,
         "Prefixes of the request headers that carry a user's extra attributes",
-    ),
-];
-
-const MODES: &str = "only Node, RBAC and Webhook are supported";
-
-/// The authorization and admission flags.
-pub const AUTHORIZATION: &[Flag] = &[
-    flag(
-        "authorization-mode",
-        List,
-        "Node,RBAC",
-        Honoured,
-        "Comma-separated authorizers: Node, RBAC and Webhook, in any order",
-    ),
-    flag(
-        "authorization-config",
-        Text,
-        "",
-        Honoured,
-        "Path to an AuthorizationConfiguration that lists the authorizers",
-    ),
-    flag("authorization-policy-file", Text, "", Refused(MODES), "Path to an ABAC policy file"),
-    flag(
-        "authorization-webhook-config-file",
-        Text,
-        "",
-        Honoured,
-        "Path to the kubeconfig of the authorization webhook",
-    ),
-    flag(
-        "authorization-webhook-version",
-        OneOf(&["v1", "v1beta1"]),
-        "v1beta1",
-        Honoured,
-        "API version of the SubjectAccessReview sent to the webhook",
-    ),
-    flag(
-        "authorization-webhook-cache-authorized-ttl",
-        Duration,
-        "5m0s",
-        Honoured,
-        "How long to cache 'authorized' responses of the webhook",
-    ),
-    flag(
-        "authorization-webhook-cache-unauthorized-ttl",
-        Duration,
-        "30s",
-        Honoured,
-        "How long to cache 'unauthorized' responses of the webhook",
-    ),
-    flag(
-        "enable-admission-plugins",
-        List,
-        "",
-        Honoured,
-        "Admission plugins to enable in addition to the defaults",
-    ),
-    flag("disable-admission-plugins", List, "", Honoured, "Admission plugins to disable"),
-    flag(
-        "admission-control",
-        List,
-        "",
-        Refused("use --enable-admission-plugins"),
-        "Complete list of admission plugins",
-    ),
-    flag(
-        "admission-control-config-file",
-        Text,
-        "",
-        Honoured,
-        "Path to an AdmissionConfiguration with the plugins' settings",
-    ),
-    flag(
-        "default-not-ready-toleration-seconds",
-        Number,
-        "300",
-        Honoured,
-        "Default tolerationSeconds of pods for the not-ready taint",
-    ),
-    flag(
-        "default-unreachable-toleration-seconds",
-        Number,
-        "300",
-        Honoured,
-        "Default tolerationSeconds of pods for the unreachable taint",
-    ),
-    flag(
-        "allow-privileged",
-        Bool,
-        "true",
-        Refused("Pod Security admission controls this per namespace"),
-        "Allow privileged containers",
     ),
 ];

@@ -1,14 +1,17 @@
 //! kube-apiserver's audit flags.
 
-use crate::flags::Kind::{Bool, Duration, Number, OneOf, Text};
-use crate::flags::Support::{Honoured, Refused, Satisfied};
-use crate::flags::{Flag, flag};
+use crate::flags::{
+    Flag,
+    Kind::{Bool, Duration, Number, OneOf, Text},
+    Support::{Honoured, Refused, Satisfied},
+    flag,
+};
 
 const BATCH: &str = "up to 10,000 events are queued, and requests never block on auditing";
 const NO_TRUNCATION: &str = "events are never truncated";
 const SINGLE_BATCH: &str = "only one batch is in flight at a time";
 
-pub const AUDIT: &[Flag] = &[
+pub(super) const FLAGS: &[Flag] = &[
     flag("audit-policy-file", Text, "", Honoured, "Path to the audit Policy"),
     flag(
         "audit-log-path",

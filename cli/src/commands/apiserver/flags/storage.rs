@@ -1,0 +1,137 @@
+//! kube-apiserver's storage flags: etcd, encryption at rest and the watch cache.
+
+use crate::flags::{
+    Flag,
+    Kind::{Bool, Duration, List, Number, Text},
+    Support::{Honoured, Refused, Satisfied},
+    flag,
+};
+
+const POLLED: &str = "metrics do not poll the store";
+const HEALTH: &str = "the store's health is monitored continuously";
+
+pub(super) const FLAGS: &[Flag] = &[
+    flag("etcd-servers", List, "", Honoured, "Comma-separated URLs of the etcd members"),
+    flag(
+        "etcd-cafile",
+        Text,
+        "",
+        Honoured,
+        "Path to the CA bundle that verifies etcd; the system's CAs by default",
+    ),
+    flag("etcd-certfile", Text, "", Honoured, "Path to the client certificate presented to etcd"),
+    flag("etcd-keyfile", Text, "", Honoured, "Path to the private key for --etcd-certfile"),
+    flag(
+        "etcd-prefix",
+        Text,
+        "/registry",
+        Honoured,
+        "Prefix of all object keys; the watch still covers the whole keyspace",
+    ),
+    flag(
+        "etcd-servers-overrides",
+        List,
+        "",
+        Refused("all objects are kept in one store"),
+        "Per-resource etcd servers",
+    ),
+    flag(
+        "etcd-compaction-interval",
+        Duration,
+        "5m0s",
+        Honoured,
+        "Interval between compaction requests; 0 disables them",
+    ),
+    flag(
+        "etcd-count-metric-poll-period",
+        Duration,
+        "1m0s",
+        Satisfied(POLLED),
+        "Interval for polling object counts",
+    ),
+    flag(
+        "etcd-db-metric-poll-interval",
+        Duration,
+        "30s",
+        Satisfied(POLLED),
+        "Interval for polling the database size",
+    ),
+    flag(
+        "etcd-healthcheck-timeout",
+        Duration,
+        "2s",
+        Satisfied(HEALTH),
+        "Timeout of the etcd check in /livez",
+    ),
+    flag(
+        "etcd-readycheck-timeout",
+        Duration,
+        "2s",
+        Satisfied(HEALTH),
+        "Timeout of the etcd check in /readyz",
+    ),
+    flag("storage-backend", Text, "etcd3", Refused("etcd3 is the only backend"), "Storage backend"),
+    flag(
+        "storage-media-type",
+        Text,
+        "application/vnd.kubernetes.protobuf",
+        Satisfied("objects are written as JSON and read as JSON or protobuf"),
+        "Media type of stored objects",
+    ),
+    flag(
+        "encryption-provider-config",
+        Text,
+        "",
+        Honoured,
+        "Encryption at rest: path to an EncryptionConfiguration",
+    ),
+    flag(
+        "encryption-provider-config-automatic-reload",
+        Bool,
+        "false",
+        Honoured,
+        "Reload the EncryptionConfiguration when it changes",
+    ),
+    flag(
+        "watch-cache",
+        Bool,
+        "true",
+        Refused("reads are always served from the watch cache"),
+        "Enable the watch cache",
+    ),
+    flag(
+        "watch-cache-sizes",
+        List,
+        "",
+        Satisfied("caches grow with their contents"),
+        "Per-resource watch cache sizes",
+    ),
+    flag(
+        "default-watch-cache-size",
+        Number,
+        "100",
+        Satisfied("caches grow with their contents"),
+        "Default watch cache size",
+    ),
+    flag(
+        "lease-reuse-duration-seconds",
+        Number,
+        "60",
+        Satisfied("each Event has a lease"),
+        "Time for which an etcd lease is reused, in seconds",
+    ),
+    flag(
+        "delete-collection-workers",
+        Number,
+        "1",
+        Satisfied("a collection is deleted at once"),
+        "Number of workers for a DeleteCollection request",
+    ),
+    flag(
+        "enable-garbage-collector",
+        Bool,
+        "true",
+        Refused("deletion always waits for the garbage collector if the client requests it"),
+        "Enable the garbage collector",
+    ),
+];

@@ -1,0 +1,94 @@
+//! etcd's flags for profiling, metrics, logging and tracing.
+
+use crate::flags::{
+    Flag,
+    Kind::{Bool, Number, Text},
+    Support::{Honoured, Refused, Satisfied},
+    flag,
+};
+
+const TRACING: &str = "spans are not exported";
+
+pub(super) const FLAGS: &[Flag] = &[
+    flag(
+        "enable-pprof",
+        Bool,
+        "false",
+        Satisfied("there is no Go runtime to profile; see /metrics"),
+        "Serve Go profiling data",
+    ),
+    flag(
+        "metrics",
+        Text,
+        "basic",
+        Honoured,
+        "Metrics detail: basic, or extensive to add gRPC latency histograms",
+    ),
+    flag(
+        "listen-metrics-urls",
+        Text,
+        "",
+        Honoured,
+        "URLs to listen on for the metrics and health endpoints",
+    ),
+    flag(
+        "logger",
+        Text,
+        "zap",
+        Satisfied("log lines are JSON with zap's fields"),
+        "Logger implementation",
+    ),
+    flag(
+        "log-outputs",
+        Text,
+        "default",
+        Honoured,
+        "Comma-separated log targets: stderr, stdout or file paths",
+    ),
+    flag(
+        "log-level",
+        Text,
+        "info",
+        Honoured,
+        "Log level: debug, info, warn, error, panic or fatal",
+    ),
+    flag("log-format", Text, "json", Honoured, "Log format: json or console"),
+    flag(
+        "enable-log-rotation",
+        Bool,
+        "false",
+        Refused("log files are not rotated; use logrotate"),
+        "Rotate the log file",
+    ),
+    flag(
+        "log-rotation-config-json",
+        Text,
+        "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": \
+         false}",
+        Satisfied("it has no effect without --enable-log-rotation"),
+        "Log rotation settings, as JSON",
+    ),
+    flag("enable-distributed-tracing", Bool, "false", Refused(TRACING), "Export tracing spans"),
+    flag(
+        "distributed-tracing-address",
+        Text,
+        "localhost:4317",
+        Satisfied(TRACING),
+        "Address of the trace collector",
+    ),
+    flag(
+        "distributed-tracing-service-name",
+        Text,
+        "etcd",
+        Satisfied(TRACING),
+        "Service name in spans",
+    ),
+    flag("distributed-tracing-instance-id", Text, "", Satisfied(TRACING), "Instance ID in spans"),
+    flag(
+        "distributed-tracing-sampling-rate",
+        Number,
+        "0",
+        Satisfied(TRACING),
+        "Samples per million spans",
+    ),
+];
