@@ -18,17 +18,17 @@ use libmimalloc_sys::{
 };
 
 #[global_allocator]
-static HEAP: Heap = Heap;
+static ALLOCATOR: MiMalloc = MiMalloc;
 
 /// The minimum alignment of every mimalloc block. Explicitly aligned allocation is slower, and
 /// rarely needed.
 const MIN_ALIGNMENT: usize = size_of::<usize>();
 
-struct Heap;
+struct MiMalloc;
 
 // SAFETY: mimalloc returns null or a block of the requested size and alignment, and any thread may
 // free any of its blocks.
-unsafe impl GlobalAlloc for Heap {
+unsafe impl GlobalAlloc for MiMalloc {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let size = layout.size();
         let align = layout.align();
@@ -74,22 +74,22 @@ const PURGE_EXTEND_DELAY: c_int = 25;
 /// `mi_option_arena_purge_mult`: multiplier of the purge delay for free segments.
 const ARENA_PURGE_MULTIPLIER: c_int = 24;
 /// Minimum interval between forced collections on one thread.
-const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_COLLECTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Commits pages on demand and returns them to the kernel as soon as they are free. Otherwise,
 /// memory from one burst of load would stay resident until the next.
 pub fn purge_immediately() {
-    set(&[(EAGER_COMMIT, 0), (PURGE_DELAY, 0)]);
+    set_options(&[(EAGER_COMMIT, 0), (PURGE_DELAY, 0)]);
 }
 
 /// Returns free pages to the kernel after 100 ms. Intended for API servers, which reuse freed pages
 /// quickly: with immediate purging, page faults are a sixth of a PATCH request's cost. The store
 /// does not benefit.
 pub fn purge_after_delay() {
-    set(&[(PURGE_DELAY, 100), (PURGE_EXTEND_DELAY, 0), (ARENA_PURGE_MULTIPLIER, 1)]);
+    set_options(&[(PURGE_DELAY, 100), (PURGE_EXTEND_DELAY, 0), (ARENA_PURGE_MULTIPLIER, 1)]);
 }
 
-fn set(options: &[(c_int, c_long)]) {
+fn set_options(options: &[(c_int, c_long)]) {
     for (option, value) in options {
         // SAFETY: this only sets an integer option, and every index is a valid option of mimalloc
         // version 2.
@@ -100,10 +100,10 @@ fn set(options: &[(c_int, c_long)]) {
 /// Returns free memory to the kernel. Call it before a thread goes idle: mimalloc only checks its
 /// purge delay during allocator calls.
 pub fn release_free_memory() {
-    thread_local!(static LAST: Cell<Option<Instant>> = const { Cell::new(None) });
+    thread_local!(static LAST_COLLECTION: Cell<Option<Instant>> = const { Cell::new(None) });
     let now = Instant::now();
-    if LAST.get().is_none_or(|last| now - last >= IDLE_INTERVAL) {
-        LAST.set(Some(now));
+    if LAST_COLLECTION.get().is_none_or(|last| now - last >= MIN_COLLECTION_INTERVAL) {
+        LAST_COLLECTION.set(Some(now));
         // SAFETY: `mi_collect` has no preconditions.
         unsafe { mi_collect(true) };
     }
@@ -118,7 +118,7 @@ mod tests {
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         status
             .split_whitespace()
-            .skip_while(|word| *word != "VmRSS:")
+            .skip_while(|field| *field != "VmRSS:")
             .nth(1)
             .unwrap()
             .parse::<usize>()
@@ -130,29 +130,34 @@ mod tests {
     fn allocations_have_the_requested_alignment() {
         #[derive(Clone)]
         #[repr(align(256))]
-        struct Wide(u8);
-        let mut words = Vec::new();
-        let mut wide = Vec::new();
-        for number in 0..=u8::MAX {
-            words.push(u64::from(number));
-            wide.push(Wide(number));
-            let copy = wide.clone();
+        struct Overaligned(u8);
+        let mut integers = Vec::new();
+        let mut overaligned = Vec::new();
+        for byte in 0..=u8::MAX {
+            integers.push(u64::from(byte));
+            overaligned.push(Overaligned(byte));
+            let copy = overaligned.clone();
             assert!(
-                words.as_ptr().is_aligned()
-                    && wide.as_ptr().is_aligned()
+                integers.as_ptr().is_aligned()
+                    && overaligned.as_ptr().is_aligned()
                     && copy.as_ptr().is_aligned()
             );
         }
-        assert!(words.iter().zip(wide).all(|(word, wide)| *word == u64::from(wide.0)));
+        assert!(
+            integers
+                .iter()
+                .zip(overaligned)
+                .all(|(value, overaligned)| *value == u64::from(overaligned.0))
+        );
     }
 
     #[test]
     fn free_pages_between_live_allocations_are_released() {
-        const PIECES: usize = 2048;
-        const BYTES: usize = 32 << 10;
+        const CHUNKS: usize = 2048;
+        const CHUNK_BYTES: usize = 32 << 10;
         purge_immediately();
         purge_after_delay();
-        let mut chunks: Vec<_> = (0..PIECES).map(|_| Some(vec![1_u8; BYTES])).collect();
+        let mut chunks: Vec<_> = (0..CHUNKS).map(|_| Some(vec![1_u8; CHUNK_BYTES])).collect();
         let before = resident_bytes();
         // A mimalloc page, 512 KiB for this size class, stays resident while any of its blocks is
         // in use.
@@ -162,8 +167,12 @@ mod tests {
             }
         }
         release_free_memory();
-        let given = before.saturating_sub(resident_bytes());
-        assert!(given > PIECES * BYTES / 2, "{given} bytes of {}", PIECES * BYTES);
-        assert!(chunks.iter().flatten().all(|chunk| chunk[BYTES - 1] == 1));
+        let released_bytes = before.saturating_sub(resident_bytes());
+        assert!(
+            released_bytes > CHUNKS * CHUNK_BYTES / 2,
+            "{released_bytes} bytes of {}",
+            CHUNKS * CHUNK_BYTES
+        );
+        assert!(chunks.iter().flatten().all(|chunk| chunk[CHUNK_BYTES - 1] == 1));
     }
 }

@@ -9,30 +9,33 @@ use std::{fs, path::Path, thread, time::Duration};
 
 use nix::libc::{MADV_DONTNEED, madvise};
 
-/// The initial delay, by which most startup code has run, and the interval between later releases.
-const RELEASE_DELAYS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+/// Delay of the first release, by which most startup code has run.
+const INITIAL_DELAY: Duration = Duration::from_secs(2);
+const RELEASE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Starts a thread that releases code pages until the process exits. Intended for long-running
 /// processes.
 pub fn release_periodically() {
-    let work = || {
-        thread::sleep(RELEASE_DELAYS.0);
+    let release_loop = || {
+        thread::sleep(INITIAL_DELAY);
         loop {
             release();
-            thread::sleep(RELEASE_DELAYS.1);
+            thread::sleep(RELEASE_INTERVAL);
         }
     };
     // A failure to spawn the thread only increases memory usage.
-    drop(thread::Builder::new().name("kontiki-text".to_owned()).stack_size(64 << 10).spawn(work));
+    drop(
+        thread::Builder::new()
+            .name("kontiki-text".to_owned())
+            .stack_size(64 << 10)
+            .spawn(release_loop),
+    );
 }
 
 fn release() {
-    let (Ok(program), Ok(maps)) =
-        (fs::read_link("/proc/self/exe"), fs::read_to_string("/proc/self/maps"))
-    else {
-        return;
-    };
-    for (start, end) in code_ranges(&maps, &program) {
+    let Ok(executable) = fs::read_link("/proc/self/exe") else { return };
+    let Ok(maps) = fs::read_to_string("/proc/self/maps") else { return };
+    for (start, end) in code_ranges(&maps, &executable) {
         // SAFETY: these are private, non-writable, file-backed pages, so the kernel reloads each
         // with the same contents.
         let _ =
@@ -40,17 +43,17 @@ fn release() {
     }
 }
 
-/// Returns the address ranges of `program`'s executable, non-writable mappings, given the contents
-/// of `/proc/self/maps`.
-fn code_ranges(maps: &str, program: &Path) -> Vec<(usize, usize)> {
-    let place = |line: &str| {
+/// Returns the address ranges of the code mappings (`r-xp`) of `executable`, given the
+/// contents of `/proc/self/maps`.
+fn code_ranges(maps: &str, executable: &Path) -> Vec<(usize, usize)> {
+    let parse_range = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
         let (start, end) = fields.next()?.split_once('-')?;
-        let is_code = fields.next()? == "r-xp" && fields.nth(3).map(Path::new) == Some(program);
-        let number = |text| usize::from_str_radix(text, 16).ok();
-        if is_code { number(start).zip(number(end)) } else { None }
+        let is_code = fields.next()? == "r-xp" && fields.nth(3).map(Path::new) == Some(executable);
+        let parse_hex = |text| usize::from_str_radix(text, 16).ok();
+        if is_code { parse_hex(start).zip(parse_hex(end)) } else { None }
     };
-    maps.lines().filter_map(place).collect()
+    maps.lines().filter_map(parse_range).collect()
 }
 
 #[cfg(test)]

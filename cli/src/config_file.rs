@@ -18,7 +18,8 @@ use crate::path_flags::{self, LogPath};
 
 /// The subcommands whose `--config` is a file of flags. `kontiki up --config` takes a kind cluster
 /// configuration instead.
-const WITH_SETTINGS: [&str; 5] = ["server", "agent", "apiserver", "scheduler", "controllers"];
+const CONFIGURABLE_COMMANDS: [&str; 5] =
+    ["server", "agent", "apiserver", "scheduler", "controllers"];
 
 // Lists `--config` in the help. `expand` removes the first `--config` before clap runs, so clap
 // only ever parses a duplicate.
@@ -30,66 +31,68 @@ pub struct ConfigFlag {
     config: Option<String>,
 }
 
-fn reject_second_file(_: &str) -> Result<String, &'static str> {
-    Err("only one configuration file can be given")
+fn reject_second_file(_: &str) -> Result<String> {
+    bail!("only one configuration file can be given")
 }
 
 /// Replaces `--config FILE` with the file's settings, inserted as flags before the command-line
 /// flags.
 pub fn expand(arguments: Vec<OsString>) -> Result<Vec<OsString>> {
     let subcommand = if arguments.get(1).is_some_and(|first| first == "install") { 2 } else { 1 };
-    if !arguments
-        .get(subcommand)
-        .is_some_and(|subcommand| WITH_SETTINGS.iter().any(|known| subcommand == known))
-    {
+    if !arguments.get(subcommand).is_some_and(|subcommand| {
+        CONFIGURABLE_COMMANDS.iter().any(|candidate| subcommand == candidate)
+    }) {
         return Ok(arguments);
     }
-    let Some((path, Range { start: at, end: rest })) = locate(&arguments)? else {
+    let Some((path, Range { start, end })) = locate(&arguments)? else {
         return Ok(arguments);
     };
     let mut flags: Vec<OsString> =
         read(&path)?.iter().map(|(name, value)| format!("--{name}={value}").into()).collect();
     // A repeated list flag appends, so drop the file's value if the command line sets the flag.
-    flags.retain(|flag| !arguments.iter().any(|given| name_of(given) == name_of(flag)));
-    let mut expanded: Vec<OsString> = arguments[..at].to_vec();
+    flags.retain(|flag| !arguments.iter().any(|argument| flag_name(argument) == flag_name(flag)));
+    let mut expanded: Vec<OsString> = arguments[..start].to_vec();
     // The subcommand comes first.
     let first_flag = expanded.len().min(subcommand + 1);
     expanded.splice(first_flag..first_flag, flags);
-    expanded.extend_from_slice(&arguments[rest..]);
+    expanded.extend_from_slice(&arguments[end..]);
     Ok(expanded)
 }
 
 /// Returns the path of the first `--config`, and the arguments that give it.
 pub fn locate(arguments: &[OsString]) -> Result<Option<(PathBuf, Range<usize>)>> {
-    let joined = |argument: &OsString| {
+    let inline_path = |argument: &OsString| {
         argument
             .as_bytes()
             .strip_prefix(b"--config=")
             .map(|path| OsStr::from_bytes(path).to_owned())
     };
-    let is_named = |argument: &OsString| argument == "--config" || joined(argument).is_some();
-    let Some(at) = arguments.iter().position(is_named) else { return Ok(None) };
-    let (path, rest) = match joined(&arguments[at]) {
-        Some(path) => (path, at + 1),
-        None => (arguments.get(at + 1).cloned().context("--config requires a file name")?, at + 2),
+    let is_config_flag =
+        |argument: &OsString| argument == "--config" || inline_path(argument).is_some();
+    let Some(start) = arguments.iter().position(is_config_flag) else { return Ok(None) };
+    let (path, end) = match inline_path(&arguments[start]) {
+        Some(path) => (path, start + 1),
+        None => {
+            (arguments.get(start + 1).cloned().context("--config requires a file name")?, start + 2)
+        }
     };
-    Ok(Some((path.into(), at..rest)))
+    Ok(Some((path.into(), start..end)))
 }
 
 /// Reads a file's settings, by flag name.
 pub fn read(path: &Path) -> Result<BTreeMap<String, String>> {
     let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
-    flags(&text).with_context(|| path.display().to_string())
+    parse(&text).with_context(|| path.display().to_string())
 }
 
-fn name_of(flag: &OsStr) -> &[u8] {
+fn flag_name(flag: &OsStr) -> &[u8] {
     flag.as_bytes().split(|byte| *byte == b'=').next().unwrap_or_default()
 }
 
-fn flags(text: &str) -> Result<BTreeMap<String, String>> {
+fn parse(text: &str) -> Result<BTreeMap<String, String>> {
     let value: Value = serde_norway::from_str(text).context("invalid YAML")?;
     let Some(map) = value.as_object() else { bail!("expected a map of flag names to values") };
-    let flag = |(key, value): (&String, &Value)| {
+    let to_flag = |(key, value): (&String, &Value)| {
         let text = match value {
             Value::String(text) => text.clone(),
             Value::Number(_) | Value::Bool(_) => value.to_string(),
@@ -97,14 +100,14 @@ fn flags(text: &str) -> Result<BTreeMap<String, String>> {
         };
         Ok((key.clone(), text))
     };
-    map.iter().map(flag).collect()
+    map.iter().map(to_flag).collect()
 }
 
 /// The values of a subcommand's flags, by long name.
 #[derive(Default)]
 pub struct FlagValues {
     /// Every flag, defaults included, for `/flagz`. The join token is left out.
-    pub all: BTreeMap<String, String>,
+    pub by_name: BTreeMap<String, String>,
     sources: BTreeMap<String, ValueSource>,
 }
 
@@ -115,18 +118,15 @@ impl FlagValues {
         let Some((name, matches)) = matches.subcommand() else { return values };
         for flag in program.find_subcommand(name).into_iter().flat_map(clap::Command::get_arguments)
         {
-            let (Some(long), id) =
-                (flag.get_long().filter(|long| *long != "token"), flag.get_id().as_str())
-            else {
-                continue;
-            };
+            let Some(long) = flag.get_long().filter(|long| *long != "token") else { continue };
+            let id = flag.get_id().as_str();
             let raw: Vec<_> = matches
                 .get_raw(id)
                 .into_iter()
                 .flatten()
                 .map(|value| value.to_string_lossy())
                 .collect();
-            values.all.insert(long.to_owned(), raw.join(","));
+            values.by_name.insert(long.to_owned(), raw.join(","));
             values.sources.extend(matches.value_source(id).map(|source| (long.to_owned(), source)));
         }
         values
@@ -143,7 +143,7 @@ impl FlagValues {
     /// Fails if a flag of group `G` is set on the command line or in the configuration file.
     /// Environment variables are exempt, because a local node's server and agent share one
     /// environment.
-    pub fn refuse<G: clap::Args>(&self, reason: &str) -> Result<()> {
+    pub fn reject_group<G: clap::Args>(&self, reason: &str) -> Result<()> {
         let group = G::augment_args(clap::Command::new("group"));
         let mut names = group.get_arguments().filter_map(clap::Arg::get_long);
         match names.find(|name| self.sources.get(*name) == Some(&ValueSource::CommandLine)) {
@@ -154,7 +154,7 @@ impl FlagValues {
 }
 
 /// Path flags for a process's own state, which a local node keeps in its own file system.
-const NODE_STATE: [&str; 7] = [
+const NODE_STATE_FLAGS: [&str; 7] = [
     "write_kubeconfig",
     "autoscaler_socket",
     "data_dir",
@@ -168,14 +168,14 @@ const NODE_STATE: [&str; 7] = [
 /// `server`, `agent` and the TLS library.
 pub fn mounts_for_environment(
     program: &clap::Command,
-    variable: impl Fn(&OsStr) -> Option<OsString>,
+    lookup_env: impl Fn(&OsStr) -> Option<OsString>,
 ) -> Vec<Mount> {
     let flags = ["server", "agent"]
         .into_iter()
         .filter_map(|name| program.find_subcommand(name))
         .flat_map(clap::Command::get_arguments);
     let is_input = |flag: &&clap::Arg| {
-        path_flags::is_path(flag) && !NODE_STATE.contains(&flag.get_id().as_str())
+        path_flags::is_path(flag) && !NODE_STATE_FLAGS.contains(&flag.get_id().as_str())
     };
     let mount = |path: &Path, read_only| Mount {
         from: path.to_owned(),
@@ -185,7 +185,7 @@ pub fn mounts_for_environment(
     };
     let mut mounts = Vec::new();
     for flag in flags.filter(is_input) {
-        let Some(value) = flag.get_env().and_then(&variable) else { continue };
+        let Some(value) = flag.get_env().and_then(&lookup_env) else { continue };
         let is_separator = |byte: &u8| flag.get_value_delimiter() == Some(char::from(*byte));
         for path in
             value.as_bytes().split(is_separator).map(|path| Path::new(OsStr::from_bytes(path)))
@@ -198,11 +198,11 @@ pub fn mounts_for_environment(
             }
         }
     }
-    for list in ["SSL_CERT_FILE", "SSL_CERT_DIR", kontiki_host::environment::AWS_CA_BUNDLE]
+    for paths in ["SSL_CERT_FILE", "SSL_CERT_DIR", kontiki_host::environment::AWS_CA_BUNDLE]
         .iter()
-        .filter_map(|name| variable(name.as_ref()))
+        .filter_map(|name| lookup_env(name.as_ref()))
     {
-        mounts.extend(std::env::split_paths(&list).map(|path| mount(&path, true)));
+        mounts.extend(std::env::split_paths(&paths).map(|path| mount(&path, true)));
     }
     // Deduplicate: the server and the agent have flags in common.
     let mut seen = std::collections::BTreeSet::new();
@@ -228,9 +228,9 @@ mod tests {
         let matches = program
             .clone()
             .get_matches_from(["kontiki", "server", "--name", "a", "--token", "secret"]);
-        let wanted = [("name", "a"), ("none", ""), ("port", "1")]
+        let expected = [("name", "a"), ("none", ""), ("port", "1")]
             .map(|(name, value)| (name.to_owned(), value.to_owned()));
-        assert_eq!(FlagValues::new(&program, &matches).all, wanted.into());
+        assert_eq!(FlagValues::new(&program, &matches).by_name, expected.into());
     }
 
     #[test]
@@ -239,13 +239,13 @@ mod tests {
             std::env::temp_dir().join(format!("kontiki-settings-{}.yaml", std::process::id()));
         std::fs::write(&path, "secure-port: 6443\nname: a\n").unwrap();
         let file = path.to_str().unwrap();
-        for named in
+        for config_flag in
             [vec!["--config".to_owned(), file.to_owned()], vec![format!("--config={file}")]]
         {
-            let given = ["kontiki", "server"].map(str::to_owned).into_iter().chain(named);
-            let given =
-                given.chain(["--name", "b"].map(str::to_owned)).map(OsString::from).collect();
-            let expanded = expand(given).unwrap();
+            let arguments = ["kontiki", "server"].map(str::to_owned).into_iter().chain(config_flag);
+            let arguments =
+                arguments.chain(["--name", "b"].map(str::to_owned)).map(OsString::from).collect();
+            let expanded = expand(arguments).unwrap();
             assert_eq!(
                 expanded,
                 ["kontiki", "server", "--secure-port=6443", "--name", "b"].map(OsString::from)
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn file_must_be_a_map_of_scalars() {
-        assert!(flags("- a").is_err());
-        assert!(flags("a: [1]").is_err());
+        assert!(parse("- a").is_err());
+        assert!(parse("a: [1]").is_err());
     }
 }

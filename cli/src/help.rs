@@ -2,25 +2,29 @@
 
 use clap::Command;
 
-const CLUSTER: &str = "up down list status dashboard cluster-info version api-resources server \
-                       agent install uninstall node cordon uncordon drain taint config auth";
-const WORKLOADS: &str = "get describe apply create run expose set label annotate patch edit diff \
-                         delete logs exec cp port-forward scale autoscale rollout wait events top \
-                         image compose";
+const CLUSTER_COMMANDS: &str = "up down list status dashboard cluster-info version api-resources \
+                                server agent install uninstall node cordon uncordon drain taint \
+                                config auth";
+const WORKLOAD_COMMANDS: &str = "get describe apply create run expose set label annotate patch \
+                                 edit diff delete logs exec cp port-forward scale autoscale \
+                                 rollout wait events top image compose";
 
-/// Replaces the help's flat subcommand list with groups. Commands not in `CLUSTER` or `WORKLOADS`
-/// are listed under "Operations".
+/// Replaces the help's flat subcommand list with groups. Commands not in `CLUSTER_COMMANDS` or
+/// `WORKLOAD_COMMANDS` are listed under "Operations".
 pub fn group_commands(program: Command) -> Command {
     let visible = || program.get_subcommands().filter(|command| !command.is_hide_set());
-    let named = |names: &str| -> Vec<&Command> {
+    let find_commands = |names: &str| -> Vec<&Command> {
         names.split(' ').filter_map(|name| program.find_subcommand(name)).collect()
     };
     let is_operation = |command: &&Command| {
-        !CLUSTER.split(' ').chain(WORKLOADS.split(' ')).any(|name| name == command.get_name())
+        !CLUSTER_COMMANDS
+            .split(' ')
+            .chain(WORKLOAD_COMMANDS.split(' '))
+            .any(|name| name == command.get_name())
     };
     let groups = [
-        ("Cluster", named(CLUSTER)),
-        ("Workloads", named(WORKLOADS)),
+        ("Cluster", find_commands(CLUSTER_COMMANDS)),
+        ("Workloads", find_commands(WORKLOAD_COMMANDS)),
         ("Operations", visible().filter(is_operation).collect()),
     ];
     let width = visible().map(|command| command.get_name().len()).max().unwrap_or(0);
@@ -62,7 +66,7 @@ mod tests {
                 command.get_name()
             );
         }
-        for name in CLUSTER.split(' ').chain(WORKLOADS.split(' ')) {
+        for name in CLUSTER_COMMANDS.split(' ').chain(WORKLOAD_COMMANDS.split(' ')) {
             assert!(program.find_subcommand(name).is_some(), "{name}");
         }
     }

@@ -25,7 +25,7 @@ use nix::sys::signal::SigSet;
 
 use crate::commands::{
     cluster::{self, backup, cert, kubeconfig, member, secrets, token},
-    node::Launch,
+    node::LaunchArguments,
 };
 
 /// Kubernetes on Raft: one binary that is a whole highly available cluster.
@@ -117,16 +117,16 @@ enum Command {
     UserNamespace,
     /// Run as the agent of a simulated node
     #[command(hide = true)]
-    NodeSimulate(commands::node::Arguments),
+    NodeSimulate(commands::node::NodeIdentity),
     /// Create a node's namespaces and start its init
     #[command(hide = true)]
-    NodeLaunch(commands::node::Launch),
+    NodeLaunch(commands::node::LaunchArguments),
     /// Terminate a service's pods if the machine is shutting down
     #[command(hide = true)]
     NodeShutdown(commands::install::ShutdownArguments),
     /// Run as the containerd of a node
     #[command(hide = true)]
-    NodeContainerd(commands::node::Containerd),
+    NodeContainerd(commands::node::ContainerdArguments),
     /// Run as the ingress proxy of a node
     #[command(hide = true)]
     NodeIngress {
@@ -135,7 +135,7 @@ enum Command {
     },
     /// Run as the init of a node
     #[command(hide = true)]
-    NodeInit(commands::node::Init),
+    NodeInit(commands::node::InitArguments),
 }
 
 impl Command {
@@ -161,27 +161,28 @@ fn main() -> ExitCode {
     // The signal mask is inherited. A node's init blocks SIGTERM to handle it synchronously, so its
     // children would never receive it.
     if let Err(error) = SigSet::empty().thread_set_mask() {
-        return fail(&anyhow::anyhow!("cannot unblock signals: {error}"));
+        return report_failure(&anyhow::anyhow!("cannot unblock signals: {error}"));
     }
     allocator::purge_immediately();
-    kontiki_metrics::count_tasks_by(tasks);
+    kontiki_metrics::count_tasks_by(task_counts);
     // Use one crypto provider everywhere, including in libraries that use the process default.
     if rustls::crypto::ring::default_provider().install_default().is_err() {
-        return fail(&anyhow::anyhow!("a crypto provider is already installed"));
+        return report_failure(&anyhow::anyhow!("a crypto provider is already installed"));
     }
-    if commands::store::is_called_etcd(std::env::args_os().next().as_deref()) {
+    if commands::store::is_invoked_as_etcd(std::env::args_os().next().as_deref()) {
         code_pages::release_periodically();
         raise_open_file_limit();
         let arguments: Vec<String> = std::env::args().skip(1).collect();
-        return commands::store::start(&arguments, true).unwrap_or_else(|error| fail(&error));
+        return commands::store::start(&arguments, true)
+            .unwrap_or_else(|error| report_failure(&error));
     }
-    if commands::apiserver::is_called_kube_apiserver(std::env::args_os().next().as_deref()) {
+    if commands::apiserver::is_invoked_as_kube_apiserver(std::env::args_os().next().as_deref()) {
         code_pages::release_periodically();
         raise_open_file_limit();
         allocator::purge_after_delay();
         let arguments =
             commands::apiserver::Arguments { flags: std::env::args().skip(1).collect() };
-        return commands::apiserver::run(&arguments).unwrap_or_else(|error| fail(&error));
+        return commands::apiserver::run(&arguments).unwrap_or_else(|error| report_failure(&error));
     }
     if kontiki_ctl::completion::respond(program) {
         return ExitCode::SUCCESS;
@@ -199,10 +200,10 @@ fn main() -> ExitCode {
     }
     let arguments = match config_file::expand(arguments) {
         Ok(arguments) => arguments,
-        Err(error) => return fail(&error),
+        Err(error) => return report_failure(&error),
     };
     let matches = program().get_matches_from(arguments);
-    let given = || config_file::FlagValues::new(&Cli::command(), &matches);
+    let flag_values = || config_file::FlagValues::new(&Cli::command(), &matches);
     let command = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command;
     if command.is_daemon() {
         code_pages::release_periodically();
@@ -217,11 +218,11 @@ fn main() -> ExitCode {
         Command::Up(arguments) => commands::up::run(&arguments).map(|()| ExitCode::SUCCESS),
         Command::Down(arguments) => commands::down::run(&arguments).map(|()| ExitCode::SUCCESS),
         Command::List => commands::list::run().map(|()| ExitCode::SUCCESS),
-        Command::Status(arguments) => commands::status::run(&arguments, &given()),
+        Command::Status(arguments) => commands::status::run(&arguments, &flag_values()),
         Command::Dashboard(arguments) => {
             commands::dashboard::run(arguments).map(|()| ExitCode::SUCCESS)
         }
-        Command::Logs(arguments) => commands::logs::run(&arguments, &given()),
+        Command::Logs(arguments) => commands::logs::run(&arguments, &flag_values()),
         Command::Completion { shell } => kontiki_ctl::completion::script(shell)
             .and_then(output::write)
             .map(|()| ExitCode::SUCCESS),
@@ -229,10 +230,10 @@ fn main() -> ExitCode {
             .map(|()| ExitCode::SUCCESS)
             .map_err(Into::into),
         Command::Server(arguments) => {
-            commands::server::run(&arguments, &given()).map(|()| ExitCode::SUCCESS)
+            commands::server::run(&arguments, &flag_values()).map(|()| ExitCode::SUCCESS)
         }
         Command::Agent(arguments) => {
-            commands::agent::run(&arguments, &given()).map(|()| ExitCode::SUCCESS)
+            commands::agent::run(&arguments, &flag_values()).map(|()| ExitCode::SUCCESS)
         }
         Command::Doctor(arguments) => commands::doctor::run(arguments),
         Command::Install(command) => {
@@ -269,7 +270,7 @@ fn main() -> ExitCode {
         Command::Supervise(arguments) => {
             commands::supervise::run(&arguments).map(|()| ExitCode::SUCCESS)
         }
-        Command::NodeLaunch(Launch { node, open_files }) => {
+        Command::NodeLaunch(LaunchArguments { node, open_files }) => {
             kontiki_local::launch::run(&node.cluster, &node.node, open_files)
         }
         Command::HoldNamespaces(arguments) => {
@@ -287,7 +288,7 @@ fn main() -> ExitCode {
         }
         Command::NodeInit(arguments) => commands::node::init(arguments, &Cli::command()),
     };
-    result.unwrap_or_else(|error| fail(&error))
+    result.unwrap_or_else(|error| report_failure(&error))
 }
 
 /// The usual soft limit of 1,024 descriptors is too low for a server.
@@ -298,7 +299,7 @@ fn raise_open_file_limit() {
 }
 
 /// Returns the task and worker counts of the current Tokio runtime.
-fn tasks() -> kontiki_metrics::Tasks {
+fn task_counts() -> kontiki_metrics::Tasks {
     let Ok(runtime) = tokio::runtime::Handle::try_current() else {
         return kontiki_metrics::Tasks::default();
     };
@@ -306,7 +307,7 @@ fn tasks() -> kontiki_metrics::Tasks {
     kontiki_metrics::Tasks { alive: metrics.num_alive_tasks(), workers: metrics.num_workers() }
 }
 
-fn fail(error: &anyhow::Error) -> ExitCode {
+fn report_failure(error: &anyhow::Error) -> ExitCode {
     if output::is_closed(error) {
         return ExitCode::SUCCESS;
     }
@@ -322,9 +323,9 @@ mod tests {
     fn help_text_is_indented_at_most_50_columns() {
         for command in program().get_subcommands_mut() {
             let help = command.render_help().to_string();
-            let margin = |line: &str| line.len() - line.trim_start().len();
-            let narrow = help.lines().find(|line| margin(line) > 50);
-            assert_eq!(narrow, None, "kontiki {} --help", command.get_name());
+            let indentation = |line: &str| line.len() - line.trim_start().len();
+            let overindented = help.lines().find(|line| indentation(line) > 50);
+            assert_eq!(overindented, None, "kontiki {} --help", command.get_name());
         }
     }
 }

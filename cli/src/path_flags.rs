@@ -57,43 +57,49 @@ pub fn is_path(flag: &Arg) -> bool {
 /// process, as in a local cluster. Such a server has the same environment, and a `server.yaml`
 /// beside this process's configuration file.
 pub fn private_paths(flags: &BTreeMap<String, String>) -> Result<BTreeSet<PathBuf>> {
-    let own_file =
+    let config_path =
         config_file::locate(&std::env::args_os().collect::<Vec<_>>())?.map(|(path, _)| path);
-    collect(flags, own_file.filter(|path| path.is_file()), |flag| std::env::var_os(flag.get_env()?))
+    collect_private_paths(flags, config_path.filter(|path| path.is_file()), |flag| {
+        std::env::var_os(flag.get_env()?)
+    })
 }
 
-fn collect(
+fn collect_private_paths(
     flags: &BTreeMap<String, String>,
-    own_file: Option<PathBuf>,
-    variable: impl Fn(&Arg) -> Option<OsString>,
+    config_path: Option<PathBuf>,
+    lookup_env: impl Fn(&Arg) -> Option<OsString>,
 ) -> Result<BTreeSet<PathBuf>> {
-    let server_file = own_file
+    let server_file = config_path
         .as_ref()
         .map(|path| path.with_file_name("server.yaml"))
         .filter(|path| path.is_file());
-    let server = server_file.as_deref().map(config_file::read).transpose();
-    let server = server
+    let server_settings = server_file.as_deref().map(config_file::read).transpose();
+    let server_settings = server_settings
         .context("find the server's files, to hide them from plain processes")?
         .unwrap_or_default();
     // A configuration file can hold a join token.
-    let mut paths: BTreeSet<PathBuf> = own_file.into_iter().chain(server_file).collect();
+    let mut paths: BTreeSet<PathBuf> = config_path.into_iter().chain(server_file).collect();
     let program = crate::Cli::command();
     let roles = ["server", "agent"].into_iter().filter_map(|role| program.find_subcommand(role));
     for flag in roles.flat_map(clap::Command::get_arguments) {
         let name = flag.get_long().unwrap_or_default();
-        let inherited = variable(flag).map(|value| value.to_string_lossy().into_owned());
-        for list in [flags.get(name), server.get(name), inherited.as_ref()].into_iter().flatten() {
+        let inherited = lookup_env(flag).map(|value| value.to_string_lossy().into_owned());
+        for list in
+            [flags.get(name), server_settings.get(name), inherited.as_ref()].into_iter().flatten()
+        {
             let values =
                 list.split(|character: char| flag.get_value_delimiter() == Some(character));
             paths.extend(
-                values.filter(|value| !value.is_empty()).flat_map(|value| of_value(flag, value)),
+                values
+                    .filter(|value| !value.is_empty())
+                    .flat_map(|value| private_paths_in_value(flag, value)),
             );
         }
     }
     Ok(paths)
 }
 
-fn of_value(flag: &Arg, value: &str) -> Vec<PathBuf> {
+fn private_paths_in_value(flag: &Arg, value: &str) -> Vec<PathBuf> {
     if has_type::<PathBuf>(flag) {
         vec![value.into()]
     } else if has_type::<LogPath>(flag) {
@@ -129,7 +135,7 @@ mod tests {
         let expected =
             ["/old.key", "/next.key", "/a,b.csv", "/logs/audit.log", "/logs", "/backups"];
         assert_eq!(
-            collect(&flags, None, |_| None).unwrap(),
+            collect_private_paths(&flags, None, |_| None).unwrap(),
             BTreeSet::from(expected.map(PathBuf::from))
         );
     }
@@ -143,10 +149,11 @@ mod tests {
             "tls-private-key-file: /tls.key\nbackup-location: s3://bucket/path\n",
         )
         .unwrap();
-        let variable = |flag: &Arg| {
+        let lookup_env = |flag: &Arg| {
             (flag.get_long() == Some("token-auth-file")).then(|| OsString::from("/tokens.csv"))
         };
-        let paths = collect(&BTreeMap::new(), Some(agent.clone()), variable).unwrap();
+        let paths =
+            collect_private_paths(&BTreeMap::new(), Some(agent.clone()), lookup_env).unwrap();
         assert_eq!(paths, BTreeSet::from([agent, server, "/tls.key".into(), "/tokens.csv".into()]));
     }
 

@@ -5,6 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::{Result, anyhow};
 use kontiki_apiserver::{Settings, admission};
 
 /// kube-apiserver 1.36 plugins that are accepted but not implemented, because the features they
@@ -30,9 +31,9 @@ impl Arguments {
     /// Applies the flags to `settings`, or returns every validation error.
     pub fn apply(self, settings: &mut Settings) -> Result<(), Vec<String>> {
         let mut errors = self.validate_plugin_names();
-        match self.configuration() {
+        match self.load_configuration() {
             Ok(configuration) => settings.admission = configuration,
-            Err(error) => errors.push(error),
+            Err(error) => errors.push(format!("{error:#}")),
         }
         settings.plugins_on = self.enable_admission_plugins;
         settings.plugins_off = self.disable_admission_plugins;
@@ -42,37 +43,38 @@ impl Arguments {
     /// Returns an error for each plugin that is unknown, or both enabled and disabled.
     fn validate_plugin_names(&self) -> Vec<String> {
         let plugins = admission::plugins(&admission::Configuration::default());
-        let chosen = plugins.iter().filter(|plugin| !plugin.is_mandatory());
-        let known: BTreeSet<&str> =
-            chosen.map(|plugin| plugin.name()).chain(NO_OP_PLUGINS).collect();
-        let on = &self.enable_admission_plugins;
-        let off = &self.disable_admission_plugins;
+        let optional_plugins = plugins.iter().filter(|plugin| !plugin.is_mandatory());
+        let known_names: BTreeSet<&str> =
+            optional_plugins.map(|plugin| plugin.name()).chain(NO_OP_PLUGINS).collect();
+        let enabled = &self.enable_admission_plugins;
+        let disabled = &self.disable_admission_plugins;
         let mut errors = Vec::new();
-        for (flag, names) in [("enable-admission-plugins", on), ("disable-admission-plugins", off)]
+        for (flag, names) in
+            [("enable-admission-plugins", enabled), ("disable-admission-plugins", disabled)]
         {
-            let unknown = names.iter().filter(|name| !known.contains(name.as_str()));
+            let unknown = names.iter().filter(|name| !known_names.contains(name.as_str()));
             errors.extend(
                 unknown.map(|name| format!("--{flag} cannot be honoured: unknown plugin {name:?}")),
             );
         }
-        let both = on.iter().filter(|name| off.contains(name));
-        errors.extend(both.map(|name| {
+        let conflicting = enabled.iter().filter(|name| disabled.contains(name));
+        errors.extend(conflicting.map(|name| {
             format!("{name} is in both --enable-admission-plugins and --disable-admission-plugins")
         }));
         errors
     }
 
-    fn configuration(&self) -> Result<admission::Configuration, String> {
+    fn load_configuration(&self) -> Result<admission::Configuration> {
         let Some(path) = &self.admission_control_config_file else {
             return Ok(admission::Configuration::default());
         };
-        let wrong = |error: &dyn std::fmt::Display| {
-            format!("--admission-control-config-file {}: {error}", path.display())
+        let file_error = |error: &dyn std::fmt::Display| {
+            anyhow!("--admission-control-config-file {}: {error:#}", path.display())
         };
-        let text = std::fs::read(path).map_err(|error| wrong(&error))?;
+        let text = std::fs::read(path).map_err(|error| file_error(&error))?;
         // Relative paths are resolved against the configuration file's directory.
         let directory = path.parent().unwrap_or(Path::new("")).to_owned();
         admission::Configuration::parse(&text, move |file| std::fs::read(directory.join(file)))
-            .map_err(|error| wrong(&error))
+            .map_err(|error| file_error(&error))
     }
 }

@@ -2,15 +2,16 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use anyhow::{Context, Result, anyhow, bail};
 use kontiki_apiserver::{
     authorization::{AuthorizationConfig, AuthorizerConfig, configuration, webhook},
     outbound::kubeconfig::Server,
 };
 
-use super::general::duration;
+use super::general::parse_duration;
 
 /// Request timeout of an authorization webhook that is configured by flags.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
@@ -39,7 +40,7 @@ pub struct Arguments {
     #[arg(
         long,
         default_value = "5m0s",
-        value_parser = duration,
+        value_parser = parse_duration,
         env = "KONTIKI_AUTHORIZATION_WEBHOOK_CACHE_AUTHORIZED_TTL"
     )]
     pub authorization_webhook_cache_authorized_ttl: Duration,
@@ -47,7 +48,7 @@ pub struct Arguments {
     #[arg(
         long,
         default_value = "30s",
-        value_parser = duration,
+        value_parser = parse_duration,
         env = "KONTIKI_AUTHORIZATION_WEBHOOK_CACHE_UNAUTHORIZED_TTL"
     )]
     pub authorization_webhook_cache_unauthorized_ttl: Duration,
@@ -55,61 +56,60 @@ pub struct Arguments {
 
 impl Arguments {
     /// Builds the authorizer chain from `--authorization-config`, or else from `modes`.
-    pub fn authorizers(&self, modes: &[String]) -> Result<AuthorizationConfig, String> {
+    pub fn authorizers(&self, modes: &[String]) -> Result<AuthorizationConfig> {
         if let Some(path) = &self.authorization_config {
-            let wrong =
-                |error: String| format!("--authorization-config {}: {error}", path.display());
-            let text = std::fs::read(path).map_err(|error| wrong(error.to_string()))?;
-            let order = configuration::parse(&text).map_err(|error| wrong(error.to_string()))?;
-            return Ok(AuthorizationConfig { order, file: Some((path.clone(), text)) });
+            let file_error = |error: &dyn std::fmt::Display| {
+                anyhow!("--authorization-config {}: {error:#}", path.display())
+            };
+            let text = std::fs::read(path).map_err(|error| file_error(&error))?;
+            let chain = configuration::parse(&text).map_err(|error| file_error(&error))?;
+            return Ok(AuthorizationConfig { order: chain, file: Some((path.clone(), text)) });
         }
         if self.authorization_webhook_config_file.is_some()
             && !modes.iter().any(|mode| mode == "Webhook")
         {
-            return Err("cannot specify --authorization-webhook-config-file without mode Webhook"
-                .to_owned());
+            bail!("cannot specify --authorization-webhook-config-file without mode Webhook");
         }
         if modes
             .iter()
             .enumerate()
-            .any(|(index, mode)| modes.iter().take(index).any(|before| before == mode))
+            .any(|(index, mode)| modes.iter().take(index).any(|earlier| earlier == mode))
         {
-            return Err(format!("authorization-mode {modes:?} has mode specified more than once"));
+            bail!("authorization-mode {modes:?} has mode specified more than once");
         }
-        let order =
-            modes.iter().map(|mode| self.authorizer(mode)).collect::<Result<Vec<_>, _>>()?;
-        if order.is_empty() {
-            return Err("at least one authorization-mode must be passed".to_owned());
+        let chain = modes.iter().map(|mode| self.authorizer(mode)).collect::<Result<Vec<_>>>()?;
+        if chain.is_empty() {
+            bail!("at least one authorization-mode must be passed");
         }
-        Ok(AuthorizationConfig { order, file: None })
+        Ok(AuthorizationConfig { order: chain, file: None })
     }
 
     /// The authorizers of `kontiki server`: Node, RBAC and then the webhook, if any.
-    pub fn server_authorizers(&self) -> Result<AuthorizationConfig, String> {
+    pub fn server_authorizers(&self) -> Result<AuthorizationConfig> {
         let webhook = self.authorization_webhook_config_file.is_some().then_some("Webhook");
         self.authorizers(
             &["Node", "RBAC"].into_iter().chain(webhook).map(str::to_owned).collect::<Vec<_>>(),
         )
     }
 
-    fn authorizer(&self, mode: &str) -> Result<AuthorizerConfig, String> {
+    fn authorizer(&self, mode: &str) -> Result<AuthorizerConfig> {
         match mode {
             "Node" => Ok(AuthorizerConfig::Nodes),
             "RBAC" => Ok(AuthorizerConfig::Roles),
             "Webhook" => self.webhook().map(AuthorizerConfig::Webhook),
-            _ => Err(format!(
+            _ => bail!(
                 "--authorization-mode={mode} cannot be honoured: only Node, RBAC and Webhook are \
                  supported"
-            )),
+            ),
         }
     }
 
-    fn webhook(&self) -> Result<webhook::Settings, String> {
+    fn webhook(&self) -> Result<webhook::Settings> {
         let path = self.authorization_webhook_config_file.as_ref();
         let path =
-            path.ok_or("authorization-mode Webhook's authorization config file not passed")?;
+            path.context("authorization-mode Webhook's authorization config file not passed")?;
         let server = Server::load(path).map_err(|error| {
-            format!("--authorization-webhook-config-file {}: {error}", path.display())
+            anyhow!("--authorization-webhook-config-file {}: {error:#}", path.display())
         })?;
         Ok(webhook::Settings {
             name: "default".to_owned(),
@@ -117,7 +117,7 @@ impl Arguments {
             version: self.authorization_webhook_version.clone(),
             authorized_ttl: self.authorization_webhook_cache_authorized_ttl,
             unauthorized_ttl: self.authorization_webhook_cache_unauthorized_ttl,
-            timeout: TIMEOUT,
+            timeout: WEBHOOK_TIMEOUT,
             is_strict: false,
             conditions: Vec::new(),
         })

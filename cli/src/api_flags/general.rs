@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Context, Result};
 use kontiki_apiserver::{Settings, addresses::NodePorts, admission::Tolerated};
 
 /// Upper bound of `--goaway-chance`, the fraction of requests that get an HTTP/2 GOAWAY.
@@ -25,7 +26,12 @@ pub struct Arguments {
     #[arg(long, default_value_t = 300, env = "KONTIKI_DEFAULT_UNREACHABLE_TOLERATION_SECONDS")]
     pub default_unreachable_toleration_seconds: u32,
     /// Timeout of requests other than watches
-    #[arg(long, default_value = "1m0s", value_parser = duration, env = "KONTIKI_REQUEST_TIMEOUT")]
+    #[arg(
+        long,
+        default_value = "1m0s",
+        value_parser = parse_duration,
+        env = "KONTIKI_REQUEST_TIMEOUT"
+    )]
     pub request_timeout: Duration,
     /// Minimum lifetime in seconds of a watch that sets no timeout; the maximum is twice this
     #[arg(long, default_value_t = 1800, env = "KONTIKI_MIN_REQUEST_TIMEOUT")]
@@ -34,7 +40,7 @@ pub struct Arguments {
     #[arg(
         long,
         default_value = "0s",
-        value_parser = duration,
+        value_parser = parse_duration,
         env = "KONTIKI_SERVICE_ACCOUNT_MAX_TOKEN_EXPIRATION"
     )]
     pub service_account_max_token_expiration: Duration,
@@ -54,14 +60,14 @@ pub struct Arguments {
     #[arg(long, default_value_t = 0.0, env = "KONTIKI_GOAWAY_CHANCE")]
     pub goaway_chance: f64,
     /// How long Events are retained
-    #[arg(long, default_value = "1h0m0s", value_parser = duration, env = "KONTIKI_EVENT_TTL")]
+    #[arg(long, default_value = "1h0m0s", value_parser = parse_duration, env = "KONTIKI_EVENT_TTL")]
     pub event_ttl: Duration,
 }
 
 /// Parses a duration in Go's syntax, such as `1m30s`.
-pub fn duration(text: &str) -> Result<Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration> {
     kontiki_store::duration::parse(text)
-        .ok_or_else(|| format!("{text:?} is not a duration such as 1m30s"))
+        .with_context(|| format!("{text:?} is not a duration such as 1m30s"))
 }
 
 impl Arguments {
@@ -76,8 +82,8 @@ impl Arguments {
         if self.request_timeout.is_zero() || self.min_request_timeout == 0 {
             errors.push("--request-timeout and --min-request-timeout can not be 0".to_owned());
         }
-        let longest = self.service_account_max_token_expiration.as_secs();
-        if longest != 0 && !(3600..=1 << 32).contains(&longest) {
+        let max_expiration_seconds = self.service_account_max_token_expiration.as_secs();
+        if max_expiration_seconds != 0 && !(3600..=1 << 32).contains(&max_expiration_seconds) {
             errors.push(
                 "--service-account-max-token-expiration must be between 1 hour and 2^32 seconds"
                     .to_owned(),

@@ -48,9 +48,12 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Returns the JWT issuers and any anonymous access settings, or every validation error. `own`
-    /// is the issuer of ServiceAccount tokens.
-    pub fn authentication_config(self, own: &str) -> Result<AuthenticationConfig, Vec<String>> {
+    /// Returns the JWT issuers and any anonymous access settings, or every validation error.
+    /// `service_account_issuer` is the issuer of ServiceAccount tokens.
+    pub fn authentication_config(
+        self,
+        service_account_issuer: &str,
+    ) -> Result<AuthenticationConfig, Vec<String>> {
         let file = self.authentication_config.clone();
         let issuer = self.issuer()?;
         let Some(path) = file else {
@@ -65,22 +68,22 @@ impl Arguments {
                 "--authentication-config and --oidc-* flags are mutually exclusive".to_owned(),
             ]);
         }
-        let wrong =
-            |why: String| vec![format!("--authentication-config {}: {why}", path.display())];
-        let text = std::fs::read(&path).map_err(|error| wrong(error.to_string()))?;
-        let users =
-            AuthenticationConfig::parse(&text, own).map_err(|error| wrong(error.to_string()))?;
+        let file_error =
+            |reason: String| vec![format!("--authentication-config {}: {reason}", path.display())];
+        let text = std::fs::read(&path).map_err(|error| file_error(error.to_string()))?;
+        let config = AuthenticationConfig::parse(&text, service_account_issuer)
+            .map_err(|error| file_error(error.to_string()))?;
         let file = ConfigurationFile {
             path,
             text,
-            own: own.to_owned(),
-            anonymous: users.anonymous.clone(),
+            own: service_account_issuer.to_owned(),
+            anonymous: config.anonymous.clone(),
         };
-        Ok(AuthenticationConfig { file: Some(file), ..users })
+        Ok(AuthenticationConfig { file: Some(file), ..config })
     }
 
     fn issuer(self) -> Result<Option<Issuer>, Vec<String>> {
-        let authorities = match self.oidc_ca_file.as_ref().map(|path| &path.0) {
+        let ca_bundle = match self.oidc_ca_file.as_ref().map(|path| &path.0) {
             Some(path) => std::fs::read(path)
                 .map_err(|error| vec![format!("--oidc-ca-file {}: {error}", path.display())])?,
             None => Vec::new(),
@@ -88,7 +91,7 @@ impl Arguments {
         Issuer::of_flags(Settings {
             issuer_url: self.oidc_issuer_url,
             client_id: self.oidc_client_id,
-            authorities,
+            authorities: ca_bundle,
             username_claim: self.oidc_username_claim,
             username_prefix: self.oidc_username_prefix,
             groups_claim: self.oidc_groups_claim,

@@ -2,6 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use anyhow::{Result, anyhow};
 use kontiki_apiserver::{
     audit,
     auth::{token_file::TokenFile, token_webhook},
@@ -9,7 +10,7 @@ use kontiki_apiserver::{
     settings::Settings,
 };
 
-use super::general::duration;
+use super::general::parse_duration;
 
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
@@ -32,7 +33,7 @@ pub struct Arguments {
     #[arg(
         long,
         default_value = "2m0s",
-        value_parser = duration,
+        value_parser = parse_duration,
         env = "KONTIKI_AUTHENTICATION_TOKEN_WEBHOOK_CACHE_TTL"
     )]
     pub authentication_token_webhook_cache_ttl: Duration,
@@ -46,7 +47,7 @@ pub struct Arguments {
     #[arg(
         long,
         default_value = "30s",
-        value_parser = duration,
+        value_parser = parse_duration,
         env = "KONTIKI_AUDIT_WEBHOOK_BATCH_MAX_WAIT"
     )]
     pub audit_webhook_batch_max_wait: Duration,
@@ -54,7 +55,7 @@ pub struct Arguments {
     #[arg(
         long,
         default_value = "10s",
-        value_parser = duration,
+        value_parser = parse_duration,
         env = "KONTIKI_AUDIT_WEBHOOK_INITIAL_BACKOFF"
     )]
     pub audit_webhook_initial_backoff: Duration,
@@ -62,13 +63,13 @@ pub struct Arguments {
 
 impl Arguments {
     /// Configures the static token file and the token authentication webhook in `settings`.
-    pub fn apply_tokens(&self, settings: &mut Settings) -> Result<(), String> {
+    pub fn apply_tokens(&self, settings: &mut Settings) -> Result<()> {
         if let Some(path) = &self.token_auth_file {
-            let wrong = |why: &dyn std::fmt::Display| {
-                format!("--token-auth-file {}: {why}", path.display())
+            let file_error = |reason: &dyn std::fmt::Display| {
+                anyhow!("--token-auth-file {}: {reason:#}", path.display())
             };
-            let text = std::fs::read(path).map_err(|error| wrong(&error))?;
-            settings.token_file = TokenFile::parse(&text).map_err(|error| wrong(&error))?;
+            let text = std::fs::read(path).map_err(|error| file_error(&error))?;
+            settings.token_file = TokenFile::parse(&text).map_err(|error| file_error(&error))?;
         }
         let server = load_kubeconfig(
             "authentication-token-webhook-config-file",
@@ -83,7 +84,7 @@ impl Arguments {
     }
 
     /// Returns the audit webhook's settings, or `None` if no webhook is configured.
-    pub fn audit(&self) -> Result<Option<audit::webhook::Settings>, String> {
+    pub fn audit(&self) -> Result<Option<audit::webhook::Settings>> {
         let server = load_kubeconfig("audit-webhook-config-file", &self.audit_webhook_config_file)?;
         Ok(server.map(|server| audit::webhook::Settings {
             server,
@@ -94,9 +95,9 @@ impl Arguments {
     }
 }
 
-fn load_kubeconfig(flag: &str, path: &Option<PathBuf>) -> Result<Option<Server>, String> {
+fn load_kubeconfig(flag: &str, path: &Option<PathBuf>) -> Result<Option<Server>> {
     let load = |path: &PathBuf| {
-        Server::load(path).map_err(|error| format!("--{flag} {}: {error}", path.display()))
+        Server::load(path).map_err(|error| anyhow!("--{flag} {}: {error:#}", path.display()))
     };
     path.as_ref().map(load).transpose()
 }

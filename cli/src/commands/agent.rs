@@ -16,12 +16,12 @@ use kontiki_node::agent;
 
 use super::{
     join_flags::JoinFlags,
-    node_flags::{NodeFlags, parts, until_sigpwr},
+    node_flags::{NodeFlags, cancel_on_sigpwr, split_list},
     profile::Profile,
 };
 use crate::config_file::{ConfigFlag, FlagValues};
 
-const JOIN: [&str; 1] = ["join"];
+const JOIN_FLAGS: [&str; 1] = ["join"];
 
 #[derive(clap::Args)]
 #[command(override_usage = "kontiki agent --join <URL> --token <TOKEN> [OPTIONS]")]
@@ -31,7 +31,7 @@ pub struct Arguments {
     #[command(flatten)]
     join: JoinFlags,
     /// Name of the Node object; with --join, the host name by default
-    #[arg(long, required_unless_present_any = JOIN, env = "KONTIKI_NODE_NAME")]
+    #[arg(long, required_unless_present_any = JOIN_FLAGS, env = "KONTIKI_NODE_NAME")]
     node_name: Option<String>,
     /// Directory for images, containers and volumes
     #[arg(long, default_value = install::AGENT_DATA_DIR, env = "KONTIKI_DATA_DIR")]
@@ -59,8 +59,8 @@ pub struct Arguments {
     #[arg(
         long,
         help_heading = "Without --join",
-        required_unless_present_any = JOIN,
-        conflicts_with_all = JOIN,
+        required_unless_present_any = JOIN_FLAGS,
+        conflicts_with_all = JOIN_FLAGS,
         env = "KONTIKI_SERVERS"
     )]
     servers: Option<String>,
@@ -68,8 +68,8 @@ pub struct Arguments {
     #[arg(
         long,
         help_heading = "Without --join",
-        required_unless_present_any = JOIN,
-        conflicts_with_all = JOIN,
+        required_unless_present_any = JOIN_FLAGS,
+        conflicts_with_all = JOIN_FLAGS,
         env = "KONTIKI_CA_FILE"
     )]
     ca_file: Option<PathBuf>,
@@ -77,8 +77,8 @@ pub struct Arguments {
     #[arg(
         long,
         help_heading = "Without --join",
-        required_unless_present_any = JOIN,
-        conflicts_with_all = JOIN,
+        required_unless_present_any = JOIN_FLAGS,
+        conflicts_with_all = JOIN_FLAGS,
         env = "KONTIKI_CERT_FILE"
     )]
     cert_file: Option<PathBuf>,
@@ -86,8 +86,8 @@ pub struct Arguments {
     #[arg(
         long,
         help_heading = "Without --join",
-        required_unless_present_any = JOIN,
-        conflicts_with_all = JOIN,
+        required_unless_present_any = JOIN_FLAGS,
+        conflicts_with_all = JOIN_FLAGS,
         env = "KONTIKI_KEY_FILE"
     )]
     key_file: Option<PathBuf>,
@@ -102,12 +102,12 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
 }
 
 fn run_once(arguments: &Arguments, flags: &FlagValues) -> Result<Exit> {
-    let options = |identity| {
+    let build_options = |identity| {
         let options = arguments.node.options(
             identity,
             arguments.data_dir.clone(),
             arguments.profile,
-            flags.all.clone(),
+            flags.by_name.clone(),
         )?;
         anyhow::Ok(agent::Options {
             loopback_load_balancers: arguments.loopback_load_balancer_cidr,
@@ -115,15 +115,19 @@ fn run_once(arguments: &Arguments, flags: &FlagValues) -> Result<Exit> {
         })
     };
     super::runtime()?.block_on(async {
-        let cancel = super::until_signal()?;
-        let machine_stops = until_sigpwr()?;
+        let cancel = super::cancel_on_signal()?;
+        let machine_shutdown = cancel_on_sigpwr()?;
         let Some(join) = arguments.join.read()? else {
-            return agent::run(options(explicit_identity(arguments)?)?, cancel, machine_stops)
-                .await
-                .map(|()| Exit::Stopped);
+            return agent::run(
+                build_options(explicit_identity(arguments)?)?,
+                cancel,
+                machine_shutdown,
+            )
+            .await
+            .map(|()| Exit::Stopped);
         };
         arguments.node.validate()?;
-        let enroll = cluster::agent::enroll(cluster::agent::Options {
+        let enrollment = cluster::agent::enroll(cluster::agent::Options {
             data_dir: std::path::absolute(&arguments.data_dir).context("--data-dir")?,
             name: arguments.node_name.clone(),
             addresses: arguments.node.addresses()?,
@@ -136,16 +140,16 @@ fn run_once(arguments: &Arguments, flags: &FlagValues) -> Result<Exit> {
                 ..Requested::default()
             },
         });
-        let Some(enrolled) = cancel.run_until_cancelled(enroll).await.transpose()? else {
+        let Some(enrolled) = cancel.run_until_cancelled(enrollment).await.transpose()? else {
             return Ok(Exit::Stopped);
         };
-        let options = options(enrolled.identity()?)?;
-        Box::pin(enrolled.run(options, cancel, machine_stops)).await
+        let options = build_options(enrolled.identity()?)?;
+        Box::pin(enrolled.run(options, cancel, machine_shutdown)).await
     })
 }
 
 /// Validates the flags of `kontiki install agent`, and reads the token.
-pub fn check_for_service(arguments: &Arguments) -> Result<Join> {
+pub fn validate_for_install(arguments: &Arguments) -> Result<Join> {
     arguments.node.validate()?;
     arguments.node.addresses()?;
     arguments.join.read()?.context("`kontiki install agent` requires --join")
@@ -162,7 +166,7 @@ fn explicit_identity(arguments: &Arguments) -> Result<Identity> {
         servers: arguments
             .servers
             .iter()
-            .flat_map(|servers| parts(servers))
+            .flat_map(|servers| split_list(servers))
             .map(str::to_owned)
             .collect(),
         ca: path(&arguments.ca_file),

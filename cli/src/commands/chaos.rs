@@ -70,7 +70,7 @@ pub fn run(command: Command) -> Result<ExitCode> {
         arguments.name
     );
     let runtime = super::runtime()?;
-    let cancel = runtime.block_on(async { super::until_signal() })?;
+    let cancel = runtime.block_on(async { super::cancel_on_signal() })?;
     let cluster = arguments.name;
     let passed = if let Some(scenario) = file {
         // A dropped SSH session must not leave the fault in place.

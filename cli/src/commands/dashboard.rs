@@ -28,7 +28,7 @@ pub struct Arguments {
 pub fn run(Arguments { port, no_open, kubeconfig, context }: Arguments) -> Result<()> {
     let runtime = super::runtime()?;
     let result = runtime.block_on(async {
-        let cancel = super::until_signal()?;
+        let cancel = super::cancel_on_signal()?;
         // This path stays valid when an upgrade replaces the binary.
         let dashboard = Dashboard::bind(Options {
             port,

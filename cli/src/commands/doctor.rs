@@ -70,8 +70,8 @@ fn local_findings() -> Result<Vec<Finding>> {
     let paths = Paths::new("doctor.invalid")?;
     let finding =
         |severity, message, remedy| Finding { check: "local cluster", severity, message, remedy };
-    let failure = |Missing { what, remedy }| {
-        finding(Severity::Failure, format!("this machine lacks {what}"), Some(remedy))
+    let failure = |Missing { what: requirement, remedy }| {
+        finding(Severity::Failure, format!("this machine lacks {requirement}"), Some(remedy))
     };
     let mut findings: Vec<Finding> = access::missing(&paths).into_iter().map(failure).collect();
     if findings.is_empty() {

@@ -32,8 +32,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     } else {
         Data::Delete
     };
-    let left = down::run(&arguments.name, data)?;
-    output::line(summary(&arguments.name, &left))?;
+    let outcome = down::run(&arguments.name, data)?;
+    output::line(summary(&arguments.name, &outcome))?;
     let backups = Paths::new(&arguments.name)?.kept_backups();
     if !arguments.keep_data && backups.exists() {
         output::line(format_args!(
@@ -44,8 +44,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-fn summary(name: &str, left: &Outcome) -> String {
-    match left {
+fn summary(name: &str, outcome: &Outcome) -> String {
+    match outcome {
         Outcome::NotFound => {
             format!("there is no cluster {name}; `kontiki list` shows the clusters")
         }

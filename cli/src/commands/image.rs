@@ -21,7 +21,7 @@ use kontiki_local::{
 };
 use kontiki_node::agent::{endpoint_file, image_directory};
 
-use super::cluster::{backup::size, print_table};
+use super::cluster::{backup::format_size, print_table};
 
 /// Flags of `kontiki image`.
 #[derive(clap::Args)]
@@ -90,15 +90,15 @@ pub fn run(arguments: Arguments) -> Result<()> {
             let pinned =
                 |image: &ImageRecord| if image.is_pinned() { "yes" } else { "no" }.to_owned();
             let row = |image: &ImageRecord| {
-                [names(image), short_id(image), size(image.size), pinned(image)]
+                [names(image), short_id(image), format_size(image.size), pinned(image)]
             };
             print_table(
                 ["NAME", "ID", "SIZE", "PINNED"],
-                open(&target.name, target.data_dir)?.list()?.iter().map(row),
+                open_images(&target.name, target.data_dir)?.list()?.iter().map(row),
             )
         }
         Command::Remove { images, target, force } => {
-            let removed = open(&target.name, target.data_dir)?.remove(&images, force)?;
+            let removed = open_images(&target.name, target.data_dir)?.remove(&images, force)?;
             removed.iter().try_for_each(|image| {
                 output::line(format_args!("{} ({}) was removed", names(image), short_id(image)))
             })
@@ -107,7 +107,7 @@ pub fn run(arguments: Arguments) -> Result<()> {
 }
 
 /// Selects the agent in `data_dir` if it is given, and otherwise the local cluster.
-fn open(cluster: &str, data_dir: Option<PathBuf>) -> Result<Box<dyn Images>> {
+fn open_images(cluster: &str, data_dir: Option<PathBuf>) -> Result<Box<dyn Images>> {
     Ok(match data_dir {
         Some(directory) => Box::new(AgentImages::open(directory)?),
         None => Box::new(images::ClusterImages::open(cluster)?),
@@ -123,9 +123,9 @@ fn import(file: &Path, Target { name, data_dir }: Target, tag: Option<&str>) -> 
     let cluster = data_dir.is_none().then(|| Paths::new(&name)).transpose()?;
     let spec = cluster.as_ref().map(provision::read_spec).transpose()?;
     let cluster = cluster.as_ref().zip(spec.as_ref());
-    let with_containerd = cluster.filter(|(_, spec)| spec.runtime == Runtime::Containerd);
+    let containerd_cluster = cluster.filter(|(_, spec)| spec.runtime == Runtime::Containerd);
     let directories = match cluster {
-        Some(_) if with_containerd.is_some() => Vec::new(),
+        Some(_) if containerd_cluster.is_some() => Vec::new(),
         Some((paths, spec)) => images::stores(paths, spec),
         None => data_dir.iter().map(|directory| image_directory(directory)).collect(),
     };
@@ -134,13 +134,13 @@ fn import(file: &Path, Target { name, data_dir }: Target, tag: Option<&str>) -> 
         directories.iter().map(open).collect::<Result<_, _>>().context("open the image store")?;
     let mut stdin = io::stdin();
     let source = if is_stdin { Source::Stream(&mut stdin) } else { Source::Path(file) };
-    let meter = Meter::new();
-    let import = Import { stores: &stores, tag, progress: &|progress| meter.show(progress) };
-    let imported = match with_containerd {
+    let reporter = ProgressReporter::new();
+    let import = Import { stores: &stores, tag, progress: &|progress| reporter.show(progress) };
+    let imported = match containerd_cluster {
         Some((paths, spec)) => containerd::images::import(paths, spec, &import, source),
         None => import.run(source).map_err(Into::into),
     };
-    meter.clear();
+    reporter.clear();
     let mut imported = imported.with_context(|| {
         if is_stdin {
             "import standard input".to_owned()
@@ -152,7 +152,7 @@ fn import(file: &Path, Target { name, data_dir }: Target, tag: Option<&str>) -> 
         .iter()
         .map(|directory| directory.parent().unwrap_or(directory).into())
         .collect();
-    if let Some((paths, spec)) = with_containerd {
+    if let Some((paths, spec)) = containerd_cluster {
         targets.extend(spec.nodes().iter().map(|node| containerd::root(paths, &node.name)));
     } else if let Some((paths, _)) = cluster {
         images::note_imported(paths, imported.images.iter().map(|image| image.id.as_str()))?;
@@ -181,23 +181,24 @@ fn import(file: &Path, Target { name, data_dir }: Target, tag: Option<&str>) -> 
 
 /// Reports progress on standard error: one updated line on a terminal, a line every few seconds
 /// elsewhere.
-struct Meter {
+struct ProgressReporter {
     is_terminal: bool,
-    last: Mutex<Instant>,
+    last_report_at: Mutex<Instant>,
 }
 
-impl Meter {
+impl ProgressReporter {
     fn new() -> Self {
-        Self { is_terminal: io::stderr().is_terminal(), last: Mutex::new(Instant::now()) }
+        Self { is_terminal: io::stderr().is_terminal(), last_report_at: Mutex::new(Instant::now()) }
     }
 
     fn show(&self, progress: Progress) {
-        let period = Duration::from_millis(if self.is_terminal { 200 } else { 3000 });
-        let Some(mut last) = self.last.try_lock().ok().filter(|last| last.elapsed() >= period)
+        let interval = Duration::from_millis(if self.is_terminal { 200 } else { 3000 });
+        let Some(mut last_report_at) =
+            self.last_report_at.try_lock().ok().filter(|time| time.elapsed() >= interval)
         else {
             return;
         };
-        *last = Instant::now();
+        *last_report_at = Instant::now();
         let (step, done, total) = match progress {
             Progress::Reading { done, total } => ("reading the archive", done, total),
             Progress::Unpacking { done, total } => ("unpacking layers", done, Some(total)),

@@ -14,7 +14,7 @@ pub fn run(socket: &Path) -> Result<()> {
     let proxy = kontiki_ingress::start(socket)?;
     crate::allocator::purge_after_delay();
     crate::code_pages::release_periodically();
-    super::build(
+    super::build_runtime(
         Builder::new_multi_thread()
             .worker_threads(threads)
             .on_thread_park(crate::allocator::release_free_memory),

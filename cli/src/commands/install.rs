@@ -51,18 +51,20 @@ pub struct ShutdownArguments {
 
 /// `program` and `matches` cover the whole command line, including the parent commands.
 pub fn run(command: &Command, program: &clap::Command, matches: &ArgMatches) -> Result<()> {
-    let (program, matches) = subcommand(program, matches)?;
+    let (program, matches) = invoked_subcommand(program, matches)?;
     let flags = FlagValues::new(program, matches);
     let (role, join) = match command {
-        Command::Server(arguments) => (Role::Server, server::check_for_service(arguments, &flags)?),
-        Command::Agent(arguments) => (Role::Agent, Some(agent::check_for_service(arguments)?)),
+        Command::Server(arguments) => {
+            (Role::Server, server::validate_for_install(arguments, &flags)?)
+        }
+        Command::Agent(arguments) => (Role::Agent, Some(agent::validate_for_install(arguments)?)),
     };
-    let (program, matches) = subcommand(program, matches)?;
+    let (program, matches) = invoked_subcommand(program, matches)?;
     let installed = super::runtime()?.block_on(install::install(
         role,
-        settings(program, matches)?,
+        collect_settings(program, matches)?,
         join,
-        progress,
+        print_progress,
     ))?;
     output::write(describe_installed(role, &installed))
 }
@@ -71,7 +73,7 @@ pub fn uninstall(arguments: &UninstallArguments) -> Result<()> {
     let removed = super::runtime()?.block_on(install::uninstall(
         arguments.purge,
         arguments.stop.stop_timeout,
-        progress,
+        print_progress,
     ))?;
     if removed.is_empty() {
         return output::line("No server or agent is installed on this machine.");
@@ -85,12 +87,12 @@ pub fn shut_down(arguments: &ShutdownArguments) -> Result<()> {
     super::runtime()?.block_on(install::on_stop(arguments.role, arguments.main_pid))
 }
 
-fn progress(text: &str) {
+fn print_progress(text: &str) {
     // A closed output must not interrupt an installation halfway.
     drop(output::line(printable(text)));
 }
 
-fn subcommand<'a>(
+fn invoked_subcommand<'a>(
     program: &'a clap::Command,
     matches: &'a ArgMatches,
 ) -> Result<(&'a clap::Command, &'a ArgMatches)> {
@@ -102,10 +104,11 @@ fn subcommand<'a>(
 
 /// Collects the flags set by the command line, `--config` or the environment, making paths
 /// absolute. The service inherits neither this process's environment nor its working directory.
-fn settings(command: &clap::Command, matches: &ArgMatches) -> Result<Settings> {
+fn collect_settings(command: &clap::Command, matches: &ArgMatches) -> Result<Settings> {
     let mut settings = Settings::new();
     for flag in command.get_arguments() {
-        let (Some(name), id) = (flag.get_long(), flag.get_id().as_str()) else { continue };
+        let Some(name) = flag.get_long() else { continue };
+        let id = flag.get_id().as_str();
         if matches.value_source(id).is_none_or(|source| source == ValueSource::DefaultValue) {
             continue;
         }
@@ -198,8 +201,8 @@ mod tests {
                     --data-dir data";
         let program = Cli::command();
         let matches = Cli::command().get_matches_from(line.split(' '));
-        let (program, matches) = subcommand(&program, &matches).unwrap();
-        let (program, matches) = subcommand(program, matches).unwrap();
+        let (program, matches) = invoked_subcommand(&program, &matches).unwrap();
+        let (program, matches) = invoked_subcommand(program, matches).unwrap();
         let data_dir = std::env::current_dir().unwrap().join("data").display().to_string();
         let expected = [
             ("cluster-init", "true"),
@@ -208,7 +211,7 @@ mod tests {
             ("data-dir", &data_dir),
         ];
         assert_eq!(
-            settings(program, matches).unwrap(),
+            collect_settings(program, matches).unwrap(),
             expected.map(|(name, value)| (name.to_owned(), value.to_owned())).into()
         );
     }

@@ -21,7 +21,7 @@ use kontiki_local::{
 use crate::config_file::FlagValues;
 
 /// Interval at which `--follow` polls the log files.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Flags of `kontiki logs`.
 #[derive(clap::Args)]
@@ -47,15 +47,16 @@ struct NodeFlags {
 }
 
 /// Decides between a node and pods, and prints the logs.
-pub fn run(arguments: &Arguments, given: &FlagValues) -> Result<ExitCode> {
-    let node_flags = given.refuse::<NodeFlags>("applies only to a node of a local cluster");
+pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<ExitCode> {
+    let node_flags_check =
+        flags.reject_group::<NodeFlags>("applies only to a node of a local cluster");
     let print_pods = || {
         kontiki_ctl::with_session(&arguments.connection, async |session| {
             arguments.logs.run(session).await.map(|()| ExitCode::SUCCESS)
         })
     };
     let Some(name) = arguments.logs.target.as_deref().filter(|name| !name.contains('/')) else {
-        return node_flags.map(|()| print_pods());
+        return node_flags_check.map(|()| print_pods());
     };
     match find_node(&arguments.node.name, name) {
         Ok((paths, node)) => {
@@ -70,7 +71,7 @@ pub fn run(arguments: &Arguments, given: &FlagValues) -> Result<ExitCode> {
                 _ => Ok(ExitCode::SUCCESS),
             }
         }
-        Err(error) if node_flags.is_err() => Err(error),
+        Err(error) if node_flags_check.is_err() => Err(error),
         // The node lookup can fail because only root can read the state directory. Report that
         // error only if the pod lookup fails too and the name looks like a node's.
         Err(error) => match print_pods() {
@@ -95,50 +96,55 @@ fn find_node(cluster: &str, name: &str) -> Result<(Paths, Node)> {
 fn looks_like_node(name: &str) -> bool {
     matches!(
         name.split_once('-'),
-        Some(("server" | "agent", number)) if number.parse::<u8>().is_ok(),
+        Some(("server" | "agent", ordinal)) if ordinal.parse::<u8>().is_ok(),
     )
 }
 
 /// Prints the logs of a node's processes, one after the other.
 fn print_node(paths: &Paths, node: &Node, arguments: &Arguments) -> Result<()> {
-    let only = arguments.node.part.as_deref();
+    let selected_process = arguments.node.part.as_deref();
     let has_containerd = provision::read_spec(paths)?.runtime == Runtime::Containerd;
     let mut processes = node.role.processes().to_vec();
     processes.extend(has_containerd.then_some(containerd::PROCESS));
-    let parts: Vec<&str> =
-        processes.iter().copied().filter(|part| only.is_none_or(|only| only == *part)).collect();
-    if parts.is_empty() {
+    let selected_processes: Vec<&str> = processes
+        .iter()
+        .copied()
+        .filter(|process| selected_process.is_none_or(|name| name == *process))
+        .collect();
+    if selected_processes.is_empty() {
         bail!("invalid --part: {} runs {}", node.name, processes.join(" and "));
     }
-    let mut files: Vec<LogTail> =
-        parts.iter().map(|part| LogTail::new(paths.node_log(&node.name, part))).collect();
+    let mut files: Vec<LogTail> = selected_processes
+        .iter()
+        .map(|process| LogTail::new(paths.node_log(&node.name, process)))
+        .collect();
     loop {
-        for (file, part) in files.iter_mut().zip(&parts) {
+        for (file, process) in files.iter_mut().zip(&selected_processes) {
             let text = file.read_appended()?;
             if text.is_empty() {
                 continue;
             }
-            if parts.len() > 1 {
-                output::line(format_args!("==> {part} <=="))?;
+            if selected_processes.len() > 1 {
+                output::line(format_args!("==> {process} <=="))?;
             }
             output::data(&text)?;
         }
         if !arguments.logs.follow {
             return Ok(());
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Incremental reader of an append-only log file.
 struct LogTail {
     path: PathBuf,
-    read: u64,
+    offset: u64,
 }
 
 impl LogTail {
     fn new(path: PathBuf) -> Self {
-        Self { path, read: 0 }
+        Self { path, offset: 0 }
     }
 
     /// Returns the bytes appended since the last call; empty if the file does not exist.
@@ -148,10 +154,10 @@ impl LogTail {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(vec![]),
             opened => opened.with_context(|| format!("open {}", path.display()))?,
         };
-        file.seek(SeekFrom::Start(self.read)).context("seek in the log")?;
+        file.seek(SeekFrom::Start(self.offset)).context("seek in the log")?;
         let mut text = Vec::new();
         file.read_to_end(&mut text).with_context(|| format!("read {}", path.display()))?;
-        self.read += text.len() as u64;
+        self.offset += text.len() as u64;
         Ok(text)
     }
 }
@@ -164,12 +170,12 @@ mod tests {
     #[test]
     fn log_tail_returns_only_new_bytes() {
         let path = std::env::temp_dir().join(format!("kontiki-logs-{}", std::process::id()));
-        let mut followed = LogTail::new(path.clone());
-        assert_eq!(followed.read_appended().unwrap(), b"");
+        let mut tail = LogTail::new(path.clone());
+        assert_eq!(tail.read_appended().unwrap(), b"");
         std::fs::write(&path, "one\n").unwrap();
-        assert_eq!(followed.read_appended().unwrap(), b"one\n");
+        assert_eq!(tail.read_appended().unwrap(), b"one\n");
         std::fs::write(&path, "one\ntwo\n").unwrap();
-        assert_eq!(followed.read_appended().unwrap(), b"two\n");
+        assert_eq!(tail.read_appended().unwrap(), b"two\n");
         std::fs::remove_file(&path).unwrap();
     }
 }

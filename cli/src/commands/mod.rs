@@ -53,7 +53,7 @@ fn start_logging() {
 }
 
 /// A token that is cancelled by SIGTERM or SIGINT.
-fn until_signal() -> Result<CancellationToken> {
+fn cancel_on_signal() -> Result<CancellationToken> {
     use tokio::signal::unix::{SignalKind, signal};
     let cancel = CancellationToken::new();
     let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
@@ -71,24 +71,22 @@ fn until_signal() -> Result<CancellationToken> {
 
 /// Builds the Tokio runtime for everything except Raft, which has its own.
 fn runtime() -> Result<Runtime> {
-    build(Builder::new_multi_thread().on_thread_park(crate::allocator::release_free_memory))
+    build_runtime(Builder::new_multi_thread().on_thread_park(crate::allocator::release_free_memory))
 }
 
 /// Like `runtime`, with thread scheduling tuned for store and API servers, which process queued
 /// requests in batches.
 fn server_runtime() -> Result<Runtime> {
-    let before_rest = || {
+    let on_park = || {
         crate::allocator::release_free_memory();
         scheduling::reconsider();
     };
-    build(
-        Builder::new_multi_thread()
-            .on_thread_start(scheduling::reconsider)
-            .on_thread_park(before_rest),
+    build_runtime(
+        Builder::new_multi_thread().on_thread_start(scheduling::reconsider).on_thread_park(on_park),
     )
 }
 
-fn build(builder: &mut Builder) -> Result<Runtime> {
+fn build_runtime(builder: &mut Builder) -> Result<Runtime> {
     // Unoptimized frames are much larger: the default of 2 MiB overflows before a CEL expression
     // reaches its depth limit.
     if cfg!(debug_assertions) {

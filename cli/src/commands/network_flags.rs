@@ -23,7 +23,7 @@ pub struct NetworkFlags {
     #[arg(
         long,
         value_name = "DURATION",
-        value_parser = crate::api_flags::general::duration,
+        value_parser = crate::api_flags::general::parse_duration,
         env = "KONTIKI_CNI_TIMEOUT"
     )]
     cni_timeout: Option<Duration>,
@@ -124,13 +124,13 @@ impl NetworkFlags {
         let Some(conf_dir) = &self.cni_conf_dir else {
             return Ok(Some(cni::Options { bin_dirs, timeout, ..cni::Options::default() }));
         };
-        let filters_bridges = !self.disable_service_proxy || !self.disable_network_policy;
+        let filter_bridged_traffic = !self.disable_service_proxy || !self.disable_network_policy;
         Ok(Some(cni::Options {
             is_chained: false,
             conf_dir: directory("--cni-conf-dir", conf_dir)?,
             bin_dirs,
             timeout,
-            filters_bridges,
+            filters_bridges: filter_bridged_traffic,
         }))
     }
 }

@@ -20,7 +20,7 @@ use crate::config_file;
 
 /// Flags of `kontiki node-launch`, `node-init` and `node-simulate`.
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct NodeIdentity {
     /// Name of the cluster
     #[arg(long)]
     pub cluster: String,
@@ -31,10 +31,10 @@ pub struct Arguments {
 
 /// Flags of `kontiki node-launch`.
 #[derive(clap::Args)]
-pub struct Launch {
+pub struct LaunchArguments {
     /// The node.
     #[command(flatten)]
-    pub node: Arguments,
+    pub node: NodeIdentity,
     /// Initial soft limit on open files for the node's processes
     #[arg(long)]
     pub open_files: Option<u64>,
@@ -42,42 +42,41 @@ pub struct Launch {
 
 /// Flags of `kontiki node-init`.
 #[derive(clap::Args)]
-pub struct Init {
+pub struct InitArguments {
     #[command(flatten)]
-    node: Arguments,
+    node: NodeIdentity,
     /// The node's cgroup, as seen in the node
     #[arg(long)]
     cgroup_root: Option<String>,
 }
 
 /// Runs as a node's init process.
-pub fn init(arguments: Init, program: &clap::Command) -> Result<ExitCode> {
-    let Init { node: Arguments { cluster, node }, cgroup_root } = arguments;
-    let setting_mounts =
-        config_file::mounts_for_environment(program, |name| std::env::var_os(name));
-    node_init::run(node_init::Options { cluster, node, cgroup_root, setting_mounts })
+pub fn init(arguments: InitArguments, program: &clap::Command) -> Result<ExitCode> {
+    let InitArguments { node: NodeIdentity { cluster, node }, cgroup_root } = arguments;
+    let config_mounts = config_file::mounts_for_environment(program, |name| std::env::var_os(name));
+    node_init::run(node_init::Options { cluster, node, cgroup_root, setting_mounts: config_mounts })
 }
 
 /// Runs as the agent of a simulated node.
-pub fn simulate(Arguments { cluster, node }: &Arguments) -> Result<()> {
+pub fn simulate(NodeIdentity { cluster, node }: &NodeIdentity) -> Result<()> {
     super::start_logging();
     super::runtime()?.block_on(async {
-        Box::pin(kontiki_local::simulated::run(cluster, node, super::until_signal()?)).await
+        Box::pin(kontiki_local::simulated::run(cluster, node, super::cancel_on_signal()?)).await
     })
 }
 
 /// Flags of `kontiki node-containerd`.
 #[derive(clap::Args)]
-pub struct Containerd {
+pub struct ContainerdArguments {
     #[command(flatten)]
-    node: Arguments,
+    node: NodeIdentity,
     /// Load the imported images into the node's containerd, and exit
     #[arg(long)]
     load_images: bool,
 }
 
 /// Executes containerd inside a node, or loads the imported images into it.
-pub fn containerd(arguments: &Containerd) -> Result<ExitCode> {
+pub fn containerd(arguments: &ContainerdArguments) -> Result<ExitCode> {
     let run =
         if arguments.load_images { containerd::images::load_missing } else { containerd::exec };
     run(&Paths::new(&arguments.node.cluster)?, &arguments.node.node).map(|()| ExitCode::SUCCESS)
@@ -183,12 +182,12 @@ enum Command {
     },
 }
 
-pub fn run(NodeArguments { name: given_name, command }: &NodeArguments) -> Result<()> {
-    let name = given_name.as_deref().unwrap_or("kontiki");
+pub fn run(NodeArguments { name: explicit_name, command }: &NodeArguments) -> Result<()> {
+    let name = explicit_name.as_deref().unwrap_or("kontiki");
     if !matches!(command, Command::OutOfService { .. }) {
         access::enter(name)?;
     }
-    let (Target { node }, action, done) = match command {
+    let (Target { node }, action, message) = match command {
         Command::Add { role } => {
             let role = if matches!(role, NewRole::Server) { Role::Server } else { Role::Agent };
             return output::line(format_args!("{} is Ready", membership::add(name, role)?.name));
@@ -207,7 +206,7 @@ pub fn run(NodeArguments { name: given_name, command }: &NodeArguments) -> Resul
                 context: context.clone(),
                 ..Connection::default()
             };
-            if given_name.is_some() && context.is_none() {
+            if explicit_name.is_some() && context.is_none() {
                 connection.context = Some(provision::read_spec(&Paths::new(name)?)?.context());
             }
             return output::line(super::runtime()?.block_on(out_of_service::run(
@@ -253,5 +252,5 @@ pub fn run(NodeArguments { name: given_name, command }: &NodeArguments) -> Resul
     if action == Action::Start {
         membership::readmit(name, node)?;
     }
-    output::line(format_args!("{node} {done}"))
+    output::line(format_args!("{node} {message}"))
 }

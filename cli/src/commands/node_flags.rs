@@ -26,7 +26,7 @@ pub struct NodeFlags {
         long,
         value_name = "ADDRESSES",
         value_delimiter = ',',
-        value_parser = external_ip,
+        value_parser = parse_external_ip,
         env = "KONTIKI_NODE_EXTERNAL_IP"
     )]
     node_external_ip: Vec<IpAddr>,
@@ -85,7 +85,7 @@ pub struct NodeFlags {
         long,
         value_name = "PATHS",
         value_delimiter = ',',
-        value_parser = hidden_path,
+        value_parser = parse_hidden_path,
         env = "KONTIKI_PROCESS_HIDDEN_PATHS"
     )]
     process_hidden_paths: Vec<String>,
@@ -122,13 +122,13 @@ pub struct NodeFlags {
 impl NodeFlags {
     /// The addresses of `--node-ip`; empty without it.
     pub fn addresses(&self) -> Result<Vec<IpAddr>> {
-        self.node_ip.as_deref().map_or(Ok(Vec::new()), node_ips)
+        self.node_ip.as_deref().map_or(Ok(Vec::new()), parse_node_ips)
     }
 
     /// Checks the values and files that can be checked before the machine joins a cluster.
     pub fn validate(&self) -> Result<()> {
-        labels(&self.node_labels)?;
-        taints(&self.register_with_taints)?;
+        parse_labels(&self.node_labels)?;
+        parse_taints(&self.register_with_taints)?;
         self.process_hidden_paths()?;
         self.network.cni()?;
         agent::check_files(
@@ -176,8 +176,8 @@ impl NodeFlags {
             cgroup_root: self.cgroup_root.clone(),
             ca: identity.ca,
             certificate: identity.certificate,
-            labels: labels(&self.node_labels)?,
-            taints: taints(&self.register_with_taints)?,
+            labels: parse_labels(&self.node_labels)?,
+            taints: parse_taints(&self.register_with_taints)?,
             cluster_dns: identity.cluster_dns,
             cluster_cidr: identity.cluster_cidr,
             cni: self.network.cni()?,
@@ -205,26 +205,27 @@ impl NodeFlags {
 }
 
 /// A token that is cancelled by SIGPWR, which an init sends when the machine shuts down.
-pub fn until_sigpwr() -> Result<CancellationToken> {
+pub fn cancel_on_sigpwr() -> Result<CancellationToken> {
     use tokio::signal::unix::{SignalKind, signal};
-    let stops = CancellationToken::new();
-    let mut power = signal(SignalKind::from_raw(nix::libc::SIGPWR)).context("listen for SIGPWR")?;
-    let token = stops.clone();
+    let shutdown = CancellationToken::new();
+    let mut sigpwr =
+        signal(SignalKind::from_raw(nix::libc::SIGPWR)).context("listen for SIGPWR")?;
+    let token = shutdown.clone();
     tokio::spawn(async move {
-        power.recv().await;
+        sigpwr.recv().await;
         token.cancel();
     });
-    Ok(stops)
+    Ok(shutdown)
 }
 
 /// Validates one value of `--process-hidden-paths`. Returns a `String`, because the path in a
 /// `PathBuf` flag's environment variable is mounted into the nodes of a local cluster.
-fn hidden_path(text: &str) -> Result<String, &'static str> {
+fn parse_hidden_path(text: &str) -> Result<String> {
     let is_valid = text.starts_with('/') && std::path::Path::new(text).file_name().is_some();
-    if is_valid { Ok(text.to_owned()) } else { Err("expected an absolute path other than /") }
+    if is_valid { Ok(text.to_owned()) } else { bail!("expected an absolute path other than /") }
 }
 
-fn external_ip(text: &str) -> Result<IpAddr, &'static str> {
+fn parse_external_ip(text: &str) -> Result<IpAddr> {
     let is_usable = |address: &IpAddr| {
         !address.is_unspecified() && !address.is_loopback() && !address.is_multicast()
     };
@@ -232,12 +233,13 @@ fn external_ip(text: &str) -> Result<IpAddr, &'static str> {
         .parse()
         .ok()
         .filter(is_usable)
-        .ok_or("expected a unicast IP address other than loopback")
+        .context("expected a unicast IP address other than loopback")
 }
 
 /// Parses an IPv4 address, optionally followed by an IPv6 address.
-fn node_ips(list: &str) -> Result<Vec<IpAddr>> {
-    let addresses: Option<Vec<IpAddr>> = parts(list).map(|address| address.parse().ok()).collect();
+fn parse_node_ips(list: &str) -> Result<Vec<IpAddr>> {
+    let addresses: Option<Vec<IpAddr>> =
+        split_list(list).map(|address| address.parse().ok()).collect();
     match addresses.as_deref() {
         Some([IpAddr::V4(_)] | [IpAddr::V4(_), IpAddr::V6(_)]) => Ok(addresses.unwrap_or_default()),
         _ => bail!(
@@ -247,33 +249,33 @@ fn node_ips(list: &str) -> Result<Vec<IpAddr>> {
     }
 }
 
-pub fn parts(list: &str) -> impl Iterator<Item = &str> {
-    list.split(',').map(str::trim).filter(|part| !part.is_empty())
+pub fn split_list(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
-fn labels(list: &str) -> Result<BTreeMap<String, String>> {
-    let label = |part: &str| match part.split_once('=') {
+fn parse_labels(list: &str) -> Result<BTreeMap<String, String>> {
+    let label = |item: &str| match item.split_once('=') {
         Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
-        None => bail!("--node-labels {part:?}: expected KEY=VALUE"),
+        None => bail!("--node-labels {item:?}: expected KEY=VALUE"),
     };
-    parts(list).map(label).collect()
+    split_list(list).map(label).collect()
 }
 
-fn taints(list: &str) -> Result<Vec<(String, String, String)>> {
-    let taint = |part: &str| {
-        let parsed = part
+fn parse_taints(list: &str) -> Result<Vec<(String, String, String)>> {
+    let taint = |item: &str| {
+        let parsed = item
             .rsplit_once(':')
             .filter(|(_, effect)| ["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(effect));
         let Some((key, effect)) = parsed else {
             bail!(
-                "--register-with-taints {part:?}: expected KEY=VALUE:EFFECT with the effect \
+                "--register-with-taints {item:?}: expected KEY=VALUE:EFFECT with the effect \
                  NoSchedule, PreferNoSchedule or NoExecute"
             );
         };
         let (key, value) = key.split_once('=').unwrap_or((key, ""));
         Ok((key.to_owned(), value.to_owned(), effect.to_owned()))
     };
-    parts(list).map(taint).collect()
+    split_list(list).map(taint).collect()
 }
 
 #[cfg(test)]
@@ -284,30 +286,30 @@ mod tests {
     #[test]
     fn parses_labels_and_taints() {
         assert_eq!(
-            labels("a=,b/c=d").unwrap(),
+            parse_labels("a=,b/c=d").unwrap(),
             BTreeMap::from([("a".into(), String::new()), ("b/c".into(), "d".into())])
         );
-        assert!(labels("a").is_err());
+        assert!(parse_labels("a").is_err());
         let control_plane = "node-role.kubernetes.io/control-plane=:NoSchedule";
-        let wanted = (
+        let expected = (
             "node-role.kubernetes.io/control-plane".to_owned(),
             String::new(),
             "NoSchedule".to_owned(),
         );
-        assert_eq!(taints(control_plane).unwrap(), [wanted]);
-        assert!(taints("a=b").is_err());
-        assert!(taints("a=b:Sometimes").is_err());
+        assert_eq!(parse_taints(control_plane).unwrap(), [expected]);
+        assert!(parse_taints("a=b").is_err());
+        assert!(parse_taints("a=b:Sometimes").is_err());
     }
 
     #[test]
     fn node_ip_takes_ipv4_and_optional_ipv6_address() {
-        assert_eq!(node_ips("10.0.0.1").unwrap().len(), 1);
+        assert_eq!(parse_node_ips("10.0.0.1").unwrap().len(), 1);
         assert_eq!(
-            node_ips("10.0.0.1,fd00::1").unwrap(),
+            parse_node_ips("10.0.0.1,fd00::1").unwrap(),
             ["10.0.0.1".parse::<IpAddr>().unwrap(), "fd00::1".parse().unwrap()]
         );
         for list in ["", "fd00::1", "10.0.0.1,10.0.0.2", "10.0.0.1,x"] {
-            assert!(node_ips(list).unwrap_err().to_string().contains("--node-ip"), "{list}");
+            assert!(parse_node_ips(list).unwrap_err().to_string().contains("--node-ip"), "{list}");
         }
     }
 }

@@ -64,8 +64,8 @@ pub fn harden(settings: &mut Settings, is_anonymous_explicit: bool) -> Result<()
         !settings.plugins_off.iter().any(|plugin| plugin == "PodSecurity"),
         "--profile hardened requires PodSecurity, which is in --disable-admission-plugins"
     );
-    let restricted = settings.admission.pod_security.restrict();
-    restricted.map_err(|error| {
+    let result = settings.admission.pod_security.restrict();
+    result.map_err(|error| {
         anyhow!("--profile hardened contradicts --admission-control-config-file: {error}")
     })
 }

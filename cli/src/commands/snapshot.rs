@@ -91,11 +91,11 @@ pub fn run(arguments: Arguments) -> Result<()> {
         }
         Command::Restore(restore) => self::restore(restore),
         Command::Status { file, skip_hash_check } => {
-            let found = backup::status(&file, skip_hash_check)
+            let status = backup::status(&file, skip_hash_check)
                 .with_context(|| format!("inspect {}", file.display()))?;
             output::line(format_args!(
                 "{:x}, {}, {}, {}, {}",
-                found.hash, found.revision, found.total_keys, found.total_size, found.version
+                status.hash, status.revision, status.total_keys, status.total_size, status.version
             ))?;
             Ok(())
         }
@@ -104,8 +104,8 @@ pub fn run(arguments: Arguments) -> Result<()> {
 
 fn restore(arguments: Restore) -> Result<()> {
     // Placeholder address: a restore opens no listeners.
-    let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
-    let mut options = Options::new(&arguments.name, arguments.data_dir, nowhere, nowhere);
+    let placeholder = SocketAddr::from(([127, 0, 0, 1], 0));
+    let mut options = Options::new(&arguments.name, arguments.data_dir, placeholder, placeholder);
     options.initial_cluster_token = arguments.initial_cluster_token;
     for member in arguments.initial_cluster.split(',') {
         let Some((name, url)) = member.split_once('=') else {
@@ -113,16 +113,16 @@ fn restore(arguments: Restore) -> Result<()> {
         };
         options.initial_cluster.push((name.to_owned(), url.to_owned()));
     }
-    let how = backup::RestoreOptions {
+    let restore_options = backup::RestoreOptions {
         skip_hash_check: arguments.skip_hash_check,
         bump_revision: arguments.bump_revision,
     };
-    let begin = backup::restore(&arguments.file, how, &options)
+    let identity = backup::restore(&arguments.file, restore_options, &options)
         .with_context(|| format!("restore {}", arguments.file.display()))?;
     output::line(format_args!(
         "restored member {:x} of cluster {:x} in {}",
-        begin.member_id,
-        begin.cluster_id,
+        identity.member_id,
+        identity.cluster_id,
         options.data_dir.display()
     ))?;
     eprintln!(

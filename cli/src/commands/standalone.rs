@@ -133,7 +133,7 @@ pub fn run_scheduler(arguments: &SchedulerArguments) -> Result<()> {
     super::start_logging();
     let options = arguments.common.options(arguments.secure_port)?;
     super::runtime()?
-        .block_on(async { standalone::run_scheduler(options, super::until_signal()?).await })
+        .block_on(async { standalone::run_scheduler(options, super::cancel_on_signal()?).await })
 }
 
 /// Runs the controllers until SIGTERM or SIGINT.
@@ -149,6 +149,6 @@ pub fn run_controllers(arguments: &ControllersArguments) -> Result<()> {
         node_ca.zip(arguments.cluster_signing_kubelet_serving_key_file.clone());
     let root_ca = arguments.root_ca_file.as_deref();
     super::runtime()?.block_on(async {
-        standalone::run_controllers(options, controllers, root_ca, super::until_signal()?).await
+        standalone::run_controllers(options, controllers, root_ca, super::cancel_on_signal()?).await
     })
 }

@@ -71,31 +71,33 @@ fn diagnose(arguments: &Arguments, flags: &FlagValues) -> Result<Report> {
 /// followed by a colon otherwise.
 fn print(report: &Report) -> Result<()> {
     let is_local = !report.processes.is_empty();
-    let line = |text: String| output::line(printable(&text));
-    let fact = |label: &str, text: Option<String>| {
+    let print_line = |text: String| output::line(printable(&text));
+    let print_field = |label: &str, text: Option<String>| {
         let text = text.unwrap_or_else(|| "unknown".to_owned());
-        line(if is_local { format!("{label:8} {text}") } else { format!("{label}: {text}") })
+        print_line(if is_local { format!("{label:8} {text}") } else { format!("{label}: {text}") })
     };
     let health = match report.health {
         Verdict::Healthy => "healthy",
         Verdict::Unhealthy => "unhealthy",
         Verdict::Unknown => "unknown",
         Verdict::Stopped => {
-            return report
-                .problems
-                .iter()
-                .try_for_each(|only| line(format!("{}; {}", only.message, only.remedy)));
+            return report.problems.iter().try_for_each(|problem| {
+                print_line(format!("{}; {}", problem.message, problem.remedy))
+            });
         }
     };
-    line(format!("cluster {}: {health}", report.cluster))?;
+    print_line(format!("cluster {}: {health}", report.cluster))?;
     if report.mode == Some(Mode::Simulated.name()) {
-        fact("mode", Some("simulated nodes; their pods run nothing".to_owned()))?;
+        print_field("mode", Some("simulated nodes; their pods run nothing".to_owned()))?;
     }
     if !report.unenforced_limits.is_empty() {
-        fact("limits", Some(super::up::unenforced(&report.unenforced_limits)))?;
+        print_field(
+            "limits",
+            Some(super::up::describe_unenforced_limits(&report.unenforced_limits)),
+        )?;
     }
     if is_local || report.members.is_empty() {
-        fact(
+        print_field(
             "servers",
             report.servers.map(|servers| format!("{} of {} ready", servers.ready, servers.total)),
         )?;
@@ -103,28 +105,37 @@ fn print(report: &Report) -> Result<()> {
     if !report.members.is_empty() && (!is_local || report.nodes.is_none()) {
         print_members(&report.members)?;
     }
-    fact("nodes", report.nodes.map(|nodes| format!("{} of {} Ready", nodes.ready, nodes.total)))?;
-    fact(
+    print_field(
+        "nodes",
+        report.nodes.map(|nodes| format!("{} of {} Ready", nodes.ready, nodes.total)),
+    )?;
+    print_field(
         "pods",
         report
             .pods
             .as_ref()
             .map(|pods| format!("{} running, {} failing", pods.running, pods.failing)),
     )?;
-    for (port, on_host) in &report.ingress_ports {
+    for (port, host_port) in &report.ingress_ports {
         let address = match port {
-            80 => format!("http://NAME.localhost:{on_host}"),
-            443 => format!("https://NAME.localhost:{on_host}"),
-            _ => format!("NAME.localhost:{on_host} for port {port}"),
+            80 => format!("http://NAME.localhost:{host_port}"),
+            443 => format!("https://NAME.localhost:{host_port}"),
+            _ => format!("NAME.localhost:{host_port} for port {port}"),
         };
-        fact("ingress", Some(address))?;
+        print_field("ingress", Some(address))?;
     }
-    report.closed_ports.iter().try_for_each(|message| fact("port", Some(message.clone())))?;
+    report
+        .closed_ports
+        .iter()
+        .try_for_each(|message| print_field("port", Some(message.clone())))?;
     if let Some(first) = report.first_expiry.as_ref().filter(|_| !is_local) {
-        line(format!("certificates: the first expires at {:.0}, on {}", first.time, first.node))?;
+        print_line(format!(
+            "certificates: the first expires at {:.0}, on {}",
+            first.time, first.node
+        ))?;
     }
     for group in &report.node_groups {
-        line(format!("{} {group}", if is_local { "group   " } else { "node group" }))?;
+        print_line(format!("{} {group}", if is_local { "group   " } else { "node group" }))?;
     }
     if report.last_backup.is_some() || !is_local && !report.members.is_empty() {
         let last = report
@@ -132,10 +143,10 @@ fn print(report: &Report) -> Result<()> {
             .as_ref()
             .map(|last| format!("{}, by {}, in {}", last.time, last.server, last.location));
         let note = if report.backups_scheduled { "" } else { " (the schedule is off)" };
-        fact(
+        print_field(
             if is_local { "backup" } else { "last backup" },
             Some(last.unwrap_or_else(|| "none".to_owned()) + note),
         )?;
     }
-    report.problems.iter().try_for_each(|problem| line(format!("  * {problem}")))
+    report.problems.iter().try_for_each(|problem| print_line(format!("  * {problem}")))
 }

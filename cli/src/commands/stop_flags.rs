@@ -11,7 +11,7 @@ pub struct StopFlags {
         long,
         value_name = "DURATION",
         default_value = "5m",
-        value_parser = super::cluster::duration,
+        value_parser = super::cluster::parse_duration,
         env = "KONTIKI_STOP_TIMEOUT"
     )]
     pub stop_timeout: Duration,

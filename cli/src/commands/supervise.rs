@@ -15,5 +15,5 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> Result<()> {
     super::start_logging();
     super::runtime()?
-        .block_on(async { supervisor::run(&arguments.cluster, super::until_signal()?).await })
+        .block_on(async { supervisor::run(&arguments.cluster, super::cancel_on_signal()?).await })
 }

@@ -116,7 +116,7 @@ pub struct Arguments {
     #[arg(
         long,
         value_delimiter = ',',
-        value_parser = super::server::tls_san,
+        value_parser = super::server::parse_tls_san,
         env = "KONTIKI_TLS_SAN"
     )]
     tls_san: Vec<String>,
@@ -160,14 +160,14 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let name =
         arguments.name.as_deref().or_else(|| file.as_ref()?.name.as_deref()).unwrap_or("kontiki");
     let paths = select_mode(Paths::new(name)?, arguments)?;
-    let creation = access::enter_to_start(&paths)?;
-    let spec = inputs::resolve(&paths, request(arguments, file.as_ref()), &registries)?;
+    let creation_guard = access::enter_to_start(&paths)?;
+    let spec = inputs::resolve(&paths, build_request(arguments, file.as_ref()), &registries)?;
     for note in inputs::create_host_paths(&spec)? {
         eprintln!("note: {note}");
     }
     let foreground = arguments.foreground.then(Foreground::new).transpose()?;
     up::run(&paths, &spec, Some(&registries), SHIM, arguments.stop.stop_timeout)?;
-    drop(creation);
+    drop(creation_guard);
     print_allocated_ports(&spec)?;
     if paths.is_simulated() {
         output::line(format_args!(
@@ -177,7 +177,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
     let controllers = cgroup::unenforced_limits(&paths);
     if !controllers.is_empty() {
-        eprintln!("warning: limits {}", unenforced(&controllers));
+        eprintln!("warning: limits {}", describe_unenforced_limits(&controllers));
     }
     if kontiki_local::rootless::ends_at_logout(&paths) {
         eprintln!("note: logging out kills this cluster; `loginctl enable-linger` prevents that");
@@ -186,7 +186,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 }
 
 /// Describes the limits of the cgroup controllers that a cluster lacks.
-pub(super) fn unenforced(controllers: &[&str]) -> String {
+pub(super) fn describe_unenforced_limits(controllers: &[&str]) -> String {
     format!(
         "of {} are not enforced, for lack of a delegated controller; `kontiki doctor` has the \
          remedy",
@@ -226,20 +226,20 @@ fn read_config(path: &Path, registries: &mut RegistrySources) -> Result<KindClus
     };
     let contents = contents.with_context(|| format!("read {name}"))?;
     let mut parse = || {
-        let wanted = kind_config::parse(&yaml::decode(&contents)?)?;
-        server_flags::validate(&wanted)?;
-        registries.set_kind(wanted.registries.clone())?;
-        anyhow::Ok(wanted)
+        let config = kind_config::parse(&yaml::decode(&contents)?)?;
+        server_flags::validate(&config)?;
+        registries.set_kind(config.registries.clone())?;
+        anyhow::Ok(config)
     };
-    let wanted = parse().with_context(|| name.clone())?;
-    for note in &wanted.notes {
+    let config = parse().with_context(|| name.clone())?;
+    for note in &config.notes {
         eprintln!("note: {name}: {note}");
     }
-    Ok(wanted)
+    Ok(config)
 }
 
 /// Merges the flags with the kind configuration. Flags take precedence.
-fn request(arguments: &Arguments, file: Option<&KindCluster>) -> Request {
+fn build_request(arguments: &Arguments, file: Option<&KindCluster>) -> Request {
     let file = file.map(KindCluster::request).unwrap_or_default();
     Request {
         servers: arguments.servers.or(file.servers),

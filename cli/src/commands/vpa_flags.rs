@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use kontiki_apiserver::admission::VERTICAL_AUTOSCALER;
 use kontiki_controllers::vertical_autoscaler::{ResourceSettings, Settings};
 
-use super::cluster::duration;
+use super::cluster::parse_duration;
 
 #[derive(clap::Args)]
 #[group(skip)]
@@ -36,7 +36,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "DURATION",
         default_value = "1m",
-        value_parser = interval,
+        value_parser = parse_interval,
         env = "KONTIKI_VPA_RECOMMENDER_INTERVAL"
     )]
     vpa_recommender_interval: Duration,
@@ -45,7 +45,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "FRACTION",
         default_value = "0.15",
-        value_parser = non_negative,
+        value_parser = parse_non_negative,
         env = "KONTIKI_VPA_RECOMMENDATION_MARGIN_FRACTION"
     )]
     vpa_recommendation_margin_fraction: f64,
@@ -70,7 +70,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "FRACTION",
         default_value = "0.9",
-        value_parser = fraction,
+        value_parser = parse_fraction,
         env = "KONTIKI_VPA_TARGET_CPU_PERCENTILE"
     )]
     vpa_target_cpu_percentile: f64,
@@ -79,7 +79,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "FRACTION",
         default_value = "0.9",
-        value_parser = fraction,
+        value_parser = parse_fraction,
         env = "KONTIKI_VPA_TARGET_MEMORY_PERCENTILE"
     )]
     vpa_target_memory_percentile: f64,
@@ -88,7 +88,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "FRACTION",
         default_value = "0.5",
-        value_parser = fraction,
+        value_parser = parse_fraction,
         env = "KONTIKI_VPA_RECOMMENDATION_LOWER_BOUND_CPU_PERCENTILE"
     )]
     vpa_recommendation_lower_bound_cpu_percentile: f64,
@@ -97,7 +97,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "FRACTION",
         default_value = "0.5",
-        value_parser = fraction,
+        value_parser = parse_fraction,
         env = "KONTIKI_VPA_RECOMMENDATION_LOWER_BOUND_MEMORY_PERCENTILE"
     )]
     vpa_recommendation_lower_bound_memory_percentile: f64,
@@ -106,7 +106,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "FRACTION",
         default_value = "0.95",
-        value_parser = fraction,
+        value_parser = parse_fraction,
         env = "KONTIKI_VPA_RECOMMENDATION_UPPER_BOUND_CPU_PERCENTILE"
     )]
     vpa_recommendation_upper_bound_cpu_percentile: f64,
@@ -115,7 +115,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "FRACTION",
         default_value = "0.95",
-        value_parser = fraction,
+        value_parser = parse_fraction,
         env = "KONTIKI_VPA_RECOMMENDATION_UPPER_BOUND_MEMORY_PERCENTILE"
     )]
     vpa_recommendation_upper_bound_memory_percentile: f64,
@@ -124,7 +124,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "DURATION",
         default_value = "24h",
-        value_parser = interval,
+        value_parser = parse_interval,
         env = "KONTIKI_VPA_CONFIDENCE_INTERVAL_CPU"
     )]
     vpa_confidence_interval_cpu: Duration,
@@ -133,7 +133,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "DURATION",
         default_value = "24h",
-        value_parser = interval,
+        value_parser = parse_interval,
         env = "KONTIKI_VPA_CONFIDENCE_INTERVAL_MEMORY"
     )]
     vpa_confidence_interval_memory: Duration,
@@ -142,7 +142,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "DURATION",
         default_value = "24h",
-        value_parser = interval,
+        value_parser = parse_interval,
         env = "KONTIKI_VPA_CPU_HISTOGRAM_DECAY_HALF_LIFE"
     )]
     vpa_cpu_histogram_decay_half_life: Duration,
@@ -151,7 +151,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "DURATION",
         default_value = "24h",
-        value_parser = interval,
+        value_parser = parse_interval,
         env = "KONTIKI_VPA_MEMORY_HISTOGRAM_DECAY_HALF_LIFE"
     )]
     vpa_memory_histogram_decay_half_life: Duration,
@@ -160,7 +160,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "DURATION",
         default_value = "24h",
-        value_parser = interval,
+        value_parser = parse_interval,
         env = "KONTIKI_VPA_MEMORY_AGGREGATION_INTERVAL"
     )]
     vpa_memory_aggregation_interval: Duration,
@@ -178,7 +178,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "FACTOR",
         default_value = "1.2",
-        value_parser = factor,
+        value_parser = parse_factor,
         env = "KONTIKI_VPA_OOM_BUMP_UP_RATIO"
     )]
     vpa_oom_bump_up_ratio: f64,
@@ -196,7 +196,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "DURATION",
         default_value = "1m",
-        value_parser = interval,
+        value_parser = parse_interval,
         env = "KONTIKI_VPA_UPDATER_INTERVAL"
     )]
     vpa_updater_interval: Duration,
@@ -214,7 +214,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "FRACTION",
         default_value = "0.5",
-        value_parser = fraction,
+        value_parser = parse_fraction,
         env = "KONTIKI_VPA_EVICTION_TOLERANCE"
     )]
     vpa_eviction_tolerance: f64,
@@ -223,7 +223,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "DURATION",
         default_value = "12h",
-        value_parser = duration,
+        value_parser = parse_duration,
         env = "KONTIKI_VPA_IN_RECOMMENDATION_BOUNDS_EVICTION_LIFETIME_THRESHOLD"
     )]
     vpa_in_recommendation_bounds_eviction_lifetime_threshold: Duration,
@@ -232,7 +232,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "FRACTION",
         default_value = "0.1",
-        value_parser = non_negative,
+        value_parser = parse_non_negative,
         env = "KONTIKI_VPA_POD_UPDATE_THRESHOLD"
     )]
     vpa_pod_update_threshold: f64,
@@ -241,7 +241,7 @@ pub struct VpaControllerFlags {
         long,
         value_name = "DURATION",
         default_value = "10m",
-        value_parser = duration,
+        value_parser = parse_duration,
         env = "KONTIKI_VPA_EVICT_AFTER_OOM_THRESHOLD"
     )]
     vpa_evict_after_oom_threshold: Duration,
@@ -317,29 +317,29 @@ impl VpaControllerFlags {
     }
 }
 
-fn interval(text: &str) -> Result<Duration, String> {
-    Some(duration(text)?)
+fn parse_interval(text: &str) -> Result<Duration> {
+    Some(parse_duration(text)?)
         .filter(|interval| *interval >= Duration::from_secs(1))
-        .ok_or_else(|| "expected at least 1s".to_owned())
+        .context("expected at least 1s")
 }
 
-fn fraction(text: &str) -> Result<f64, &'static str> {
+fn parse_fraction(text: &str) -> Result<f64> {
     text.parse()
         .ok()
         .filter(|number| (0.0..=1.0).contains(number))
-        .ok_or("expected a number from 0 to 1")
+        .context("expected a number from 0 to 1")
 }
 
-fn non_negative(text: &str) -> Result<f64, &'static str> {
+fn parse_non_negative(text: &str) -> Result<f64> {
     text.parse()
         .ok()
         .filter(|number| (0.0..f64::INFINITY).contains(number))
-        .ok_or("expected a number of at least 0")
+        .context("expected a number of at least 0")
 }
 
-fn factor(text: &str) -> Result<f64, &'static str> {
+fn parse_factor(text: &str) -> Result<f64> {
     text.parse()
         .ok()
         .filter(|number| (1.0..f64::INFINITY).contains(number))
-        .ok_or("expected a number of at least 1")
+        .context("expected a number of at least 1")
 }

@@ -14,9 +14,9 @@ pub use settings::is_valid;
 
 /// Returns the process's environment variables. Invalid UTF-8 is converted lossily, so that an
 /// unrelated variable causes no failure.
-pub fn variables() -> BTreeMap<String, String> {
-    let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-    std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect()
+pub fn env_vars() -> BTreeMap<String, String> {
+    let to_string = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+    std::env::vars_os().map(|(name, value)| (to_string(name), to_string(value))).collect()
 }
 
 /// The type of a flag's value.
@@ -28,9 +28,9 @@ pub enum Kind {
     /// Comma-separated strings; repeating the flag appends.
     List,
     /// Semicolon-separated strings, which may contain commas; repeating the flag appends.
-    Groups,
+    SemicolonList,
     /// A signed 64-bit integer.
-    Number,
+    Integer,
     /// A duration in Go syntax, such as `1m30s`.
     Duration,
     /// One of the listed values.
@@ -43,6 +43,7 @@ pub enum Support {
     /// Behaves as in the upstream program.
     Honoured,
     /// Any value is accepted. The string explains how the flag's purpose is met regardless.
+    #[deprecated(note = "Satisfied=>Accepted")]
     Satisfied(&'static str),
     /// Only the default is accepted. The string gives the reason.
     Refused(&'static str),
@@ -100,11 +101,10 @@ pub struct Table {
     /// The flags, grouped by `--help` heading.
     pub groups: &'static [(&'static str, &'static [Flag])],
     /// Resolves a deprecated name that is not in `groups`.
-    pub former: fn(&str) -> Option<&'static Flag>,
-    /// Prefix of the environment variable names.
-    pub variables: &'static str,
+    pub resolve_deprecated: fn(&str) -> Option<&'static Flag>,
+    pub env_prefix: &'static str,
     /// Error message for an unknown flag; the name is appended.
-    pub unknown: &'static str,
+    pub unknown_flag_message: &'static str,
 }
 
 impl Table {
@@ -114,12 +114,13 @@ impl Table {
 
     /// Finds a flag by its current or deprecated name.
     pub fn find(&self, name: &str) -> Option<&'static Flag> {
-        self.flags().find(|flag| flag.name == name).or_else(|| (self.former)(name))
+        self.flags().find(|flag| flag.name == name).or_else(|| (self.resolve_deprecated)(name))
     }
 
     /// The environment variable of a flag.
+    #[deprecated(note = "variable=>env_var_name")]
     pub fn variable(&self, name: &str) -> String {
-        format!("{}{}", self.variables, name.replace('-', "_").to_uppercase())
+        format!("{}{}", self.env_prefix, name.replace('-', "_").to_uppercase())
     }
 
     /// Renders the flag list for `--help`, with each flag's support status.
@@ -132,8 +133,8 @@ impl Table {
             for flag in *flags {
                 let note = match flag.support {
                     Support::Honoured => String::new(),
-                    Support::Satisfied(why) => format!("\n    Accepted: {why}."),
-                    Support::Refused(why) => format!("\n    Refused: {why}."),
+                    Support::Satisfied(reason) => format!("\n    Accepted: {reason}."),
+                    Support::Refused(reason) => format!("\n    Refused: {reason}."),
                 };
                 text.push_str(&format!(
                     "  --{} '{}'\n    {}.{note}\n",

@@ -4,18 +4,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kontiki_store::duration::parse as duration;
+use kontiki_store::duration::parse as parse_duration;
 
 use super::{Flag, Kind, Support, Table};
 
 /// The flag that prints the version. It cannot be set from the environment.
-const VERSION: &str = "version";
+const VERSION_FLAG: &str = "version";
 
-/// A value for each flag that was given; defaults for the rest.
+/// The value of each flag that was set; defaults for the rest.
 #[derive(Clone, Debug)]
 pub struct Settings {
     table: &'static Table,
-    given: BTreeMap<&'static str, String>,
+    explicit: BTreeMap<&'static str, String>,
 }
 
 impl Settings {
@@ -23,23 +23,24 @@ impl Settings {
     pub fn new(
         table: &'static Table,
         arguments: &[String],
-        variables: &BTreeMap<String, String>,
+        environment: &BTreeMap<String, String>,
     ) -> Result<Self, Vec<String>> {
         let mut errors = Vec::new();
-        let mut settings = Self { table, given: BTreeMap::new() };
+        let mut settings = Self { table, explicit: BTreeMap::new() };
         let mut arguments = arguments.iter();
         let mut seen: BTreeMap<&str, &str> = BTreeMap::new();
         while let Some(argument) = arguments.next() {
-            let Some(bare) = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-'))
+            let Some(without_dashes) =
+                argument.strip_prefix("--").or_else(|| argument.strip_prefix('-'))
             else {
                 errors.push(format!("{argument:?} is not a valid flag"));
                 continue;
             };
-            let (name, value) = bare
+            let (name, value) = without_dashes
                 .split_once('=')
-                .map_or((bare, None), |(name, value)| (name, Some(value.to_owned())));
+                .map_or((without_dashes, None), |(name, value)| (name, Some(value.to_owned())));
             let Some(flag) = table.find(name) else {
-                errors.push(format!("{}{name}", table.unknown));
+                errors.push(format!("{}{name}", table.unknown_flag_message));
                 continue;
             };
             let value = match value {
@@ -53,27 +54,29 @@ impl Settings {
                     }
                 },
             };
-            let before = seen.insert(flag.name, name);
-            if let Some(before) = before.filter(|before| *before != name) {
+            let previous_name = seen.insert(flag.name, name);
+            if let Some(previous_name) =
+                previous_name.filter(|previous_name| *previous_name != name)
+            {
                 errors.push(format!(
-                    "-{before} and -{name} are the same flag: use only one of the names"
+                    "-{previous_name} and -{name} are the same flag: use only one of the names"
                 ));
             }
-            let value = match separator(flag.kind).filter(|_| before.is_some()) {
+            let value = match separator(flag.kind).filter(|_| previous_name.is_some()) {
                 Some(separator) => format!("{}{separator}{value}", settings.text(flag.name)),
                 None => value,
             };
             settings.set(flag, name, &value, &mut errors);
         }
-        for (variable, value) in variables {
-            let Some(rest) = variable.strip_prefix(table.variables) else { continue };
+        for (variable, value) in environment {
+            let Some(rest) = variable.strip_prefix(table.env_prefix) else { continue };
             let flag = rest.to_lowercase().replace('_', "-");
             // Unknown variables are not errors, as in etcd. Many images set `ETCD_VERSION` to
             // record their etcd version.
-            let meant = |flag: &&Flag| {
-                !value.is_empty() && flag.name != VERSION && !seen.contains_key(flag.name)
+            let is_applicable = |flag: &&Flag| {
+                !value.is_empty() && flag.name != VERSION_FLAG && !seen.contains_key(flag.name)
             };
-            if let Some(flag) = table.find(&flag).filter(meant) {
+            if let Some(flag) = table.find(&flag).filter(is_applicable) {
                 settings.set(flag, &table.variable(flag.name), value, &mut errors);
             }
         }
@@ -87,7 +90,7 @@ impl Settings {
         pairs: Vec<(String, String)>,
     ) -> Result<Self, Vec<String>> {
         let mut errors = Vec::new();
-        let mut settings = Self { table, given: BTreeMap::new() };
+        let mut settings = Self { table, explicit: BTreeMap::new() };
         for (name, value) in pairs {
             match table.find(&name) {
                 // Only the file accepts a bare number as a duration, in nanoseconds.
@@ -104,26 +107,26 @@ impl Settings {
 
     fn set(&mut self, flag: &'static Flag, name: &str, value: &str, errors: &mut Vec<String>) {
         if !is_valid(flag.kind, value) {
-            let again = if matches!(flag.kind, Kind::OneOf(_)) {
+            let detail = if matches!(flag.kind, Kind::OneOf(_)) {
                 format!(": invalid value {value:?}")
             } else {
                 String::new()
             };
-            errors.push(format!("invalid value {value:?} for flag -{name}{again}"));
+            errors.push(format!("invalid value {value:?} for flag -{name}{detail}"));
             return;
         }
-        if let Support::Refused(why) = flag.support
+        if let Support::Refused(reason) = flag.support
             && !value.is_empty()
-            && !is_same(flag.kind, value, flag.default)
+            && !is_equivalent(flag.kind, value, flag.default)
         {
-            errors.push(format!("--{name} cannot be honoured: {why}"));
+            errors.push(format!("--{name} cannot be honoured: {reason}"));
             return;
         }
-        self.given.insert(flag.name, value.to_owned());
+        self.explicit.insert(flag.name, value.to_owned());
     }
 
     /// Every flag with its value.
-    pub fn all(&self) -> BTreeMap<String, String> {
+    pub fn to_map(&self) -> BTreeMap<String, String> {
         self.table
             .flags()
             .map(|flag| (flag.name.to_owned(), self.text(flag.name).to_owned()))
@@ -131,17 +134,17 @@ impl Settings {
     }
 
     /// Whether the flag was set explicitly.
-    pub fn is_given(&self, name: &str) -> bool {
-        self.given.contains_key(name)
+    pub fn is_set(&self, name: &str) -> bool {
+        self.explicit.contains_key(name)
     }
 
     /// Returns the flag's value, or its default.
     pub fn text(&self, name: &str) -> &str {
-        self.given.get(name).map_or_else(|| self.default_of(name), String::as_str)
+        self.explicit.get(name).map_or_else(|| self.default_value(name), String::as_str)
     }
 
     /// Returns the flag's default; empty for an unknown flag.
-    pub fn default_of(&self, name: &str) -> &'static str {
+    pub fn default_value(&self, name: &str) -> &'static str {
         self.table.flags().find(|flag| flag.name == name).map_or("", |flag| flag.default)
     }
 
@@ -151,7 +154,7 @@ impl Settings {
     }
 
     /// Splits the flag's value at semicolons, dropping empty items.
-    pub fn groups(&self, name: &str) -> Vec<String> {
+    pub fn semicolon_list(&self, name: &str) -> Vec<String> {
         self.split(name, ';')
     }
 
@@ -160,16 +163,16 @@ impl Settings {
         items.map(str::to_owned).collect()
     }
 
-    pub fn is_on(&self, name: &str) -> bool {
-        boolean(self.text(name)).unwrap_or(false)
+    pub fn is_enabled(&self, name: &str) -> bool {
+        parse_bool(self.text(name)).unwrap_or(false)
     }
 
-    pub fn number(&self, name: &str) -> i64 {
+    pub fn integer(&self, name: &str) -> i64 {
         self.text(name).parse().unwrap_or(0)
     }
 
     pub fn duration(&self, name: &str) -> Duration {
-        duration(self.text(name)).unwrap_or_default()
+        parse_duration(self.text(name)).unwrap_or_default()
     }
 }
 
@@ -177,7 +180,7 @@ impl Settings {
 fn separator(kind: Kind) -> Option<char> {
     match kind {
         Kind::List => Some(','),
-        Kind::Groups => Some(';'),
+        Kind::SemicolonList => Some(';'),
         _ => None,
     }
 }
@@ -185,24 +188,26 @@ fn separator(kind: Kind) -> Option<char> {
 /// Whether `value` is valid for `kind`.
 pub fn is_valid(kind: Kind, value: &str) -> bool {
     match kind {
-        Kind::Bool => boolean(value).is_some(),
-        Kind::Text | Kind::List | Kind::Groups => true,
-        Kind::Number => value.parse::<i64>().is_ok(),
-        Kind::Duration => duration(value).is_some(),
-        Kind::OneOf(words) => words.contains(&value),
+        Kind::Bool => parse_bool(value).is_some(),
+        Kind::Text | Kind::List | Kind::SemicolonList => true,
+        Kind::Integer => value.parse::<i64>().is_ok(),
+        Kind::Duration => parse_duration(value).is_some(),
+        Kind::OneOf(choices) => choices.contains(&value),
     }
 }
 
 /// Whether two values are equivalent, such as `60s` and `1m`.
-fn is_same(kind: Kind, value: &str, other: &str) -> bool {
+fn is_equivalent(kind: Kind, value: &str, other: &str) -> bool {
     match kind {
-        Kind::Bool => boolean(value) == boolean(other),
-        Kind::Duration => duration(value) == duration(other),
-        Kind::Text | Kind::List | Kind::Groups | Kind::Number | Kind::OneOf(_) => value == other,
+        Kind::Bool => parse_bool(value) == parse_bool(other),
+        Kind::Duration => parse_duration(value) == parse_duration(other),
+        Kind::Text | Kind::List | Kind::SemicolonList | Kind::Integer | Kind::OneOf(_) => {
+            value == other
+        }
     }
 }
 
-fn boolean(value: &str) -> Option<bool> {
+fn parse_bool(value: &str) -> Option<bool> {
     match value {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
@@ -222,9 +227,9 @@ mod tests {
             "",
             &[
                 flag("name", Kind::Text, "default", Honoured, "A name"),
-                flag("data-dir", Kind::Text, "", Honoured, "A folder"),
+                flag("data-dir", Kind::Text, "", Honoured, "A directory"),
                 flag("auto", Kind::Bool, "false", Honoured, "A switch"),
-                flag("most", Kind::Number, "128", Honoured, "A number"),
+                flag("most", Kind::Integer, "128", Honoured, "A number"),
                 flag("interval", Kind::Duration, "2h0m0s", Honoured, "A time"),
                 flag("urls", Kind::List, "http://localhost:2379", Honoured, "Several"),
                 flag(
@@ -244,44 +249,44 @@ mod tests {
                 flag("phase", Kind::OneOf(&["first", "last"]), "first", Honoured, "One of a few"),
             ],
         )],
-        former: |name| {
+        resolve_deprecated: |name| {
             name.strip_prefix("old-").and_then(|name| TABLE.flags().find(|flag| flag.name == name))
         },
-        variables: "TEST_",
-        unknown: "unknown flag: --",
+        env_prefix: "TEST_",
+        unknown_flag_message: "unknown flag: --",
     };
 
-    fn settings(arguments: &[&str], variables: &[(&str, &str)]) -> Result<Settings, Vec<String>> {
+    fn settings(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Settings, Vec<String>> {
         let arguments: Vec<String> =
             arguments.iter().map(|argument| (*argument).to_owned()).collect();
-        let variables = variables
+        let environment = environment
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
             .collect();
-        Settings::new(&TABLE, &arguments, &variables)
+        Settings::new(&TABLE, &arguments, &environment)
     }
 
     #[test]
     fn precedence_is_flags_then_environment_then_defaults() {
-        let given = settings(
+        let parsed = settings(
             &["--name=a", "-data-dir", "d", "--auto"],
             &[("TEST_NAME", "b"), ("TEST_MOST", "5")],
         )
         .unwrap();
         assert_eq!(
-            (given.text("name"), given.text("data-dir"), given.number("most")),
+            (parsed.text("name"), parsed.text("data-dir"), parsed.integer("most")),
             ("a", "d", 5)
         );
-        assert!(given.is_on("auto"));
-        assert_eq!(given.duration("interval"), Duration::from_secs(7200));
-        assert_eq!(given.list("urls"), ["http://localhost:2379"]);
-        assert!(!given.is_given("urls"));
+        assert!(parsed.is_enabled("auto"));
+        assert_eq!(parsed.duration("interval"), Duration::from_secs(7200));
+        assert_eq!(parsed.list("urls"), ["http://localhost:2379"]);
+        assert!(!parsed.is_set("urls"));
     }
 
     #[test]
     fn repeated_list_flag_appends_and_overrides_environment() {
-        let given = settings(&["--urls=a,b", "--urls", "c"], &[("TEST_URLS", "d")]).unwrap();
-        assert_eq!(given.list("urls"), ["a", "b", "c"]);
+        let parsed = settings(&["--urls=a,b", "--urls", "c"], &[("TEST_URLS", "d")]).unwrap();
+        assert_eq!(parsed.list("urls"), ["a", "b", "c"]);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use kontiki_host::output;
 use tokio_util::sync::CancellationToken;
 
 use self::options::ValidatedOptions;
-use crate::flags::{Settings, variables};
+use crate::flags::{Settings, env_vars};
 
 /// Raw arguments of `kontiki apiserver`. kube-apiserver's flags are parsed with a separate table.
 #[derive(clap::Args)]
@@ -23,7 +23,7 @@ pub struct Arguments {
 }
 
 /// Whether the binary was invoked as `kube-apiserver`.
-pub fn is_called_kube_apiserver(name: Option<&std::ffi::OsStr>) -> bool {
+pub fn is_invoked_as_kube_apiserver(name: Option<&std::ffi::OsStr>) -> bool {
     name.is_some_and(|name| std::path::Path::new(name).ends_with("kube-apiserver"))
 }
 
@@ -34,21 +34,21 @@ pub fn run(arguments: &Arguments) -> Result<ExitCode> {
         .iter()
         .map(|flag| if flag == "-h" { "--help".into() } else { flag.clone() })
         .collect();
-    let settings = Settings::new(&flags::TABLE, &flags, &variables());
+    let settings = Settings::new(&flags::TABLE, &flags, &env_vars());
     match &settings {
-        Ok(settings) if settings.is_on("help") => {
+        Ok(settings) if settings.is_enabled("help") => {
             return output::write(flags::help()).map(|()| ExitCode::SUCCESS);
         }
-        Ok(settings) if settings.is_on("version") => {
+        Ok(settings) if settings.is_enabled("version") => {
             return output::line(format_args!("Kubernetes {}", kontiki_api::version::GIT_VERSION))
                 .map(|()| ExitCode::SUCCESS);
         }
         _ => {}
     }
-    match settings.and_then(|settings| options::read(&settings)) {
-        Ok(choice) => {
+    match settings.and_then(|settings| options::from_settings(&settings)) {
+        Ok(options) => {
             super::start_logging();
-            super::server_runtime()?.block_on(serve(choice)).map(|()| ExitCode::SUCCESS)
+            super::server_runtime()?.block_on(serve(options)).map(|()| ExitCode::SUCCESS)
         }
         Err(errors) => {
             errors.iter().for_each(|error| eprintln!("kontiki: {error}"));
@@ -57,41 +57,47 @@ pub fn run(arguments: &Arguments) -> Result<ExitCode> {
     }
 }
 
-/// Returns a token that is cancelled `delay` after `signal`. `leaving` is cancelled without delay,
-/// so that load balancers' readiness checks fail before the shutdown.
+/// Returns a token that is cancelled `delay` after `signal`. `shutting_down` is cancelled without
+/// delay, so that load balancers' readiness checks fail before the shutdown.
 fn delayed_shutdown(
     signal: CancellationToken,
-    leaving: CancellationToken,
+    shutting_down: CancellationToken,
     delay: Duration,
 ) -> CancellationToken {
     let cancel = CancellationToken::new();
-    let ended = cancel.clone();
+    let token = cancel.clone();
     tokio::spawn(async move {
         signal.cancelled().await;
-        leaving.cancel();
+        shutting_down.cancel();
         tokio::time::sleep(delay).await;
-        ended.cancel();
+        token.cancel();
     });
     cancel
 }
 
-async fn serve(choice: ValidatedOptions) -> Result<()> {
+async fn serve(options: ValidatedOptions) -> Result<()> {
     let cancel = delayed_shutdown(
-        super::until_signal()?,
-        choice.server.settings.leaving.clone(),
-        choice.shutdown_delay,
+        super::cancel_on_signal()?,
+        options.server.settings.leaving.clone(),
+        options.shutdown_delay,
     );
-    if choice.server.kubelet_client.is_some() && choice.server.kubelet_ca.is_none() {
+    if options.server.kubelet_client.is_some() && options.server.kubelet_ca.is_none() {
         tracing::warn!(
             "without --kubelet-certificate-authority the certificates of kubelets are not verified"
         );
     }
-    let is_given =
-        |flag: &str| choice.server.settings.flags.get(flag).is_some_and(|value| !value.is_empty());
-    if is_given("audit-log-path") && !is_given("audit-policy-file") {
+    let is_set =
+        |flag: &str| options.server.settings.flags.get(flag).is_some_and(|value| !value.is_empty());
+    if is_set("audit-log-path") && !is_set("audit-policy-file") {
         tracing::warn!("without --audit-policy-file no events are written to --audit-log-path");
     }
-    kontiki_node::api_server::run(choice.server, &choice.members, &choice.store_files, cancel).await
+    kontiki_node::api_server::run(
+        options.server,
+        &options.etcd_servers,
+        &options.store_files,
+        cancel,
+    )
+    .await
 }
 
 #[cfg(test)]
@@ -101,18 +107,19 @@ mod tests {
     #[tokio::test]
     async fn server_becomes_unready_before_the_shutdown_delay_ends() {
         let signal = CancellationToken::new();
-        let leaving = CancellationToken::new();
-        let end = delayed_shutdown(signal.clone(), leaving.clone(), Duration::from_hours(1));
+        let shutting_down = CancellationToken::new();
+        let cancel =
+            delayed_shutdown(signal.clone(), shutting_down.clone(), Duration::from_hours(1));
         signal.cancel();
-        leaving.cancelled().await;
-        assert!(!end.is_cancelled());
+        shutting_down.cancelled().await;
+        assert!(!cancel.is_cancelled());
     }
 
     #[tokio::test]
     async fn zero_shutdown_delay_stops_the_server_immediately() {
         let signal = CancellationToken::new();
-        let end = delayed_shutdown(signal.clone(), CancellationToken::new(), Duration::ZERO);
+        let cancel = delayed_shutdown(signal.clone(), CancellationToken::new(), Duration::ZERO);
         signal.cancel();
-        end.cancelled().await;
+        cancel.cancelled().await;
     }
 }

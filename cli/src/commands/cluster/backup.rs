@@ -110,16 +110,16 @@ pub fn run(arguments: Arguments<Command>) -> Result<()> {
     })
 }
 
-async fn create(cluster: &Cluster, on: Option<&str>) -> Result<()> {
+async fn create(cluster: &Cluster, server_name: Option<&str>) -> Result<()> {
     let progress = |server: &str, elapsed: Duration| {
         eprintln!("Waiting for {} ({}s)", printable(server), elapsed.as_secs())
     };
-    let (Stored { name, bytes }, status) = cluster.create_backup(on, progress).await?;
+    let (Stored { name, bytes }, status) = cluster.create_backup(server_name, progress).await?;
     output::line(printable(&format!(
         "{} saved {}/{name} ({})",
         name.server,
         status.location,
-        size(bytes)
+        format_size(bytes)
     )))?;
     output::line(format_args!(
         "Restoring it needs the secret in {}. Keep a copy elsewhere.",
@@ -149,12 +149,17 @@ fn print_backups(backups: impl Iterator<Item = (String, Stored)>) -> Result<()> 
     let distinct: BTreeSet<_> =
         backups.map(|(location, stored)| (stored.name, location, stored.bytes)).collect();
     let rows = distinct.into_iter().map(|(name, location, bytes)| {
-        [name.time.to_string(), name.server.clone(), size(bytes), format!("{location}/{name}")]
+        [
+            name.time.to_string(),
+            name.server.clone(),
+            format_size(bytes),
+            format!("{location}/{name}"),
+        ]
     });
     super::print_table(["TIME", "SERVER", "SIZE", "BACKUP"], rows)
 }
 
-pub fn size(bytes: u64) -> String {
+pub fn format_size(bytes: u64) -> String {
     if bytes < 10 << 20 {
         format!("{}KiB", bytes.div_ceil(1 << 10))
     } else {

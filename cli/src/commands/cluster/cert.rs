@@ -14,7 +14,7 @@ pub enum Command {
     /// Give every machine new certificates and keys, without a restart; the CAs stay
     Rotate {
         /// How long to wait for the machines
-        #[arg(long, default_value = "1m", value_parser = super::duration)]
+        #[arg(long, default_value = "1m", value_parser = super::parse_duration)]
         timeout: Duration,
     },
     /// Replace the CAs and all other keys that the servers share, without a restart; safe to
@@ -25,7 +25,7 @@ pub enum Command {
         #[arg(long)]
         confirm: bool,
         /// How long to wait without progress; the servers continue the rotation afterwards
-        #[arg(long, default_value = "1m", value_parser = super::duration)]
+        #[arg(long, default_value = "1m", value_parser = super::parse_duration)]
         timeout: Duration,
     },
 }

@@ -21,7 +21,7 @@ pub enum Command {
         #[arg(long)]
         group: Vec<String>,
         /// How long the certificate is valid, from 10m to 365d
-        #[arg(long, default_value = "30d", value_parser = super::duration)]
+        #[arg(long, default_value = "30d", value_parser = super::parse_duration)]
         ttl: Duration,
     },
     /// List the kubeconfigs that have not expired, and the revoked users
@@ -65,8 +65,10 @@ fn row(kubeconfig: Kubeconfig) -> [String; 4] {
 
 async fn revoke(cluster: &Cluster, user: &str) -> Result<()> {
     // The right to revoke does not include the right to list.
-    let is_unknown =
-        cluster.kubeconfigs().await.is_ok_and(|all| all.iter().all(|one| one.user != user));
+    let is_unknown = cluster
+        .kubeconfigs()
+        .await
+        .is_ok_and(|kubeconfigs| kubeconfigs.iter().all(|kubeconfig| kubeconfig.user != user));
     let revoked = cluster.revoke_user(user).await?;
     output::line(format_args!(
         "Revoked the certificates that were issued to {user} until {:.0}.",

@@ -52,14 +52,15 @@ pub fn print_members(members: &[Summary]) -> Result<()> {
     let has_leader = members.iter().any(|member| member.lag.is_some());
     let row = |member: &Summary| {
         let name = if member.name.is_empty() { "-" } else { &member.name };
-        let number = if has_leader { member.lag } else { member.revision };
-        let number = number.map_or_else(|| "-".to_owned(), |number| number.to_string());
+        let lag_or_revision = if has_leader { member.lag } else { member.revision };
+        let lag_or_revision =
+            lag_or_revision.map_or_else(|| "-".to_owned(), |value| value.to_string());
         [
             name.to_owned(),
             member.id.clone(),
             member.address.to_string(),
             member.state.to_owned(),
-            number,
+            lag_or_revision,
         ]
     };
     super::print_table(

@@ -36,10 +36,10 @@ impl<C: clap::Subcommand> Arguments<C> {
 }
 
 /// Parses a duration in Go's syntax, or a number of days such as `30d`.
-pub fn duration(text: &str) -> Result<Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration> {
     match text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok()) {
         Some(days) => Ok(Duration::from_hours(24) * days),
-        None => crate::api_flags::general::duration(text),
+        None => crate::api_flags::general::parse_duration(text),
     }
 }
 

@@ -21,15 +21,19 @@ pub async fn run(cluster: &Cluster, confirm: bool, timeout: Duration) -> Result<
     } else {
         cluster.start_ca_rotation().await?
     };
-    for kept in &rotation.kept {
-        output::line(format_args!("not replaced, because it is your own: {}", printable(kept)))?;
+    for user_provided in &rotation.kept {
+        output::line(format_args!(
+            "not replaced, because it is your own: {}",
+            printable(user_provided)
+        ))?;
     }
     let mut id = rotation.id.clone();
     let mut printed = Vec::<String>::new();
     let print = |rotation: &CaRotation, unchanged_for: Duration| -> Result<()> {
         if rotation.id != id {
             output::line("the servers have changed, so the rotation starts over with fresh keys")?;
-            (id, printed) = (rotation.id.clone(), Vec::new());
+            id.clone_from(&rotation.id);
+            printed.clear();
         }
         let is_stalled = unchanged_for > DETAIL_DELAY && !rotation.waiting_for.is_empty();
         let detail = is_stalled
@@ -40,8 +44,8 @@ pub async fn run(cluster: &Cluster, confirm: bool, timeout: Duration) -> Result<
         printed = lines;
         Ok(())
     };
-    let followed = cluster.follow_ca_rotation(rotation, timeout, print).await;
-    let rotation = followed.map_err(|error| {
+    let result = cluster.follow_ca_rotation(rotation, timeout, print).await;
+    let rotation = result.map_err(|error| {
         if output::is_closed(&error) { error } else { anyhow!(printable(&format!("{error:#}"))) }
     })?;
     if rotation.stage == Stage::Done {
@@ -51,14 +55,14 @@ pub async fn run(cluster: &Cluster, confirm: bool, timeout: Duration) -> Result<
              place.",
         );
     }
-    let older = cluster
+    let old_credentials = cluster
         .older_credentials(
             rotation.switched.context("the server reported no time for the new keys")?,
         )
         .await?;
     output::line("The old CAs are still trusted. Without them, these may stop working:")?;
     let admin = ["kubeconfig".to_owned(), "every earlier copy of an admin kubeconfig".to_owned()];
-    super::print_table(["KIND", "NAME"], older.into_iter().chain([admin]))?;
+    super::print_table(["KIND", "NAME"], old_credentials.into_iter().chain([admin]))?;
     output::line("Recreate them, then run `kontiki cert rotate-ca --confirm`.")?;
     ensure!(!confirm, "the rotation started over and needs another confirmation");
     Ok(())

@@ -21,18 +21,18 @@ pub enum Command {
     /// interrupt
     RotateKey {
         /// How long to wait without progress; the servers continue the rotation afterwards
-        #[arg(long, default_value = "1m", value_parser = super::duration)]
+        #[arg(long, default_value = "1m", value_parser = super::parse_duration)]
         timeout: Duration,
     },
 }
 
 pub async fn run(cluster: &Cluster, command: Command) -> Result<()> {
     let Command::RotateKey { timeout } = command;
-    let mut printer = Printer::default();
-    let rotated = cluster
+    let mut printer = ProgressPrinter::default();
+    let result = cluster
         .rotate_key(timeout, |rotation, unchanged_for| printer.print(rotation, unchanged_for))
         .await;
-    let key = rotated.map_err(|error| {
+    let key = result.map_err(|error| {
         if output::is_closed(&error) { error } else { anyhow!(printable(&format!("{error:#}"))) }
     })?;
     output::line(format_args!("all Secrets are encrypted with {}", printable(&key)))
@@ -40,22 +40,23 @@ pub async fn run(cluster: &Cluster, command: Command) -> Result<()> {
 
 /// Prints each rotation step once, including steps that began and ended between two polls.
 #[derive(Default)]
-struct Printer {
+struct ProgressPrinter {
     /// The key and the step that were printed last.
-    printed: Option<(String, RotationStep)>,
-    detail: Option<(String, std::time::Instant)>,
+    last_step: Option<(String, RotationStep)>,
+    /// The detail line that was printed last, and when.
+    last_detail: Option<(String, std::time::Instant)>,
 }
 
-impl Printer {
+impl ProgressPrinter {
     fn print(&mut self, rotation: &KeyRotation, unchanged_for: Duration) -> Result<()> {
         let KeyRotation { key, step, started, .. } = rotation;
         let last = self
-            .printed
+            .last_step
             .replace((key.clone(), *step))
             .filter(|(printed, _)| printed == key)
             .map(|(_, step)| step);
-        let resumes = last.is_none() && !rotation.is_new;
-        if resumes {
+        let is_resuming = last.is_none() && !rotation.is_new;
+        if is_resuming {
             output::line(format_args!("following the rotation that began at {started:.0}"))?;
         }
         let key = printable(key);
@@ -65,9 +66,11 @@ impl Printer {
             (RotationStep::Rewriting, "re-encrypting the Secrets".to_owned()),
             (RotationStep::Removing, "removing the old key from every server".to_owned()),
         ];
-        for (number, (listed, text)) in (1..).zip(steps) {
-            if listed == *step && resumes || listed <= *step && Some(listed) > last && !resumes {
-                output::line(format_args!("[{number}/4] {text}"))?;
+        for (ordinal, (candidate, text)) in (1..).zip(steps) {
+            if candidate == *step && is_resuming
+                || candidate <= *step && Some(candidate) > last && !is_resuming
+            {
+                output::line(format_args!("[{ordinal}/4] {text}"))?;
             }
         }
         let detail = match rotation.progress {
@@ -77,13 +80,11 @@ impl Printer {
             }
             None => format!("waiting for {}", printable(&rotation.waiting_for.join(", "))),
         };
-        if self
-            .detail
-            .as_ref()
-            .is_none_or(|(printed, at)| *printed != detail && at.elapsed() >= DETAIL_INTERVAL)
-        {
+        if self.last_detail.as_ref().is_none_or(|(printed, printed_at)| {
+            *printed != detail && printed_at.elapsed() >= DETAIL_INTERVAL
+        }) {
             output::line(format_args!("      {detail}"))?;
-            self.detail = Some((detail, std::time::Instant::now()));
+            self.last_detail = Some((detail, std::time::Instant::now()));
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ pub enum Command {
         #[arg(long, default_value = "agent")]
         role: Role,
         /// How long it is valid, such as 30m, 24h or 7d; 0 never expires
-        #[arg(long, default_value = "24h", value_parser = super::duration)]
+        #[arg(long, default_value = "24h", value_parser = super::parse_duration)]
         ttl: Duration,
         /// Let only one machine join with it
         #[arg(long)]

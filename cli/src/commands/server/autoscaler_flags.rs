@@ -7,9 +7,9 @@ use kontiki_cluster::autoscaler::{
     CommandConfig, GroupSettings, GrpcConfig, Options, ProviderConfig, Settings,
 };
 
-use crate::{commands::cluster::duration, config_file::FlagValues};
+use crate::{commands::cluster::parse_duration, config_file::FlagValues};
 
-const OTHER_PROVIDERS: [&str; 2] = ["autoscaler_cloud_config", "autoscaler_socket"];
+const OTHER_PROVIDER_FLAGS: [&str; 2] = ["autoscaler_cloud_config", "autoscaler_socket"];
 /// Longer durations are rejected as configuration errors.
 const DURATION_MAX: Duration = Duration::from_hours(365 * 24);
 
@@ -21,7 +21,7 @@ pub struct AutoscalerFlags {
     #[arg(
         long,
         value_name = "FILE",
-        conflicts_with_all = OTHER_PROVIDERS,
+        conflicts_with_all = OTHER_PROVIDER_FLAGS,
         env = "KONTIKI_NODE_GROUPS"
     )]
     node_groups: Option<PathBuf>,
@@ -38,14 +38,19 @@ pub struct AutoscalerFlags {
     autoscaler_socket: Option<PathBuf>,
     /// Time between two searches for unneeded nodes, and between two polls of the provider
     /// [default: 10s]
-    #[arg(long, value_name = "DURATION", value_parser = positive, env = "KONTIKI_SCAN_INTERVAL")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        value_parser = parse_positive_duration,
+        env = "KONTIKI_SCAN_INTERVAL"
+    )]
     scan_interval: Option<Duration>,
     /// Requested fraction of a node's CPU and memory below which it may be removed; 0 keeps all
     /// Ready nodes [default: 0.5]
     #[arg(
         long,
         value_name = "FRACTION",
-        value_parser = fraction,
+        value_parser = parse_fraction,
         env = "KONTIKI_SCALE_DOWN_UTILIZATION_THRESHOLD"
     )]
     scale_down_utilization_threshold: Option<f64>,
@@ -53,7 +58,7 @@ pub struct AutoscalerFlags {
     #[arg(
         long,
         value_name = "DURATION",
-        value_parser = bounded,
+        value_parser = parse_bounded_duration,
         env = "KONTIKI_SCALE_DOWN_UNNEEDED_TIME"
     )]
     scale_down_unneeded_time: Option<Duration>,
@@ -61,7 +66,7 @@ pub struct AutoscalerFlags {
     #[arg(
         long,
         value_name = "DURATION",
-        value_parser = bounded,
+        value_parser = parse_bounded_duration,
         env = "KONTIKI_SCALE_DOWN_UNREADY_TIME"
     )]
     scale_down_unready_time: Option<Duration>,
@@ -70,7 +75,7 @@ pub struct AutoscalerFlags {
     #[arg(
         long,
         value_name = "DURATION",
-        value_parser = bounded,
+        value_parser = parse_bounded_duration,
         env = "KONTIKI_SCALE_DOWN_DELAY_AFTER_ADD"
     )]
     scale_down_delay_after_add: Option<Duration>,
@@ -78,7 +83,7 @@ pub struct AutoscalerFlags {
     #[arg(
         long,
         value_name = "DURATION",
-        value_parser = positive,
+        value_parser = parse_positive_duration,
         env = "KONTIKI_SCALE_DOWN_DRAIN_TIMEOUT"
     )]
     scale_down_drain_timeout: Option<Duration>,
@@ -87,7 +92,7 @@ pub struct AutoscalerFlags {
     #[arg(
         long,
         value_name = "DURATION",
-        value_parser = positive,
+        value_parser = parse_positive_duration,
         env = "KONTIKI_MAX_NODE_PROVISION_TIME"
     )]
     max_node_provision_time: Option<Duration>,
@@ -96,7 +101,7 @@ pub struct AutoscalerFlags {
     #[arg(
         long,
         value_name = "DURATION",
-        value_parser = positive,
+        value_parser = parse_positive_duration,
         env = "KONTIKI_INITIAL_NODE_GROUP_BACKOFF_DURATION"
     )]
     initial_node_group_backoff_duration: Option<Duration>,
@@ -104,29 +109,29 @@ pub struct AutoscalerFlags {
     #[arg(
         long,
         value_name = "DURATION",
-        value_parser = positive,
+        value_parser = parse_positive_duration,
         env = "KONTIKI_MAX_NODE_GROUP_BACKOFF_DURATION"
     )]
     max_node_group_backoff_duration: Option<Duration>,
 }
 
-fn bounded(text: &str) -> Result<Duration, String> {
-    Some(duration(text)?)
+fn parse_bounded_duration(text: &str) -> Result<Duration> {
+    Some(parse_duration(text)?)
         .filter(|duration| *duration <= DURATION_MAX)
-        .ok_or_else(|| "expected at most 365d".to_owned())
+        .context("expected at most 365d")
 }
 
-fn positive(text: &str) -> Result<Duration, String> {
-    Some(bounded(text)?)
+fn parse_positive_duration(text: &str) -> Result<Duration> {
+    Some(parse_bounded_duration(text)?)
         .filter(|duration| !duration.is_zero())
-        .ok_or_else(|| "expected more than 0".to_owned())
+        .context("expected more than 0")
 }
 
-fn fraction(text: &str) -> Result<f64, &'static str> {
+fn parse_fraction(text: &str) -> Result<f64> {
     text.parse()
         .ok()
         .filter(|fraction| (0.0..=1.0).contains(fraction))
-        .ok_or("expected a number from 0 to 1")
+        .context("expected a number from 0 to 1")
 }
 
 impl AutoscalerFlags {
@@ -146,7 +151,7 @@ impl AutoscalerFlags {
             (ProviderConfig::Local(socket.clone()), Settings::local())
         } else {
             return flags
-                .refuse::<Self>("requires --node-groups or --autoscaler-cloud-config")
+                .reject_group::<Self>("requires --node-groups or --autoscaler-cloud-config")
                 .map(|()| None);
         };
         let threshold =

@@ -6,11 +6,11 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use kontiki_cluster::backup::{self, Location};
 use kontiki_host::environment::BackupVariables;
 
-use crate::{commands::cluster::duration, config_file::FlagValues, path_flags::PublicPath};
+use crate::{commands::cluster::parse_duration, config_file::FlagValues, path_flags::PublicPath};
 
 #[derive(clap::Args)]
 #[group(skip)]
@@ -26,7 +26,7 @@ pub struct BackupFlags {
         long,
         value_name = "DURATION",
         default_value = "6h",
-        value_parser = interval,
+        value_parser = parse_interval,
         env = "KONTIKI_BACKUP_INTERVAL"
     )]
     backup_interval: Interval,
@@ -35,7 +35,7 @@ pub struct BackupFlags {
         long,
         value_name = "COUNT",
         default_value = "8",
-        value_parser = retention,
+        value_parser = parse_retention,
         env = "KONTIKI_BACKUP_RETENTION"
     )]
     backup_retention: NonZeroUsize,
@@ -64,16 +64,16 @@ impl S3Flags {
 #[derive(Clone, Copy)]
 struct Interval(Option<Duration>);
 
-fn interval(text: &str) -> Result<Interval, &'static str> {
-    match duration(text) {
+fn parse_interval(text: &str) -> Result<Interval> {
+    match parse_duration(text) {
         _ if text == "off" => Ok(Interval(None)),
         Ok(interval) if interval >= Duration::from_secs(1) => Ok(Interval(Some(interval))),
-        _ => Err("expected `off` or a duration of at least 1s, such as 30m or 1d"),
+        _ => bail!("expected `off` or a duration of at least 1s, such as 30m or 1d"),
     }
 }
 
-fn retention(text: &str) -> Result<NonZeroUsize, &'static str> {
-    text.parse().map_err(|_| "expected a number of backups, at least 1")
+fn parse_retention(text: &str) -> Result<NonZeroUsize> {
+    text.parse().ok().context("expected a number of backups, at least 1")
 }
 
 impl BackupFlags {

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result, bail};
 use kontiki_cluster::{operator::ADMIN_KUBECONFIG, server::CERTIFICATE_LIFETIME_MAX};
 
 use super::{
@@ -22,7 +23,7 @@ use crate::{
 };
 
 /// If any of these flags is set, the server manages its own certificates and membership.
-const MANAGED: [&str; 3] = ["cluster_init", "join", "cluster_reset"];
+const MANAGED_MODE_FLAGS: [&str; 3] = ["cluster_init", "join", "cluster_reset"];
 
 #[derive(clap::Args)]
 #[command(
@@ -42,7 +43,7 @@ pub struct Arguments {
         long,
         num_args = 0..=1,
         default_missing_value = "true",
-        value_parser = only_true,
+        value_parser = parse_only_true,
         conflicts_with = "join",
         env = "KONTIKI_CLUSTER_INIT"
     )]
@@ -51,7 +52,7 @@ pub struct Arguments {
     pub(super) join: JoinFlags,
     /// After a lost quorum: make this stopped server the cluster's only member, with all its data,
     /// and exit
-    #[arg(long, num_args = 0..=1, default_missing_value = "true", value_parser = only_true)]
+    #[arg(long, num_args = 0..=1, default_missing_value = "true", value_parser = parse_only_true)]
     pub(super) cluster_reset: Option<bool>,
     #[command(flatten)]
     pub(super) cluster: ClusterFlags,
@@ -59,16 +60,20 @@ pub struct Arguments {
     #[arg(
         long,
         visible_alias = "node-name",
-        required_unless_present_any = MANAGED,
+        required_unless_present_any = MANAGED_MODE_FLAGS,
         env = "KONTIKI_SERVER_NAME"
     )]
     pub(super) name: Option<String>,
     /// Data directory; /var/lib/kontiki by default. With explicit certificates it holds only the
     /// store
-    #[arg(long, required_unless_present_any = MANAGED, env = "KONTIKI_DATA_DIR")]
+    #[arg(long, required_unless_present_any = MANAGED_MODE_FLAGS, env = "KONTIKI_DATA_DIR")]
     pub(super) data_dir: Option<PathBuf>,
     /// IP address at which clients and peers reach this server; detected by default
-    #[arg(long, required_unless_present_any = MANAGED, env = "KONTIKI_ADVERTISE_ADDRESS")]
+    #[arg(
+        long,
+        required_unless_present_any = MANAGED_MODE_FLAGS,
+        env = "KONTIKI_ADVERTISE_ADDRESS"
+    )]
     pub(super) advertise_address: Option<IpAddr>,
     /// Port of the Kubernetes API
     #[arg(long, default_value_t = 6443, env = "KONTIKI_SECURE_PORT")]
@@ -93,7 +98,7 @@ pub struct Arguments {
     /// Private key that signs ServiceAccount tokens, instead of the one that the cluster manages
     #[arg(
         long,
-        required_unless_present_any = MANAGED,
+        required_unless_present_any = MANAGED_MODE_FLAGS,
         env = "KONTIKI_SERVICE_ACCOUNT_SIGNING_KEY_FILE"
     )]
     pub(super) service_account_signing_key_file: Option<PathBuf>,
@@ -230,15 +235,15 @@ impl Arguments {
     }
 }
 
-fn only_true(text: &str) -> Result<bool, &'static str> {
-    if text == "true" { Ok(true) } else { Err("omit the setting to turn it off") }
+fn parse_only_true(text: &str) -> Result<bool> {
+    if text == "true" { Ok(true) } else { bail!("omit the setting to turn it off") }
 }
 
 #[derive(clap::Args)]
 #[group(skip)]
 pub struct ClusterFlags {
     /// Additional host names and IP addresses for the API's certificate, comma-separated
-    #[arg(long, value_delimiter = ',', value_parser = tls_san, env = "KONTIKI_TLS_SAN")]
+    #[arg(long, value_delimiter = ',', value_parser = parse_tls_san, env = "KONTIKI_TLS_SAN")]
     pub(super) tls_san: Vec<String>,
     /// Directory of the store, for example on a disk of its own [default: DATA_DIR/server/store]
     #[arg(long, value_name = "DIRECTORY", env = "KONTIKI_STORE_DIR")]
@@ -275,7 +280,12 @@ pub struct ClusterFlags {
     pub(super) loopback_only: bool,
     /// An unused IPv4 address on the servers' network, which their leader holds; `none` turns it
     /// off. Joining servers inherit it
-    #[arg(long, value_name = "ADDRESS", value_parser = vip, env = "KONTIKI_CONTROL_PLANE_VIP")]
+    #[arg(
+        long,
+        value_name = "ADDRESS",
+        value_parser = parse_vip,
+        env = "KONTIKI_CONTROL_PLANE_VIP"
+    )]
     pub(super) control_plane_vip: Option<Vip>,
     /// Do not give LoadBalancer Services the nodes' addresses. Joining servers inherit it
     #[arg(
@@ -294,7 +304,7 @@ pub struct ClusterFlags {
         long,
         value_name = "DURATION",
         default_value = "8760h",
-        value_parser = certificate_lifetime,
+        value_parser = parse_certificate_lifetime,
         env = "KONTIKI_CERTIFICATE_LIFETIME"
     )]
     pub(super) certificate_lifetime: Duration,
@@ -304,26 +314,26 @@ pub struct ClusterFlags {
 #[derive(Clone, Copy)]
 pub struct Vip(pub Option<Ipv4Addr>);
 
-fn vip(text: &str) -> Result<Vip, &'static str> {
+fn parse_vip(text: &str) -> Result<Vip> {
     if text == "none" {
         Ok(Vip(None))
     } else {
-        text.parse().map(|vip| Vip(Some(vip))).map_err(|_| "expected an IPv4 address or `none`")
+        text.parse().map(|vip| Vip(Some(vip))).ok().context("expected an IPv4 address or `none`")
     }
 }
 
-pub fn tls_san(text: &str) -> Result<String, &'static str> {
+pub fn parse_tls_san(text: &str) -> Result<String> {
     let san = text.trim().to_lowercase();
     let is_valid = san.parse::<IpAddr>().is_ok()
         || kontiki_api::names::dns_subdomain(san.strip_prefix("*.").unwrap_or(&san)).is_empty();
-    if is_valid { Ok(san) } else { Err("expected a host name or an IP address") }
+    if is_valid { Ok(san) } else { bail!("expected a host name or an IP address") }
 }
 
-fn certificate_lifetime(text: &str) -> Result<Duration, String> {
+fn parse_certificate_lifetime(text: &str) -> Result<Duration> {
     let range = Duration::from_secs(5)..=CERTIFICATE_LIFETIME_MAX;
-    Some(general::duration(text)?)
+    Some(general::parse_duration(text)?)
         .filter(|lifetime| range.contains(lifetime))
-        .ok_or_else(|| "expected 5s to 8760h".to_owned())
+        .context("expected 5s to 8760h")
 }
 
 #[derive(clap::Args)]
@@ -332,32 +342,32 @@ pub struct ExplicitFlags {
     /// All members as NAME=PEER_URL, comma-separated
     #[arg(
         long,
-        required_unless_present_any = MANAGED,
-        conflicts_with_all = MANAGED,
+        required_unless_present_any = MANAGED_MODE_FLAGS,
+        conflicts_with_all = MANAGED_MODE_FLAGS,
         env = "KONTIKI_INITIAL_CLUSTER"
     )]
     pub(super) initial_cluster: Option<String>,
     /// CA certificate of the store's members and clients
     #[arg(
         long,
-        required_unless_present_any = MANAGED,
-        conflicts_with_all = MANAGED,
+        required_unless_present_any = MANAGED_MODE_FLAGS,
+        conflicts_with_all = MANAGED_MODE_FLAGS,
         env = "KONTIKI_STORE_CA_FILE"
     )]
     pub(super) store_ca_file: Option<PathBuf>,
     /// This member's client and serving certificate
     #[arg(
         long,
-        required_unless_present_any = MANAGED,
-        conflicts_with_all = MANAGED,
+        required_unless_present_any = MANAGED_MODE_FLAGS,
+        conflicts_with_all = MANAGED_MODE_FLAGS,
         env = "KONTIKI_STORE_CERT_FILE"
     )]
     pub(super) store_cert_file: Option<PathBuf>,
     /// Private key for --store-cert-file
     #[arg(
         long,
-        required_unless_present_any = MANAGED,
-        conflicts_with_all = MANAGED,
+        required_unless_present_any = MANAGED_MODE_FLAGS,
+        conflicts_with_all = MANAGED_MODE_FLAGS,
         env = "KONTIKI_STORE_KEY_FILE"
     )]
     pub(super) store_key_file: Option<PathBuf>,
@@ -365,47 +375,47 @@ pub struct ExplicitFlags {
     /// cluster's CA
     #[arg(
         long,
-        required_unless_present_any = MANAGED,
-        conflicts_with_all = MANAGED,
+        required_unless_present_any = MANAGED_MODE_FLAGS,
+        conflicts_with_all = MANAGED_MODE_FLAGS,
         env = "KONTIKI_CLIENT_CA_FILE"
     )]
     pub(super) client_ca_file: Option<PathBuf>,
     /// The API server's serving certificate
     #[arg(
         long,
-        required_unless_present_any = MANAGED,
-        conflicts_with_all = MANAGED,
+        required_unless_present_any = MANAGED_MODE_FLAGS,
+        conflicts_with_all = MANAGED_MODE_FLAGS,
         env = "KONTIKI_TLS_CERT_FILE"
     )]
     pub(super) tls_cert_file: Option<PathBuf>,
     /// Private key for --tls-cert-file
     #[arg(
         long,
-        required_unless_present_any = MANAGED,
-        conflicts_with_all = MANAGED,
+        required_unless_present_any = MANAGED_MODE_FLAGS,
+        conflicts_with_all = MANAGED_MODE_FLAGS,
         env = "KONTIKI_TLS_PRIVATE_KEY_FILE"
     )]
     pub(super) tls_private_key_file: Option<PathBuf>,
     /// Client certificate for requests to kubelets
     #[arg(
         long,
-        required_unless_present_any = MANAGED,
-        conflicts_with_all = MANAGED,
+        required_unless_present_any = MANAGED_MODE_FLAGS,
+        conflicts_with_all = MANAGED_MODE_FLAGS,
         env = "KONTIKI_KUBELET_CLIENT_CERTIFICATE_FILE"
     )]
     pub(super) kubelet_client_certificate_file: Option<PathBuf>,
     /// Private key for --kubelet-client-certificate-file
     #[arg(
         long,
-        required_unless_present_any = MANAGED,
-        conflicts_with_all = MANAGED,
+        required_unless_present_any = MANAGED_MODE_FLAGS,
+        conflicts_with_all = MANAGED_MODE_FLAGS,
         env = "KONTIKI_KUBELET_CLIENT_KEY_FILE"
     )]
     pub(super) kubelet_client_key_file: Option<PathBuf>,
     /// `new`, or `existing` for a member that was added to a running cluster and has not run before
     #[arg(
         long,
-        conflicts_with_all = MANAGED,
+        conflicts_with_all = MANAGED_MODE_FLAGS,
         default_value = "new",
         value_parser = ["new", "existing"],
         env = "KONTIKI_INITIAL_CLUSTER_STATE"
@@ -414,7 +424,7 @@ pub struct ExplicitFlags {
     /// Client certificate for requests to aggregated API servers
     #[arg(
         long,
-        conflicts_with_all = MANAGED,
+        conflicts_with_all = MANAGED_MODE_FLAGS,
         requires = "proxy_client_key_file",
         env = "KONTIKI_PROXY_CLIENT_CERT_FILE"
     )]
@@ -422,19 +432,23 @@ pub struct ExplicitFlags {
     /// Private key for --proxy-client-cert-file
     #[arg(
         long,
-        conflicts_with_all = MANAGED,
+        conflicts_with_all = MANAGED_MODE_FLAGS,
         requires = "proxy_client_cert_file",
         env = "KONTIKI_PROXY_CLIENT_KEY_FILE"
     )]
     pub(super) proxy_client_key_file: Option<PathBuf>,
     /// CA certificate of front proxies, which may identify users in request headers to this server
     /// and to aggregated ones
-    #[arg(long, conflicts_with_all = MANAGED, env = "KONTIKI_REQUESTHEADER_CLIENT_CA_FILE")]
+    #[arg(
+        long,
+        conflicts_with_all = MANAGED_MODE_FLAGS,
+        env = "KONTIKI_REQUESTHEADER_CLIENT_CA_FILE"
+    )]
     pub(super) requestheader_client_ca_file: Option<PathBuf>,
     /// CA certificate that signs approved CertificateSigningRequests
     #[arg(
         long,
-        conflicts_with_all = MANAGED,
+        conflicts_with_all = MANAGED_MODE_FLAGS,
         requires = "cluster_signing_key_file",
         env = "KONTIKI_CLUSTER_SIGNING_CERT_FILE"
     )]
@@ -442,7 +456,7 @@ pub struct ExplicitFlags {
     /// Private key for --cluster-signing-cert-file
     #[arg(
         long,
-        conflicts_with_all = MANAGED,
+        conflicts_with_all = MANAGED_MODE_FLAGS,
         requires = "cluster_signing_cert_file",
         env = "KONTIKI_CLUSTER_SIGNING_KEY_FILE"
     )]

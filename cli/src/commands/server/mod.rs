@@ -27,11 +27,11 @@ use self::{
 };
 pub use self::{
     backup_flags::S3Flags,
-    flags::{Arguments, tls_san},
+    flags::{Arguments, parse_tls_san},
 };
 use super::{
     controller_flags::ControllerFlags,
-    node_flags::{NodeFlags, until_sigpwr},
+    node_flags::{NodeFlags, cancel_on_sigpwr},
     vpa_flags::VpaControllerFlags,
 };
 use crate::config_file::FlagValues;
@@ -67,16 +67,19 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
         let agent_runtime = options.kubelet_port.map(|_| super::runtime()).transpose()?;
         return runtime.block_on(run_in_cluster(arguments, flags, options, agent_runtime.as_ref()));
     }
-    flags.refuse::<ClusterFlags>("requires --cluster-init or --join")?;
-    flags.refuse::<BackupFlags>("requires --cluster-init or --join")?;
-    flags.refuse::<AutoscalerFlags>("requires --cluster-init or --join")?;
-    flags.refuse::<NodeFlags>(
+    flags.reject_group::<ClusterFlags>("requires --cluster-init or --join")?;
+    flags.reject_group::<BackupFlags>("requires --cluster-init or --join")?;
+    flags.reject_group::<AutoscalerFlags>("requires --cluster-init or --join")?;
+    flags.reject_group::<NodeFlags>(
         "requires --cluster-init or --join; with explicit certificates, give it to `kontiki agent`",
     )?;
     runtime.block_on(async {
-        let cancel = super::until_signal()?;
-        let options =
-            options::server(arguments, options::explicit_identity(arguments)?, flags.all.clone())?;
+        let cancel = super::cancel_on_signal()?;
+        let options = options::server_options(
+            arguments,
+            options::explicit_identity(arguments)?,
+            flags.by_name.clone(),
+        )?;
         // A local node with explicit certificates may share the host's /etc, where `kontiki down`
         // would not remove a marker.
         let is_local_node = std::env::var_os(OUTPUT_IS_LOG).is_some();
@@ -89,7 +92,7 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
 }
 
 /// Validates the flags of `kontiki install server`, and reads the token.
-pub fn check_for_service(arguments: &Arguments, flags: &FlagValues) -> Result<Option<Join>> {
+pub fn validate_for_install(arguments: &Arguments, flags: &FlagValues) -> Result<Option<Join>> {
     ensure!(
         arguments.cluster_reset.is_none(),
         "--cluster-reset runs once: stop the service and give it to `kontiki server`"
@@ -115,8 +118,8 @@ fn check_controller_flags(arguments: &Arguments, flags: &FlagValues) -> Result<(
         arguments.explicit.cluster_signing_cert_file.is_none(),
         "--cluster-signing-cert-file {REASON}"
     );
-    flags.refuse::<VpaControllerFlags>(REASON)?;
-    flags.refuse::<ControllerFlags>(REASON)
+    flags.reject_group::<VpaControllerFlags>(REASON)?;
+    flags.reject_group::<ControllerFlags>(REASON)
 }
 
 fn cluster_options(
@@ -126,7 +129,7 @@ fn cluster_options(
 ) -> Result<cluster::server::Options> {
     let cluster = &arguments.cluster;
     if cluster.disable_agent {
-        flags.refuse::<NodeFlags>("has no effect with --disable-agent")?;
+        flags.reject_group::<NodeFlags>("has no effect with --disable-agent")?;
     }
     let mut addresses = arguments.node.addresses()?;
     if let Some(address) = arguments.advertise_address {
@@ -182,7 +185,7 @@ async fn run_in_cluster(
     options: cluster::server::Options,
     agent_runtime: Option<&tokio::runtime::Runtime>,
 ) -> Result<()> {
-    let cancel = super::until_signal()?;
+    let cancel = super::cancel_on_signal()?;
     options::validate(arguments)?;
     // Validate the node flags only for an embedded agent. In a local cluster, the server inherits
     // environment variables that are valid only together with the separate agent process's flags.
@@ -204,11 +207,11 @@ async fn run_in_cluster(
     let agent = |runtime: &tokio::runtime::Runtime| {
         let (identity, data_dir) = enrolled.agent_identity()?;
         let options =
-            arguments.node.options(identity, data_dir, arguments.profile, flags.all.clone())?;
+            arguments.node.options(identity, data_dir, arguments.profile, flags.by_name.clone())?;
         anyhow::Ok(EmbeddedAgent {
             options,
             runtime: runtime.handle().clone(),
-            machine_stops: until_sigpwr()?,
+            machine_stops: cancel_on_sigpwr()?,
         })
     };
     let agent = agent_runtime.map(agent).transpose()?;
@@ -219,7 +222,7 @@ async fn run_in_cluster(
         credentials: enrolled.credentials(),
         store: enrolled.store_options(),
     };
-    let options = options::server(arguments, identity, flags.all.clone())?;
+    let options = options::server_options(arguments, identity, flags.by_name.clone())?;
     // The server cancels its own token when it fails, so `cancel` stands for a signal alone.
     let result =
         Box::pin(enrolled.run(options, agent, print_join_commands, cancel.child_token())).await;

@@ -52,13 +52,13 @@ pub fn validate(arguments: &Arguments) -> Result<()> {
     ServiceNetworks::parse(&initial.service_cidr, IpAddr::from([0; 4]))
         .map_err(anyhow::Error::msg)?;
     arguments.controllers.options(&initial.cluster_cidr, None, &arguments.vpa)?;
-    settings(arguments, &issuer(&initial), BTreeMap::new())?;
+    api_server_settings(arguments, &service_account_issuer(&initial), BTreeMap::new())?;
     arguments.store.timing()?;
     user_headers(arguments)?;
-    audit(arguments).map(drop)
+    audit_options(arguments).map(drop)
 }
 
-pub fn server(
+pub fn server_options(
     arguments: &Arguments,
     identity: Identity,
     flags: BTreeMap<String, String>,
@@ -66,8 +66,8 @@ pub fn server(
     let Identity { name, address, settings: cluster, credentials, mut store } = identity;
     arguments.store.apply(&mut store)?;
     let advertise = SocketAddr::new(address, cluster.api_port);
-    let issuer = issuer(&cluster);
-    let names = arguments
+    let issuer = service_account_issuer(&cluster);
+    let allowed_names = arguments
         .requestheader_allowed_names
         .split(',')
         .filter(|name| !name.is_empty())
@@ -94,10 +94,10 @@ pub fn server(
         kubelet_client: Some(credentials.kubelet_client),
         kubelet_ca: Some(credentials.kubelet_ca),
         proxy_client: credentials.proxy_client,
-        front_proxy: credentials.front_proxy_ca.map(|ca| (ca, names, headers)),
-        audit: audit(arguments)?,
+        front_proxy: credentials.front_proxy_ca.map(|ca| (ca, allowed_names, headers)),
+        audit: audit_options(arguments)?,
         encryption: credentials.encryption,
-        settings: settings(arguments, &issuer, flags)?,
+        settings: api_server_settings(arguments, &issuer, flags)?,
         issuer,
     };
     let controllers = || {
@@ -116,7 +116,7 @@ pub fn server(
     })
 }
 
-fn issuer(cluster: &cluster::settings::Settings) -> String {
+fn service_account_issuer(cluster: &cluster::settings::Settings) -> String {
     format!("https://kubernetes.default.svc.{}", cluster.cluster_domain)
 }
 
@@ -130,8 +130,8 @@ fn user_headers(arguments: &Arguments) -> Result<UserHeaders> {
     headers.context("--requestheader-* flags")
 }
 
-fn audit(arguments: &Arguments) -> Result<Option<Audit>> {
-    let webhook = arguments.webhooks.audit().map_err(anyhow::Error::msg)?;
+fn audit_options(arguments: &Arguments) -> Result<Option<Audit>> {
+    let webhook = arguments.webhooks.audit()?;
     let log_file = arguments.audit_log_path.clone().map(|path| audit::FileSettings::new(path.0));
     let has_backend = log_file.is_some() || webhook.is_some();
     let is_hardened = arguments.profile == Some(Profile::Hardened);
@@ -154,7 +154,7 @@ fn audit(arguments: &Arguments) -> Result<Option<Audit>> {
 }
 
 /// Combines `--anonymous-auth` with the `anonymous` field of `--authentication-config`.
-fn anonymous(flag: Option<bool>, configured: Option<Anonymous>) -> Result<Anonymous> {
+fn anonymous_access(flag: Option<bool>, configured: Option<Anonymous>) -> Result<Anonymous> {
     match (flag, configured) {
         (Some(_), Some(_)) => bail!(
             "--anonymous-auth cannot be set when --authentication-config configures anonymous \
@@ -165,27 +165,29 @@ fn anonymous(flag: Option<bool>, configured: Option<Anonymous>) -> Result<Anonym
     }
 }
 
-fn settings(
+fn api_server_settings(
     arguments: &Arguments,
     issuer: &str,
     flags: BTreeMap<String, String>,
 ) -> Result<Settings> {
-    let joined = |errors: Vec<String>| anyhow!(errors.join("; "));
-    let users = arguments.oidc.clone().authentication_config(issuer).map_err(joined)?;
-    let is_anonymous_explicit = arguments.anonymous_auth.is_some() || users.anonymous.is_some();
+    let join_errors = |errors: Vec<String>| anyhow!(errors.join("; "));
+    let authentication =
+        arguments.oidc.clone().authentication_config(issuer).map_err(join_errors)?;
+    let is_anonymous_explicit =
+        arguments.anonymous_auth.is_some() || authentication.anonymous.is_some();
     let mut settings = Settings {
         flags,
         bootstrap_tokens: arguments.enable_bootstrap_token_auth,
-        issuers: users.issuers,
-        issuers_file: users.file,
-        anonymous: anonymous(arguments.anonymous_auth, users.anonymous)?,
-        authorities: arguments.authorization.server_authorizers().map_err(anyhow::Error::msg)?,
+        issuers: authentication.issuers,
+        issuers_file: authentication.file,
+        anonymous: anonymous_access(arguments.anonymous_auth, authentication.anonymous)?,
+        authorities: arguments.authorization.server_authorizers()?,
         ..Settings::default()
     };
-    arguments.webhooks.apply_tokens(&mut settings).map_err(anyhow::Error::msg)?;
-    arguments.admission.clone().apply(&mut settings).map_err(joined)?;
+    arguments.webhooks.apply_tokens(&mut settings)?;
+    arguments.admission.clone().apply(&mut settings).map_err(join_errors)?;
     arguments.vpa.apply(&mut settings)?;
-    arguments.general.clone().apply(&mut settings).map_err(joined)?;
+    arguments.general.clone().apply(&mut settings).map_err(join_errors)?;
     if arguments.profile == Some(Profile::Hardened) {
         profile::harden(&mut settings, is_anonymous_explicit)?;
     }
@@ -258,7 +260,9 @@ mod tests {
             let program =
                 Program::try_parse_from(format!("server --cluster-init {flags}").split(' '))?;
             anyhow::Ok(
-                audit(&program.arguments)?.and_then(|audit| audit.log_file).map(|file| file.path),
+                audit_options(&program.arguments)?
+                    .and_then(|audit| audit.log_file)
+                    .map(|file| file.path),
             )
         };
         assert_eq!(log("--profile default").unwrap(), None);
@@ -281,7 +285,7 @@ mod tests {
 
     #[test]
     fn additional_service_account_keys_are_trusted() {
-        let needed = [
+        let required_flags = [
             "name",
             "data-dir",
             "initial-cluster",
@@ -295,22 +299,22 @@ mod tests {
             "kubelet-client-certificate-file",
             "kubelet-client-key-file",
         ];
-        let given = needed.map(|flag| format!("--{flag}=x=x")).into_iter();
-        let given = given.chain(
+        let arguments = required_flags.map(|flag| format!("--{flag}=x=x")).into_iter();
+        let arguments = arguments.chain(
             ["--advertise-address=10.0.0.1", "--service-account-key-file=old,next"]
                 .map(str::to_owned),
         );
-        let program = Program::parse_from(std::iter::once("server".to_owned()).chain(given));
-        let options = server(
+        let program = Program::parse_from(std::iter::once("server".to_owned()).chain(arguments));
+        let options = server_options(
             &program.arguments,
             explicit_identity(&program.arguments).unwrap(),
             BTreeMap::new(),
         )
         .unwrap()
         .api_server;
-        let Signing::Local { others, .. } = options.signing else {
+        let Signing::Local { others: verification_keys, .. } = options.signing else {
             panic!("this server has the key")
         };
-        assert_eq!(others, ["old", "next"].map(PathBuf::from));
+        assert_eq!(verification_keys, ["old", "next"].map(PathBuf::from));
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 
-use crate::commands::store::{QUOTA_BYTES, Timing};
+use crate::commands::store::{DEFAULT_QUOTA_BYTES, ElectionTiming};
 
 #[derive(clap::Args)]
 #[command(about = None, long_about = None)]
@@ -30,10 +30,10 @@ pub struct StoreFlags {
 
 impl StoreFlags {
     /// Returns `None` for the store's defaults.
-    pub fn timing(&self) -> Result<Option<Timing>> {
+    pub fn timing(&self) -> Result<Option<ElectionTiming>> {
         let milliseconds =
             |flag: Option<u32>, default: u32| Duration::from_millis(flag.unwrap_or(default).into());
-        let timing = Timing::new(
+        let timing = ElectionTiming::new(
             milliseconds(self.heartbeat_interval, 100),
             milliseconds(self.election_timeout, 1000),
         );
@@ -44,7 +44,7 @@ impl StoreFlags {
     pub fn apply(&self, options: &mut kontiki_store::Options) -> Result<()> {
         if let Some(bytes) = self.quota_backend_bytes {
             options.quota_bytes =
-                if bytes == 0 { QUOTA_BYTES } else { bytes.try_into().unwrap_or(0) };
+                if bytes == 0 { DEFAULT_QUOTA_BYTES } else { bytes.try_into().unwrap_or(0) };
         }
         if let Some(timing) = self.timing()? {
             timing.apply(options);

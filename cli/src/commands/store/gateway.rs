@@ -7,13 +7,13 @@ use anyhow::Result;
 use kontiki_store::standalone::Gateway;
 
 use crate::flags::{
-    Kind::{Bool, Duration as Time, List, Text},
+    Kind::{Bool, Duration, List, Text},
     Settings,
     Support::{Honoured, Refused, Satisfied},
     Table, flag,
 };
 
-const DISCOVERY: &str = "DNS discovery is not supported; list the members in --endpoints";
+const NO_DNS_DISCOVERY: &str = "DNS discovery is not supported; list the members in --endpoints";
 
 pub static TABLE: Table = Table {
     groups: &[(
@@ -29,7 +29,7 @@ pub static TABLE: Table = Table {
             ),
             flag(
                 "retry-delay",
-                Time,
+                Duration,
                 "1m0s",
                 Honoured,
                 "How long a member is tried last after a failed connection",
@@ -38,36 +38,36 @@ pub static TABLE: Table = Table {
                 "discovery-srv",
                 Text,
                 "",
-                Refused(DISCOVERY),
+                Refused(NO_DNS_DISCOVERY),
                 "DNS SRV domain used to discover the cluster",
             ),
             flag(
                 "discovery-srv-name",
                 Text,
                 "",
-                Refused(DISCOVERY),
+                Refused(NO_DNS_DISCOVERY),
                 "Suffix of the DNS SRV name used for discovery",
             ),
             flag(
                 "insecure-discovery",
                 Bool,
                 "false",
-                Satisfied(DISCOVERY),
+                Satisfied(NO_DNS_DISCOVERY),
                 "Accept insecure SRV records",
             ),
             flag(
                 "trusted-ca-file",
                 Text,
                 "",
-                Satisfied(DISCOVERY),
+                Satisfied(NO_DNS_DISCOVERY),
                 "Path to the CA bundle for discovered members",
             ),
         ],
     )],
-    former: |_| None,
+    resolve_deprecated: |_| None,
     // Unused: etcd's gateway reads no environment variables.
-    variables: "ETCD_GATEWAY_",
-    unknown: "unknown flag: --",
+    env_prefix: "ETCD_GATEWAY_",
+    unknown_flag_message: "unknown flag: --",
 };
 
 /// Runs the gateway until SIGTERM or SIGINT.

@@ -3,28 +3,28 @@
 
 use std::{path::PathBuf, process::ExitCode};
 
-use anyhow::Result;
+use anyhow::{Result, anyhow, bail};
 use kontiki_store::{ClientFiles, TlsFiles, standalone::GrpcProxy, tls::self_signed};
 
 use crate::flags::{
     Flag,
-    Kind::{Bool, Duration as Time, List, Number, Text},
+    Kind::{Bool, Duration, Integer, List, Text},
     Settings,
     Support::{Honoured, Refused, Satisfied},
     Table, flag,
 };
 
-const DISCOVERY: &str = "DNS discovery is not supported; list the members in --endpoints";
-const KEEP_ALIVE: &str = "members are probed twice a second";
-const REGISTRY: &str = "the proxy does not register itself with the cluster";
-const UNCHANGED: &str = "requests are forwarded unchanged";
+const NO_DNS_DISCOVERY: &str = "DNS discovery is not supported; list the members in --endpoints";
+const FIXED_KEEPALIVE: &str = "members are probed twice a second";
+const NO_REGISTRATION: &str = "the proxy does not register itself with the cluster";
+const NO_REWRITING: &str = "requests are forwarded unchanged";
 
 pub static TABLE: Table = Table {
     groups: &[("", FLAGS)],
-    former: |_| None,
+    resolve_deprecated: |_| None,
     // Unused: etcd's proxy reads no environment variables.
-    variables: "ETCD_GRPC_PROXY_",
-    unknown: "unknown flag: --",
+    env_prefix: "ETCD_GRPC_PROXY_",
+    unknown_flag_message: "unknown flag: --",
 };
 
 const FLAGS: &[Flag] = &[
@@ -38,7 +38,7 @@ const FLAGS: &[Flag] = &[
     ),
     flag(
         "endpoints-auto-sync-interval",
-        Time,
+        Duration,
         "0s",
         Honoured,
         "Interval between member list refreshes; 0 disables them",
@@ -96,7 +96,7 @@ const FLAGS: &[Flag] = &[
     ),
     flag(
         "self-signed-cert-validity",
-        Number,
+        Integer,
         "1",
         Honoured,
         "Validity of generated self-signed certificates, in years",
@@ -121,17 +121,23 @@ const FLAGS: &[Flag] = &[
         "discovery-srv",
         Text,
         "",
-        Refused(DISCOVERY),
+        Refused(NO_DNS_DISCOVERY),
         "DNS SRV domain used to discover the cluster",
     ),
     flag(
         "discovery-srv-name",
         Text,
         "",
-        Refused(DISCOVERY),
+        Refused(NO_DNS_DISCOVERY),
         "Suffix of the DNS SRV name used for discovery",
     ),
-    flag("insecure-discovery", Bool, "false", Satisfied(DISCOVERY), "Accept insecure SRV records"),
+    flag(
+        "insecure-discovery",
+        Bool,
+        "false",
+        Satisfied(NO_DNS_DISCOVERY),
+        "Accept insecure SRV records",
+    ),
     flag(
         "metrics-addr",
         Text,
@@ -141,53 +147,59 @@ const FLAGS: &[Flag] = &[
     ),
     flag(
         "dial-keepalive-time",
-        Time,
+        Duration,
         "0s",
-        Satisfied(KEEP_ALIVE),
+        Satisfied(FIXED_KEEPALIVE),
         "Idle time after which a member is pinged",
     ),
     flag(
         "dial-keepalive-timeout",
-        Time,
+        Duration,
         "20s",
-        Satisfied(KEEP_ALIVE),
+        Satisfied(FIXED_KEEPALIVE),
         "Timeout for a member's response to a ping",
     ),
     flag(
         "permit-without-stream",
         Bool,
         "false",
-        Satisfied(KEEP_ALIVE),
+        Satisfied(FIXED_KEEPALIVE),
         "Ping members even without active streams",
     ),
     flag(
         "advertise-client-url",
         Text,
         "127.0.0.1:23790",
-        Satisfied(REGISTRY),
+        Satisfied(NO_REGISTRATION),
         "Address to advertise to clients",
     ),
-    flag("resolver-prefix", Text, "", Refused(REGISTRY), "Key prefix under which proxies register"),
+    flag(
+        "resolver-prefix",
+        Text,
+        "",
+        Refused(NO_REGISTRATION),
+        "Key prefix under which proxies register",
+    ),
     flag(
         "resolver-ttl",
-        Number,
+        Integer,
         "0",
-        Refused(REGISTRY),
+        Refused(NO_REGISTRATION),
         "TTL of the proxy's registration, in seconds",
     ),
-    flag("namespace", Text, "", Refused(UNCHANGED), "Prefix to add to all keys"),
+    flag("namespace", Text, "", Refused(NO_REWRITING), "Prefix to add to all keys"),
     flag(
         "experimental-serializable-ordering",
         Bool,
         "false",
-        Refused(UNCHANGED),
+        Refused(NO_REWRITING),
         "Keep revisions of serializable reads monotonic",
     ),
     flag(
         "experimental-leasing-prefix",
         Text,
         "",
-        Refused(UNCHANGED),
+        Refused(NO_REWRITING),
         "Key prefix for lease-based read caching",
     ),
     flag(
@@ -213,42 +225,42 @@ const FLAGS: &[Flag] = &[
     ),
     flag(
         "max-send-bytes",
-        Number,
+        Integer,
         "1572864",
         Satisfied("the members limit the size of requests"),
         "Maximum request size",
     ),
     flag(
         "max-recv-bytes",
-        Number,
+        Integer,
         "2147483647",
         Satisfied("the members limit the size of responses"),
         "Maximum response size",
     ),
     flag(
         "max-concurrent-streams",
-        Number,
+        Integer,
         "4294967295",
         Satisfied("the limit is 200 per connection"),
         "Maximum concurrent streams per client connection",
     ),
     flag(
         "grpc-keepalive-min-time",
-        Time,
+        Duration,
         "5s",
         Satisfied("clients are never disconnected for pinging too often"),
         "Minimum interval between client pings",
     ),
     flag(
         "grpc-keepalive-interval",
-        Time,
+        Duration,
         "2h0m0s",
         Satisfied("the operating system detects dead clients"),
         "Interval between pings to clients",
     ),
     flag(
         "grpc-keepalive-timeout",
-        Time,
+        Duration,
         "20s",
         Satisfied("the operating system detects dead clients"),
         "Timeout for a client's response to a ping",
@@ -260,25 +272,28 @@ pub fn run(arguments: &[String]) -> Result<ExitCode> {
     super::run_proxy("grpc-proxy", &TABLE, arguments, configure, GrpcProxy::serve)
 }
 
-fn configure(settings: &Settings) -> Result<GrpcProxy, String> {
+fn configure(settings: &Settings) -> Result<GrpcProxy> {
     let path =
         |flag: &str| Some(settings.text(flag)).filter(|text| !text.is_empty()).map(PathBuf::from);
-    let trusts_anyone = settings.is_on("insecure-skip-tls-verify");
-    let files =
-        ClientFiles { ca: path("cacert"), identity: path("cert").zip(path("key")), trusts_anyone };
+    let skip_verify = settings.is_enabled("insecure-skip-tls-verify");
+    let files = ClientFiles {
+        ca: path("cacert"),
+        identity: path("cert").zip(path("key")),
+        trusts_anyone: skip_verify,
+    };
     if let Some((cert, _)) = &files.identity {
         // Members use the common name as the user name, so all of the proxy's clients would be
         // authenticated as that user.
         let name = kontiki_store::tls::common_name(cert)
-            .map_err(|error| format!("--cert {cert:?}: {error}"))?;
+            .map_err(|error| anyhow!("--cert {cert:?}: {error}"))?;
         if let Some(name) = name.filter(|name| !name.is_empty()) {
-            return Err(format!(
+            bail!(
                 "cert has non empty Common Name ({name}): all clients would be authenticated as \
                  that user"
-            ));
+            );
         }
     }
-    let scheme = if trusts_anyone || files.ca.is_some() || files.identity.is_some() {
+    let scheme = if skip_verify || files.ca.is_some() || files.identity.is_some() {
         "https"
     } else {
         "http"
@@ -291,21 +306,25 @@ fn configure(settings: &Settings) -> Result<GrpcProxy, String> {
         (Some(cert), Some(key)) => {
             Some(TlsFiles { cert, key, ca: path("trusted-ca-file"), ..TlsFiles::default() })
         }
-        (None, None) if settings.is_on("auto-tls") => {
+        (None, None) if settings.is_enabled("auto-tls") => {
             let host = listen.rsplit_once(':').map_or("", |(host, _)| host).to_owned();
             let directory = PathBuf::from(settings.text("data-dir")).join("fixtures").join("proxy");
-            let years = u32::try_from(settings.number("self-signed-cert-validity")).unwrap_or(1);
+            let years = u32::try_from(settings.integer("self-signed-cert-validity")).unwrap_or(1);
             Some(
                 self_signed::keep(&directory, &[host], years)
-                    .map_err(|error| format!("--auto-tls: {error}"))?,
+                    .map_err(|error| anyhow!("--auto-tls: {error}"))?,
             )
         }
         (None, None) => None,
-        _ => return Err("--cert-file and --key-file must both be present".to_owned()),
+        _ => bail!("--cert-file and --key-file must both be present"),
     };
     if let Some(identity) = &mut identity {
         identity.revoked = path("client-crl-file");
-        super::options::versions(settings, &settings.list("listen-cipher-suites"), identity)?;
+        super::options::apply_tls_versions(
+            settings,
+            &settings.list("listen-cipher-suites"),
+            identity,
+        )?;
     }
     let members = settings.list("endpoints").into_iter().map(url).collect();
     Ok(GrpcProxy {
@@ -322,29 +341,29 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn given(arguments: &[&str]) -> Result<GrpcProxy, Vec<String>> {
+    fn parse_flags(arguments: &[&str]) -> Result<GrpcProxy, Vec<String>> {
         let arguments: Vec<String> =
             arguments.iter().map(|argument| (*argument).to_owned()).collect();
         configure(&Settings::new(&TABLE, &arguments, &Default::default())?)
-            .map_err(|error| vec![error])
+            .map_err(|error| vec![format!("{error:#}")])
     }
 
     #[test]
     fn flags_determine_member_urls_and_are_validated() {
-        assert_eq!(given(&[]).unwrap().members, ["http://127.0.0.1:2379"]);
-        let secure = given(&["--endpoints=a:1,http://b:2", "--cacert=c"]).unwrap();
+        assert_eq!(parse_flags(&[]).unwrap().members, ["http://127.0.0.1:2379"]);
+        let secure = parse_flags(&["--endpoints=a:1,http://b:2", "--cacert=c"]).unwrap();
         assert_eq!(secure.members, ["https://a:1", "http://b:2"]);
-        let refused = given(&["--namespace=a/"]).unwrap_err();
-        assert_eq!(refused, ["--namespace cannot be honoured: requests are forwarded unchanged"]);
-        assert!(given(&["--cert-file=a"]).is_err());
+        let errors = parse_flags(&["--namespace=a/"]).unwrap_err();
+        assert_eq!(errors, ["--namespace cannot be honoured: requests are forwarded unchanged"]);
+        assert!(parse_flags(&["--cert-file=a"]).is_err());
     }
 
     #[test]
     fn client_certificate_with_common_name_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
-        let named = self_signed::keep(directory.path(), &["localhost".to_owned()], 1).unwrap();
-        let cert = format!("--cert={}", named.cert.display());
-        let errors = given(&[&cert, "--key=k"]).unwrap_err();
+        let files = self_signed::keep(directory.path(), &["localhost".to_owned()], 1).unwrap();
+        let cert = format!("--cert={}", files.cert.display());
+        let errors = parse_flags(&[&cert, "--key=k"]).unwrap_err();
         assert!(errors[0].starts_with("cert has non empty Common Name"), "{errors:?}");
     }
 }

@@ -6,6 +6,7 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::sync::Mutex;
 
+use anyhow::{Context, Result, anyhow, bail};
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
@@ -18,66 +19,69 @@ use tracing_subscriber::registry::LookupSpan;
 use crate::flags::Settings;
 
 /// Starts logging with a member's default settings.
-pub fn start_default() -> Result<(), String> {
+pub fn start_default() -> Result<()> {
     let settings = Settings::new(&super::flags::TABLE, &[], &BTreeMap::new())
-        .map_err(|errors| errors.join("; "))?;
+        .map_err(|errors| anyhow!(errors.join("; ")))?;
     start(&settings)
 }
 
 /// Starts logging as configured by the `--log-*` flags.
-pub fn start(settings: &Settings) -> Result<(), String> {
+pub fn start(settings: &Settings) -> Result<()> {
     let level = match settings.text("log-level") {
         level @ ("debug" | "info" | "warn" | "error") => level,
         "panic" | "fatal" | "dpanic" => "off",
-        other => return Err(format!("unrecognized log level {other:?}")),
+        other => bail!("unrecognized log level {other:?}"),
     };
-    let json = match settings.text("log-format") {
+    let is_json = match settings.text("log-format") {
         "json" => true,
         "console" => false,
         other => {
-            return Err(format!("unrecognized log format {other:?}: expected json or console"));
+            bail!("unrecognized log format {other:?}: expected json or console");
         }
     };
     // openraft logs every failed heartbeat, dozens of lines a second while a member is down. rustls
     // logs every connection that sends an IP address as SNI, as Node.js clients do. Libraries are
     // never more verbose than `--log-level`.
-    let others = if matches!(level, "debug" | "info" | "warn") { "warn" } else { level };
-    let talkative = match level {
+    let library_level = if matches!(level, "debug" | "info" | "warn") { "warn" } else { level };
+    let noisy_level = match level {
         "debug" => "warn",
         "off" => "off",
         _ => "error",
     };
     // `raft_inner` logs an error for any message that arrives after shutdown, which is normal when
     // a member stops.
-    let talkative =
-        format!("openraft={talkative},openraft::raft::raft_inner=off,rustls={talkative}");
+    let noisy_directives =
+        format!("openraft={noisy_level},openraft::raft::raft_inner=off,rustls={noisy_level}");
     let filter = EnvFilter::try_from_env("KONTIKI_LOG").unwrap_or_else(|_| {
-        EnvFilter::new(format!("{level},{talkative},hyper={others},h2={others},tower={others}"))
+        EnvFilter::new(format!(
+            "{level},{noisy_directives},hyper={library_level},h2={library_level},\
+             tower={library_level}"
+        ))
     });
     let outputs = settings
         .list("log-outputs")
         .iter()
-        .map(|name| output(name))
-        .collect::<Result<Vec<_>, _>>()?;
+        .map(|name| open_output(name))
+        .collect::<Result<Vec<_>>>()?;
     let outputs = Outputs(std::sync::Arc::new(Mutex::new(outputs)));
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false);
     let builder = builder.with_writer(BoxMakeWriter::new(move || outputs.clone()));
-    if json {
-        builder.event_format(Lines).init();
+    if is_json {
+        builder.event_format(ZapFormat).init();
     } else {
         builder.init();
     }
     Ok(())
 }
 
-fn output(name: &str) -> Result<Box<dyn Write + Send>, String> {
+fn open_output(name: &str) -> Result<Box<dyn Write + Send>> {
     match name {
         "default" | "stderr" | "systemd/journal" => Ok(Box::new(std::io::stderr())),
         "stdout" => Ok(Box::new(std::io::stdout())),
-        path => match OpenOptions::new().create(true).append(true).open(path) {
-            Ok(file) => Ok(Box::new(file)),
-            Err(error) => Err(format!("--log-outputs {path:?}: {error}")),
-        },
+        path => {
+            let file = OpenOptions::new().create(true).append(true).open(path);
+            Ok(Box::new(file.with_context(|| format!("--log-outputs {path:?}"))?))
+        }
     }
 }
 
@@ -103,9 +107,9 @@ impl Write for Outputs {
 }
 
 /// Formats events as zap's JSON: level, ts, caller, msg, then the other fields.
-struct Lines;
+struct ZapFormat;
 
-impl<S, N> FormatEvent<S, N> for Lines
+impl<S, N> FormatEvent<S, N> for ZapFormat
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -126,22 +130,22 @@ where
         );
         let level = metadata.level().as_str().to_lowercase();
         let time = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
-        writer.write_str(&line(&level, &time, &caller, fields))?;
+        writer.write_str(&format_line(&level, &time, &caller, fields))?;
         writer.write_char('\n')
     }
 }
 
-fn line(level: &str, time: &str, caller: &str, fields: Fields) -> String {
-    let text = |value: &str| Value::String(value.to_owned()).to_string();
-    let level = text(level);
-    let time = text(time);
-    let caller = text(caller);
-    let message = text(&fields.message);
+fn format_line(level: &str, time: &str, caller: &str, fields: Fields) -> String {
+    let quote = |value: &str| Value::String(value.to_owned()).to_string();
+    let level = quote(level);
+    let time = quote(time);
+    let caller = quote(caller);
+    let message = quote(&fields.message);
     let mut line =
         format!("{{\"level\":{level},\"ts\":{time},\"caller\":{caller},\"msg\":{message}");
     for (name, value) in &fields.rest {
         // Writing to a `String` cannot fail.
-        let _ = write!(line, ",{}:{value}", text(&name.replace('_', "-")));
+        let _ = write!(line, ",{}:{value}", quote(&name.replace('_', "-")));
     }
     line.push('}');
     line
@@ -195,7 +199,7 @@ mod tests {
         let mut fields = Fields::default();
         fields.put("message", "ready to serve client requests".into());
         fields.put("member_id", "8e".into());
-        let line = line("info", "2026-01-01T00:00:00.000000Z", "store/a.rs:1", fields);
+        let line = format_line("info", "2026-01-01T00:00:00.000000Z", "store/a.rs:1", fields);
         let expected = r#"{"level":"info","ts":"2026-01-01T00:00:00.000000Z","caller":"store/a.rs:1","msg":"ready to serve client requests","member-id":"8e"}"#;
         assert_eq!(line, expected);
     }

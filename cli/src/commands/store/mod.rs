@@ -1,7 +1,7 @@
 //! `kontiki store`, or the binary invoked as `etcd`: runs one store member, with etcd's flags.
 
+mod config_file;
 mod discovery;
-mod file;
 pub(crate) mod flags;
 pub(crate) mod gateway;
 pub(crate) mod grpc_proxy;
@@ -19,8 +19,8 @@ use kontiki_store::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub(super) use self::options::tuning::{QUOTA_BYTES, Timing};
-use crate::flags::{Settings, Table, variables};
+pub(super) use self::options::tuning::{DEFAULT_QUOTA_BYTES, ElectionTiming};
+use crate::flags::{Settings, Table, env_vars};
 
 /// The `GODEBUG` setting that enables HTTP/2 frame logging in Go. It is mostly used to inspect
 /// `:authority`, so here it logs only that header.
@@ -40,7 +40,7 @@ pub fn run(arguments: &Arguments) -> Result<ExitCode> {
 }
 
 /// Whether the binary was invoked as `etcd`.
-pub fn is_called_etcd(name: Option<&std::ffi::OsStr>) -> bool {
+pub fn is_invoked_as_etcd(name: Option<&std::ffi::OsStr>) -> bool {
     name.map(std::path::Path::new)
         .and_then(std::path::Path::file_name)
         .is_some_and(|name| name == "etcd")
@@ -58,30 +58,30 @@ pub fn start(arguments: &[String], is_etcd: bool) -> Result<ExitCode> {
         output::write(flags::help())?;
         return Ok(ExitCode::SUCCESS);
     }
-    let settings = match settings(arguments, &variables()) {
+    let settings = match load_settings(arguments, &env_vars()) {
         Ok(settings) => settings,
-        Err(errors) => return Ok(refuse(&errors)),
+        Err(errors) => return Ok(report_usage_errors(&errors)),
     };
-    if settings.is_on("version") {
-        let system = std::env::consts::OS;
-        let machine = std::env::consts::ARCH.replace("x86_64", "amd64").replace("aarch64", "arm64");
+    if settings.is_enabled("version") {
+        let os = std::env::consts::OS;
+        let arch = std::env::consts::ARCH.replace("x86_64", "amd64").replace("aarch64", "arm64");
         output::line(format_args!("etcd Version: {}", kontiki_store::ETCD_VERSION))?;
         output::line(format_args!("Git SHA: kontiki-{}", env!("CARGO_PKG_VERSION")))?;
         output::line("Go Version: none, this is Kontiki's store in Rust")?;
-        output::line(format_args!("Go OS/Arch: {system}/{machine}"))?;
+        output::line(format_args!("Go OS/Arch: {os}/{arch}"))?;
         return Ok(ExitCode::SUCCESS);
     }
-    if let Err(problem) = logging::start(&settings) {
-        return Ok(refuse(&[problem]));
+    if let Err(error) = logging::start(&settings) {
+        return Ok(report_usage_errors(&[format!("{error:#}")]));
     }
-    let discovery = discovery::from_settings(&settings).map_err(|problem| vec![problem]);
-    match discovery.and_then(|discovery| Ok((options::options(&settings)?, discovery))) {
+    let discovery = discovery::from_settings(&settings).map_err(|error| vec![format!("{error:#}")]);
+    match discovery.and_then(|discovery| Ok((options::from_settings(&settings)?, discovery))) {
         Ok((mut options, discovery)) => {
-            options.transcript = is_etcd.then(|| settings.number("max-wals").max(0) as u64);
+            options.transcript = is_etcd.then(|| settings.integer("max-wals").max(0) as u64);
             options.tells_authorities = std::env::var("GODEBUG")
-                .is_ok_and(|wanted| wanted.split(',').any(|one| one == HTTP2_DEBUG));
+                .is_ok_and(|godebug| godebug.split(',').any(|setting| setting == HTTP2_DEBUG));
             startup_log::log(&settings, &options);
-            let threshold = settings.number("bootstrap-defrag-threshold-megabytes");
+            let threshold = settings.integer("bootstrap-defrag-threshold-megabytes");
             super::server_runtime()?.block_on(serve(options, discovery, threshold))
         }
         Err(errors) => {
@@ -95,34 +95,40 @@ pub fn start(arguments: &[String], is_etcd: bool) -> Result<ExitCode> {
 
 /// A configuration file replaces all other flags and environment variables; only `ETCD_CONFIG_FILE`
 /// is read in that case.
-fn settings(
+fn load_settings(
     arguments: &[String],
-    variables: &BTreeMap<String, String>,
+    environment: &BTreeMap<String, String>,
 ) -> Result<Settings, Vec<String>> {
-    let names_file = flags::TABLE.variable("config-file");
-    let named =
-        variables.get(&names_file).map(|path| (names_file, path.clone())).into_iter().collect();
-    let given = Settings::new(&flags::TABLE, arguments, &named)?;
-    if given.is_on("version") {
+    let config_file_var = flags::TABLE.variable("config-file");
+    let config_file_env = environment
+        .get(&config_file_var)
+        .map(|path| (config_file_var, path.clone()))
+        .into_iter()
+        .collect();
+    let settings = Settings::new(&flags::TABLE, arguments, &config_file_env)?;
+    if settings.is_enabled("version") {
         // `--version` does not depend on the configuration file.
-        return Ok(given);
+        return Ok(settings);
     }
-    let path = given.text("config-file");
+    let path = settings.text("config-file");
     if path.is_empty() {
-        let given = Settings::new(&flags::TABLE, arguments, variables)?;
+        let settings = Settings::new(&flags::TABLE, arguments, environment)?;
         // The default would direct remote clients to their own localhost. As in etcd, a
         // configuration file is exempt from this check.
-        if given.is_given("listen-client-urls") && !given.is_given("advertise-client-urls") {
+        if settings.is_set("listen-client-urls") && !settings.is_set("advertise-client-urls") {
             return Err(vec![
                 "--advertise-client-urls is required when --listen-client-urls is set explicitly"
                     .to_owned(),
             ]);
         }
-        return Ok(given);
+        return Ok(settings);
     }
     let text =
         std::fs::read_to_string(path).map_err(|error| vec![format!("open {path}: {error}")])?;
-    Settings::from_file(&flags::TABLE, file::read(&text).map_err(|problem| vec![problem])?)
+    Settings::from_file(
+        &flags::TABLE,
+        config_file::parse(&text).map_err(|error| vec![format!("{error:#}")])?,
+    )
 }
 
 /// Parses `etcd <command> start [flags]` and runs that proxy until SIGTERM or SIGINT.
@@ -130,7 +136,7 @@ fn run_proxy<P>(
     command: &str,
     table: &'static Table,
     arguments: &[String],
-    configure: fn(&Settings) -> Result<P, String>,
+    configure: fn(&Settings) -> Result<P>,
     serve: impl AsyncFnOnce(P, fn(), CancellationToken) -> Result<()>,
 ) -> Result<ExitCode> {
     let (verbs, flags): (Vec<String>, Vec<String>) =
@@ -141,19 +147,20 @@ fn run_proxy<P>(
         return Ok(ExitCode::SUCCESS);
     }
     let settings = Settings::new(table, &flags, &BTreeMap::new());
-    let proxy =
-        match settings.and_then(|settings| configure(&settings).map_err(|error| vec![error])) {
-            Ok(proxy) => proxy,
-            Err(errors) => return Ok(refuse(&errors)),
-        };
-    logging::start_default().map_err(anyhow::Error::msg)?;
+    let proxy = match settings
+        .and_then(|settings| configure(&settings).map_err(|error| vec![format!("{error:#}")]))
+    {
+        Ok(proxy) => proxy,
+        Err(errors) => return Ok(report_usage_errors(&errors)),
+    };
+    logging::start_default()?;
     super::runtime()?.block_on(async {
-        serve(proxy, kontiki_node::systemd::ready, super::until_signal()?).await
+        serve(proxy, kontiki_node::systemd::ready, super::cancel_on_signal()?).await
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn refuse(errors: &[String]) -> ExitCode {
+fn report_usage_errors(errors: &[String]) -> ExitCode {
     for error in errors {
         eprintln!("{error}");
     }
@@ -165,7 +172,7 @@ async fn serve(
     discovery: Option<Discovery>,
     threshold_megabytes: i64,
 ) -> Result<ExitCode> {
-    let cancel = super::until_signal()?;
+    let cancel = super::cancel_on_signal()?;
     if let Ok(terms) = std::env::var("GOFAIL_FAILPOINTS") {
         fail_points::set_all(&terms).map_err(anyhow::Error::msg).context("GOFAIL_FAILPOINTS")?;
     }
@@ -175,11 +182,11 @@ async fn serve(
             .with_context(|| format!("GOFAIL_HTTP={address}"))?;
     }
     if let Some(discovery) = discovery {
-        let met = tokio::select! {
-            met = discovery.join(&mut options) => met,
+        let result = tokio::select! {
+            result = discovery.join(&mut options) => result,
             () = cancel.cancelled() => return Ok(ExitCode::SUCCESS),
         };
-        if let Err(error) = met {
+        if let Err(error) = result {
             tracing::error!(error = format!("{error:#}"), "discovery failed to join cluster");
             return Ok(ExitCode::FAILURE);
         }
@@ -232,13 +239,13 @@ mod tests {
 
     #[test]
     fn listen_client_urls_requires_advertise_client_urls() {
-        let given = |flags: &[&str]| {
+        let is_accepted = |flags: &[&str]| {
             let flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
-            settings(&flags, &BTreeMap::new()).is_ok()
+            load_settings(&flags, &BTreeMap::new()).is_ok()
         };
         let listen = "--listen-client-urls=http://10.0.0.1:2379";
         let advertise = "--advertise-client-urls=http://10.0.0.1:2379";
-        assert!(given(&[]) && given(&[listen, advertise]) && !given(&[listen]));
+        assert!(is_accepted(&[]) && is_accepted(&[listen, advertise]) && !is_accepted(&[listen]));
     }
 
     #[test]
@@ -247,25 +254,30 @@ mod tests {
         let path = directory.path().join("etcd.yml");
         std::fs::write(&path, "name: from-file").unwrap();
         let variable = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-        let useless = variable("ETCD_MAX_TXN_OPS", "many");
-        let named = variable("ETCD_CONFIG_FILE", path.to_str().unwrap());
-        let read = settings(&[], &BTreeMap::from([useless.clone(), named])).unwrap();
-        assert_eq!(read.text("name"), "from-file");
-        assert!(settings(&[], &BTreeMap::from([useless])).is_err());
+        let invalid = variable("ETCD_MAX_TXN_OPS", "many");
+        let config_file_env = variable("ETCD_CONFIG_FILE", path.to_str().unwrap());
+        let settings =
+            load_settings(&[], &BTreeMap::from([invalid.clone(), config_file_env])).unwrap();
+        assert_eq!(settings.text("name"), "from-file");
+        assert!(load_settings(&[], &BTreeMap::from([invalid])).is_err());
     }
 
     #[test]
     fn version_flag_does_not_read_config_file() {
-        let named =
+        let config_file_env =
             BTreeMap::from([("ETCD_CONFIG_FILE".to_owned(), "/nowhere/etcd.yml".to_owned())]);
-        assert!(settings(&["--version".to_owned()], &named).unwrap().is_on("version"));
-        assert!(settings(&[], &named).is_err());
+        assert!(
+            load_settings(&["--version".to_owned()], &config_file_env)
+                .unwrap()
+                .is_enabled("version")
+        );
+        assert!(load_settings(&[], &config_file_env).is_err());
     }
 
     #[test]
     fn etcd_mode_is_detected_from_program_name() {
-        assert!(is_called_etcd(Some(OsStr::new("/usr/bin/etcd"))));
-        assert!(!is_called_etcd(Some(OsStr::new("/usr/bin/kontiki"))));
-        assert!(!is_called_etcd(None));
+        assert!(is_invoked_as_etcd(Some(OsStr::new("/usr/bin/etcd"))));
+        assert!(!is_invoked_as_etcd(Some(OsStr::new("/usr/bin/kontiki"))));
+        assert!(!is_invoked_as_etcd(None));
     }
 }

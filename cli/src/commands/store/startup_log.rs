@@ -17,8 +17,8 @@ const DEPRECATED_FLAGS: [(&str, &str); 2] = [
 
 /// Logs the deprecation warnings and the member's settings.
 pub fn log(settings: &Settings, options: &Options) {
-    for leaving in deprecation_warnings(settings) {
-        tracing::warn!("{leaving}");
+    for warning in deprecation_warnings(settings) {
+        tracing::warn!("{warning}");
     }
     let text = |flag: &str| settings.text(flag);
     tracing::info!(
@@ -29,8 +29,8 @@ pub fn log(settings: &Settings, options: &Options) {
         force_new_cluster = options.force_new_cluster,
         heartbeat_interval = format!("{}ms", text("heartbeat-interval")),
         election_timeout = format!("{}ms", text("election-timeout")),
-        snapshot_count = settings.number("snapshot-count"),
-        snapshot_catchup_entries = settings.number("snapshot-catchup-entries"),
+        snapshot_count = settings.integer("snapshot-count"),
+        snapshot_catchup_entries = settings.integer("snapshot-catchup-entries"),
         initial_advertise_peer_urls = text("initial-advertise-peer-urls"),
         listen_peer_urls = text("listen-peer-urls"),
         advertise_client_urls = text("advertise-client-urls"),
@@ -40,15 +40,15 @@ pub fn log(settings: &Settings, options: &Options) {
         initial_cluster_state = text("initial-cluster-state"),
         initial_cluster_token = text("initial-cluster-token"),
         quota_backend_bytes = options.quota_bytes,
-        max_request_bytes = settings.number("max-request-bytes"),
-        pre_vote = settings.is_on("pre-vote"),
+        max_request_bytes = settings.integer("max-request-bytes"),
+        pre_vote = settings.is_enabled("pre-vote"),
         initial_corrupt_check = options.initial_corrupt_check,
         corrupt_check_time_interval = text("corrupt-check-time"),
         auto_compaction_mode = text("auto-compaction-mode"),
         auto_compaction_retention = text("auto-compaction-retention"),
-        max_learners = settings.number("max-learners"),
+        max_learners = settings.integer("max-learners"),
         // The default is enforced regardless of the flag; see `DEPRECATED_FLAGS`.
-        v2_deprecation = settings.default_of("v2-deprecation"),
+        v2_deprecation = settings.default_value("v2-deprecation"),
         "starting an etcd server"
     );
 }
@@ -56,7 +56,7 @@ pub fn log(settings: &Settings, options: &Options) {
 fn deprecation_warnings(settings: &Settings) -> Vec<&'static str> {
     DEPRECATED_FLAGS
         .iter()
-        .filter(|(flag, _)| settings.is_given(flag))
+        .filter(|(flag, _)| settings.is_set(flag))
         .map(|(_, text)| *text)
         .collect()
 }
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn deprecation_warnings_cover_only_flags_that_are_set() {
-        let leaving = |arguments: &[&str]| {
+        let warnings_for = |arguments: &[&str]| {
             let arguments: Vec<String> =
                 arguments.iter().map(|argument| (*argument).to_owned()).collect();
             deprecation_warnings(
@@ -76,8 +76,8 @@ mod tests {
                     .unwrap(),
             )
         };
-        assert!(leaving(&["--max-wals=3"]).is_empty());
-        let warnings = leaving(&["--max-snapshots=10"]);
+        assert!(warnings_for(&["--max-wals=3"]).is_empty());
+        let warnings = warnings_for(&["--max-snapshots=10"]);
         assert_eq!(warnings.len(), 1);
         assert!(warnings[0].starts_with("--max-snapshots is deprecated"), "{warnings:?}");
     }

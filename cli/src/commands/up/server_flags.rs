@@ -18,16 +18,16 @@ use crate::{
 
 /// Validates the server flags. Configuration files that refer to paths inside the node are
 /// validated later, by the server.
-pub fn validate(wanted: &KindCluster) -> Result<()> {
-    let flags = &wanted.settings.server_flags;
-    let mounts = wanted
+pub fn validate(config: &KindCluster) -> Result<()> {
+    let flags = &config.settings.server_flags;
+    let mounts = config
         .extras
         .get(&node_name(Role::Server, 1))
         .map(|extras| extras.mounts.as_slice())
         .unwrap_or_default();
-    let on_host =
+    let path_on_host =
         |flag: &str| host_path(mounts, Path::new(flags.get(flag).filter(|_| is_file_flag(flag))?));
-    let arguments = flags.iter().map(|(flag, value)| match on_host(flag) {
+    let arguments = flags.iter().map(|(flag, value)| match path_on_host(flag) {
         Some(path) => format!("--{flag}={}", path.display()),
         None => format!("--{flag}={value}"),
     });
@@ -44,18 +44,20 @@ pub fn validate(wanted: &KindCluster) -> Result<()> {
                 text.lines().take_while(|line| !line.is_empty()).map(str::trim).collect();
             anyhow!("extraArgs: {}", summary.join(" ").trim_start_matches("error: "))
         })?;
-    let invalid = |errors: Vec<String>| anyhow!("extraArgs: {}", errors.join("; "));
+    let join_errors = |errors: Vec<String>| anyhow!("extraArgs: {}", errors.join("; "));
     general::Arguments::from_arg_matches(&matches)?
         .apply(&mut Settings::default())
-        .map_err(invalid)?;
+        .map_err(join_errors)?;
     let plugins = admission::Arguments {
         admission_control_config_file: None,
         ..FromArgMatches::from_arg_matches(&matches)?
     };
-    plugins.apply(&mut Settings::default()).map_err(invalid)?;
-    let issuer = format!("https://kubernetes.default.svc.{}", wanted.settings.dns_domain);
-    oidc::Arguments::from_arg_matches(&matches)?.authentication_config(&issuer).map_err(invalid)?;
-    if let Some(path) = on_host("audit-policy-file") {
+    plugins.apply(&mut Settings::default()).map_err(join_errors)?;
+    let issuer = format!("https://kubernetes.default.svc.{}", config.settings.dns_domain);
+    oidc::Arguments::from_arg_matches(&matches)?
+        .authentication_config(&issuer)
+        .map_err(join_errors)?;
+    if let Some(path) = path_on_host("audit-policy-file") {
         let policy = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
         audit::Policy::parse(&policy).with_context(|| path.display().to_string())?;
     }
@@ -66,15 +68,15 @@ pub fn validate(wanted: &KindCluster) -> Result<()> {
 mod tests {
     use super::*;
 
-    fn validated(flag: &str, value: &str) -> Result<()> {
-        let mut wanted = KindCluster::default();
-        wanted.settings.server_flags.insert(flag.to_owned(), value.to_owned());
-        validate(&wanted)
+    fn validate_flag(flag: &str, value: &str) -> Result<()> {
+        let mut config = KindCluster::default();
+        config.settings.server_flags.insert(flag.to_owned(), value.to_owned());
+        validate(&config)
     }
 
     #[test]
     fn invalid_server_flag_values_are_rejected() {
-        validated(
+        validate_flag(
             "enable-admission-plugins",
             "NodeRestriction,MutatingAdmissionWebhook,ValidatingAdmissionWebhook",
         )
@@ -82,7 +84,7 @@ mod tests {
         for (flag, value) in
             [("enable-admission-plugins", "NoSuchPlugin"), ("service-node-port-range", "many")]
         {
-            let error = validated(flag, value).unwrap_err().to_string();
+            let error = validate_flag(flag, value).unwrap_err().to_string();
             assert!(error.contains(flag) && error.contains(value), "{error}");
         }
     }
@@ -91,7 +93,10 @@ mod tests {
     fn every_flag_generated_from_kind_config_is_a_server_flag() {
         let command = server::Arguments::augment_args(clap::Command::new("server"));
         for flag in kontiki_local::kind_config::server_flags() {
-            assert!(command.get_arguments().any(|known| known.get_long() == Some(flag)), "{flag}");
+            assert!(
+                command.get_arguments().any(|argument| argument.get_long() == Some(flag)),
+                "{flag}"
+            );
         }
     }
 }

@@ -2,12 +2,13 @@
 
 use crate::flags::{
     Flag,
-    Kind::{Bool, Duration, Number, OneOf, Text},
+    Kind::{Bool, Duration, Integer, OneOf, Text},
     Support::{Honoured, Refused, Satisfied},
     flag,
 };
 
-const BATCH: &str = "up to 10,000 events are queued, and requests never block on auditing";
+const ALWAYS_BUFFERED: &str =
+    "up to 10,000 events are queued, and requests never block on auditing";
 const NO_TRUNCATION: &str = "events are never truncated";
 const SINGLE_BATCH: &str = "only one batch is in flight at a time";
 
@@ -22,21 +23,21 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "audit-log-maxsize",
-        Number,
+        Integer,
         "100",
         Honoured,
         "Size in megabytes at which the log is rotated; 0 disables rotation",
     ),
     flag(
         "audit-log-maxbackup",
-        Number,
+        Integer,
         "100",
         Honoured,
         "Maximum number of rotated files to retain; 0 retains all",
     ),
     flag(
         "audit-log-maxage",
-        Number,
+        Integer,
         "366",
         Honoured,
         "Maximum number of days to retain rotated files; 0 means no limit",
@@ -66,44 +67,50 @@ pub(super) const FLAGS: &[Flag] = &[
         "audit-log-mode",
         OneOf(&["batch", "blocking"]),
         "blocking",
-        Satisfied(BATCH),
+        Satisfied(ALWAYS_BUFFERED),
         "batch or blocking; blocking-strict is not supported, because an audit failure never \
          fails a request",
     ),
     flag(
         "audit-log-batch-buffer-size",
-        Number,
+        Integer,
         "10000",
-        Satisfied(BATCH),
+        Satisfied(ALWAYS_BUFFERED),
         "Number of events to buffer",
     ),
     flag(
         "audit-log-batch-max-size",
-        Number,
+        Integer,
         "1",
-        Satisfied(BATCH),
+        Satisfied(ALWAYS_BUFFERED),
         "Maximum number of events in a batch",
     ),
     flag(
         "audit-log-batch-max-wait",
         Duration,
         "0s",
-        Satisfied(BATCH),
+        Satisfied(ALWAYS_BUFFERED),
         "Maximum wait before a batch is written",
     ),
-    flag("audit-log-batch-throttle-enable", Bool, "false", Satisfied(BATCH), "Throttle batches"),
+    flag(
+        "audit-log-batch-throttle-enable",
+        Bool,
+        "false",
+        Satisfied(ALWAYS_BUFFERED),
+        "Throttle batches",
+    ),
     flag(
         "audit-log-batch-throttle-qps",
         Text,
         "0",
-        Satisfied(BATCH),
+        Satisfied(ALWAYS_BUFFERED),
         "Maximum average batches per second",
     ),
     flag(
         "audit-log-batch-throttle-burst",
-        Number,
+        Integer,
         "0",
-        Satisfied(BATCH),
+        Satisfied(ALWAYS_BUFFERED),
         "Maximum burst of batches",
     ),
     flag(
@@ -115,14 +122,14 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "audit-log-truncate-max-batch-size",
-        Number,
+        Integer,
         "10485760",
         Satisfied(NO_TRUNCATION),
         "Maximum batch size, in bytes",
     ),
     flag(
         "audit-log-truncate-max-event-size",
-        Number,
+        Integer,
         "102400",
         Satisfied(NO_TRUNCATION),
         "Maximum event size, in bytes",
@@ -164,14 +171,14 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "audit-webhook-batch-buffer-size",
-        Number,
+        Integer,
         "10000",
-        Satisfied(BATCH),
+        Satisfied(ALWAYS_BUFFERED),
         "Number of events to buffer",
     ),
     flag(
         "audit-webhook-batch-max-size",
-        Number,
+        Integer,
         "400",
         Honoured,
         "Maximum number of events in a batch",
@@ -199,7 +206,7 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "audit-webhook-batch-throttle-burst",
-        Number,
+        Integer,
         "15",
         Satisfied(SINGLE_BATCH),
         "Maximum burst of batches",
@@ -213,14 +220,14 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "audit-webhook-truncate-max-batch-size",
-        Number,
+        Integer,
         "10485760",
         Satisfied(NO_TRUNCATION),
         "Maximum batch size, in bytes",
     ),
     flag(
         "audit-webhook-truncate-max-event-size",
-        Number,
+        Integer,
         "102400",
         Satisfied(NO_TRUNCATION),
         "Maximum event size, in bytes",

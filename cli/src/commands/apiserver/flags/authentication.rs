@@ -2,7 +2,7 @@
 
 use crate::flags::{
     Flag,
-    Kind::{Bool, Duration, Groups, List, OneOf, Text},
+    Kind::{Bool, Duration, List, OneOf, SemicolonList, Text},
     Support::{Honoured, Refused},
     flag,
 };
@@ -134,7 +134,7 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "oidc-required-claim",
-        Groups,
+        SemicolonList,
         "",
         Honoured,
         "Claim that an OpenID Connect token must have, as KEY=VALUE",

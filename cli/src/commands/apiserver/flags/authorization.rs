@@ -2,12 +2,12 @@
 
 use crate::flags::{
     Flag,
-    Kind::{Bool, Duration, List, Number, OneOf, Text},
+    Kind::{Bool, Duration, Integer, List, OneOf, Text},
     Support::{Honoured, Refused},
     flag,
 };
 
-const MODES: &str = "only Node, RBAC and Webhook are supported";
+const SUPPORTED_MODES: &str = "only Node, RBAC and Webhook are supported";
 
 pub(super) const FLAGS: &[Flag] = &[
     flag(
@@ -24,7 +24,13 @@ pub(super) const FLAGS: &[Flag] = &[
         Honoured,
         "Path to an AuthorizationConfiguration that lists the authorizers",
     ),
-    flag("authorization-policy-file", Text, "", Refused(MODES), "Path to an ABAC policy file"),
+    flag(
+        "authorization-policy-file",
+        Text,
+        "",
+        Refused(SUPPORTED_MODES),
+        "Path to an ABAC policy file",
+    ),
     flag(
         "authorization-webhook-config-file",
         Text,
@@ -77,14 +83,14 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "default-not-ready-toleration-seconds",
-        Number,
+        Integer,
         "300",
         Honoured,
         "Default tolerationSeconds of pods for the not-ready taint",
     ),
     flag(
         "default-unreachable-toleration-seconds",
-        Number,
+        Integer,
         "300",
         Honoured,
         "Default tolerationSeconds of pods for the unreachable taint",

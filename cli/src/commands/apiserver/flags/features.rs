@@ -2,14 +2,14 @@
 
 use crate::flags::{
     Flag,
-    Kind::{Bool, Duration, List, Number, Text},
+    Kind::{Bool, Duration, Integer, List, Text},
     Support::{Honoured, Refused, Satisfied},
     flag,
 };
 
-const ONE_VERSION: &str = "only Kubernetes 1.36 is served, without version emulation";
-const LOGGING: &str = "KONTIKI_LOG sets the log level, and logs go to standard error as text";
-const METRICS: &str = "all metrics are always served";
+const NO_EMULATION: &str = "only Kubernetes 1.36 is served, without version emulation";
+const FIXED_LOGGING: &str = "KONTIKI_LOG sets the log level, and logs go to standard error as text";
+const ALL_METRICS_SERVED: &str = "all metrics are always served";
 
 pub(super) const FLAGS: &[Flag] = &[
     flag(
@@ -26,26 +26,26 @@ pub(super) const FLAGS: &[Flag] = &[
         Honoured,
         "APIs that must be served; only the Kubernetes 1.36 defaults are available",
     ),
-    flag("emulated-version", List, "", Refused(ONE_VERSION), "Kubernetes version to emulate"),
+    flag("emulated-version", List, "", Refused(NO_EMULATION), "Kubernetes version to emulate"),
     flag(
         "min-compatibility-version",
         List,
         "",
-        Refused(ONE_VERSION),
+        Refused(NO_EMULATION),
         "Minimum version to stay compatible with",
     ),
     flag(
         "emulation-forward-compatible",
         Bool,
         "false",
-        Refused(ONE_VERSION),
+        Refused(NO_EMULATION),
         "Also serve APIs newer than the emulated version",
     ),
     flag(
         "runtime-config-emulation-forward-compatible",
         Bool,
         "false",
-        Refused(ONE_VERSION),
+        Refused(NO_EMULATION),
         "Let --runtime-config enable APIs newer than the emulated version",
     ),
     flag(
@@ -77,25 +77,31 @@ pub(super) const FLAGS: &[Flag] = &[
         "Path to a TracingConfiguration",
     ),
     flag("enable-logs-handler", Bool, "false", Refused("log files are not served"), "Serve /logs"),
-    flag("allow-metric-labels", List, "", Satisfied(METRICS), "Allowed values of metric labels"),
+    flag(
+        "allow-metric-labels",
+        List,
+        "",
+        Satisfied(ALL_METRICS_SERVED),
+        "Allowed values of metric labels",
+    ),
     flag(
         "allow-metric-labels-manifest",
         Text,
         "",
-        Satisfied(METRICS),
+        Satisfied(ALL_METRICS_SERVED),
         "Path to a file of allowed metric label values",
     ),
-    flag("disabled-metrics", List, "", Satisfied(METRICS), "Metrics to disable"),
+    flag("disabled-metrics", List, "", Satisfied(ALL_METRICS_SERVED), "Metrics to disable"),
     flag(
         "show-hidden-metrics-for-version",
         Text,
         "",
-        Satisfied(METRICS),
+        Satisfied(ALL_METRICS_SERVED),
         "Previous version whose hidden metrics to show",
     ),
-    flag("v", Number, "0", Satisfied(LOGGING), "Log verbosity"),
-    flag("vmodule", List, "", Satisfied(LOGGING), "Log verbosity per source file"),
-    flag("logging-format", Text, "text", Refused(LOGGING), "Log format"),
+    flag("v", Integer, "0", Satisfied(FIXED_LOGGING), "Log verbosity"),
+    flag("vmodule", List, "", Satisfied(FIXED_LOGGING), "Log verbosity per source file"),
+    flag("logging-format", Text, "text", Refused(FIXED_LOGGING), "Log format"),
     flag(
         "log-flush-frequency",
         Duration,
@@ -107,7 +113,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "log-text-split-stream",
         Bool,
         "false",
-        Refused(LOGGING),
+        Refused(FIXED_LOGGING),
         "Write errors and info messages to separate streams (text format)",
     ),
     flag(
@@ -121,7 +127,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "log-json-split-stream",
         Bool,
         "false",
-        Refused(LOGGING),
+        Refused(FIXED_LOGGING),
         "Write errors and info messages to separate streams (JSON format)",
     ),
     flag(

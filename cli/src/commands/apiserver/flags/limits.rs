@@ -2,7 +2,7 @@
 
 use crate::flags::{
     Flag,
-    Kind::{Bool, Duration, Number},
+    Kind::{Bool, Duration, Integer},
     Support::{Honoured, Refused, Satisfied},
     flag,
 };
@@ -10,14 +10,14 @@ use crate::flags::{
 pub(super) const FLAGS: &[Flag] = &[
     flag(
         "max-requests-inflight",
-        Number,
+        Integer,
         "400",
         Honoured,
         "Added to --max-mutating-requests-inflight to give the limit of concurrent requests",
     ),
     flag(
         "max-mutating-requests-inflight",
-        Number,
+        Integer,
         "200",
         Honoured,
         "Added to --max-requests-inflight to give the limit of concurrent requests",
@@ -39,14 +39,14 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("request-timeout", Duration, "1m0s", Honoured, "Timeout for requests other than watches"),
     flag(
         "min-request-timeout",
-        Number,
+        Integer,
         "1800",
         Honoured,
         "Minimum watch timeout, in seconds; a watch lasts up to twice as long",
     ),
     flag(
         "max-connection-bytes-per-sec",
-        Number,
+        Integer,
         "0",
         Refused("connections are not throttled"),
         "Bandwidth limit per connection, in bytes per second",

@@ -26,9 +26,9 @@ pub static TABLE: Table = Table {
         ("Limits", limits::FLAGS),
         ("Features, metrics and logs", features::FLAGS),
     ],
-    former: |_| None,
-    variables: "KONTIKI_",
-    unknown: "unknown flag: --",
+    resolve_deprecated: |_| None,
+    env_prefix: "KONTIKI_",
+    unknown_flag_message: "unknown flag: --",
 };
 
 /// The `--help` text: usage, and every flag with its support status.

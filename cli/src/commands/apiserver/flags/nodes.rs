@@ -2,7 +2,7 @@
 
 use crate::flags::{
     Flag,
-    Kind::{Duration, List, Number, Text},
+    Kind::{Duration, Integer, List, Text},
     Support::{Honoured, Refused, Satisfied},
     flag,
 };
@@ -24,7 +24,7 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "kubernetes-service-node-port",
-        Number,
+        Integer,
         "0",
         Refused("the kubernetes Service has no node port"),
         "Node port of the kubernetes Service",
@@ -64,10 +64,10 @@ pub(super) const FLAGS: &[Flag] = &[
         Satisfied("the timeout is 5 seconds"),
         "Timeout for kubelet operations",
     ),
-    flag("kubelet-port", Number, "10250", Satisfied("each Node reports its port"), "Kubelet port"),
+    flag("kubelet-port", Integer, "10250", Satisfied("each Node reports its port"), "Kubelet port"),
     flag(
         "kubelet-read-only-port",
-        Number,
+        Integer,
         "10255",
         Satisfied("it is never used"),
         "Kubelet read-only port, without TLS",
@@ -81,7 +81,7 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "apiserver-count",
-        Number,
+        Integer,
         "1",
         Satisfied("running API servers are counted automatically"),
         "Number of API servers",

@@ -2,7 +2,7 @@
 
 use crate::flags::{
     Flag,
-    Kind::{Bool, Groups, List, Number, OneOf, Text},
+    Kind::{Bool, Integer, List, OneOf, SemicolonList, Text},
     Support::{Honoured, Refused, Satisfied},
     flag,
 };
@@ -13,7 +13,7 @@ const SECURE_TLS: &str = "TLS 1.2 and 1.3 always use forward secrecy and authent
 
 pub(super) const FLAGS: &[Flag] = &[
     flag("bind-address", Text, "0.0.0.0", Honoured, "IP address to listen on"),
-    flag("secure-port", Number, "6443", Honoured, "Port to serve HTTPS on"),
+    flag("secure-port", Integer, "6443", Honoured, "Port to serve HTTPS on"),
     flag(
         "advertise-address",
         Text,
@@ -53,7 +53,7 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "tls-sni-cert-key",
-        Groups,
+        SemicolonList,
         "",
         Honoured,
         "Additional certificate and key selected by SNI: CERT,KEY or CERT,KEY:NAME,NAME",
@@ -67,7 +67,7 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "http2-max-streams-per-connection",
-        Number,
+        Integer,
         "0",
         Satisfied("the limit is 1000 per connection"),
         "Maximum streams per HTTP/2 connection",

@@ -2,13 +2,13 @@
 
 use crate::flags::{
     Flag,
-    Kind::{Bool, Duration, List, Number, Text},
+    Kind::{Bool, Duration, Integer, List, Text},
     Support::{Honoured, Refused, Satisfied},
     flag,
 };
 
-const POLLED: &str = "metrics do not poll the store";
-const HEALTH: &str = "the store's health is monitored continuously";
+const NO_POLLING: &str = "metrics do not poll the store";
+const CONTINUOUS_HEALTH_CHECK: &str = "the store's health is monitored continuously";
 
 pub(super) const FLAGS: &[Flag] = &[
     flag("etcd-servers", List, "", Honoured, "Comma-separated URLs of the etcd members"),
@@ -46,28 +46,28 @@ pub(super) const FLAGS: &[Flag] = &[
         "etcd-count-metric-poll-period",
         Duration,
         "1m0s",
-        Satisfied(POLLED),
+        Satisfied(NO_POLLING),
         "Interval for polling object counts",
     ),
     flag(
         "etcd-db-metric-poll-interval",
         Duration,
         "30s",
-        Satisfied(POLLED),
+        Satisfied(NO_POLLING),
         "Interval for polling the database size",
     ),
     flag(
         "etcd-healthcheck-timeout",
         Duration,
         "2s",
-        Satisfied(HEALTH),
+        Satisfied(CONTINUOUS_HEALTH_CHECK),
         "Timeout of the etcd check in /livez",
     ),
     flag(
         "etcd-readycheck-timeout",
         Duration,
         "2s",
-        Satisfied(HEALTH),
+        Satisfied(CONTINUOUS_HEALTH_CHECK),
         "Timeout of the etcd check in /readyz",
     ),
     flag("storage-backend", Text, "etcd3", Refused("etcd3 is the only backend"), "Storage backend"),
@@ -108,21 +108,21 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "default-watch-cache-size",
-        Number,
+        Integer,
         "100",
         Satisfied("caches grow with their contents"),
         "Default watch cache size",
     ),
     flag(
         "lease-reuse-duration-seconds",
-        Number,
+        Integer,
         "60",
         Satisfied("each Event has a lease"),
         "Time for which an etcd lease is reused, in seconds",
     ),
     flag(
         "delete-collection-workers",
-        Number,
+        Integer,
         "1",
         Satisfied("a collection is deleted at once"),
         "Number of workers for a DeleteCollection request",

@@ -4,13 +4,13 @@ use std::net::Ipv6Addr;
 
 use kontiki_apiserver::cors::Origins;
 
-use super::Reader;
+use super::OptionsBuilder;
 
-impl Reader<'_> {
+impl OptionsBuilder<'_> {
     /// Returns `--external-hostname` as `HOST:PORT`. Empty means the advertised address.
     pub(super) fn external_address(&self) -> String {
         let host = self.settings.text("external-hostname");
-        let port = self.settings.number("secure-port");
+        let port = self.settings.integer("secure-port");
         match host {
             _ if host.parse::<Ipv6Addr>().is_ok() => format!("[{host}]:{port}"),
             _ if host.is_empty() || host.contains(':') => host.to_owned(),
@@ -38,7 +38,7 @@ impl Reader<'_> {
     /// Parses the origins allowed by CORS.
     pub(super) fn origins(&mut self) -> Origins {
         const FLAG: &str = "cors-allowed-origins";
-        self.value(Origins::matching(&self.settings.list(FLAG)), FLAG).unwrap_or_default()
+        self.ok_or_record(Origins::matching(&self.settings.list(FLAG)), FLAG).unwrap_or_default()
     }
 
     /// Returns the value of the HSTS header, or `None` if no directives are set.
@@ -53,6 +53,10 @@ impl Reader<'_> {
                 "--{FLAG} invalid, allowed values: max-age=expireTime, includeSubDomains, preload"
             ));
         }
-        if directives.is_empty() { None } else { self.value(directives.join("; ").parse(), FLAG) }
+        if directives.is_empty() {
+            None
+        } else {
+            self.ok_or_record(directives.join("; ").parse(), FLAG)
+        }
     }
 }

@@ -6,7 +6,7 @@ use kontiki_apiserver::admission::Tolerated;
 use super::*;
 
 /// The flags that kubeadm passes to kube-apiserver.
-const KUBEADM: &str = "--advertise-address=10.0.0.1 --allow-privileged=true \
+const KUBEADM_FLAGS: &str = "--advertise-address=10.0.0.1 --allow-privileged=true \
                        --authorization-mode=Node,RBAC --client-ca-file=/pki/ca.crt \
                        --enable-admission-plugins=NodeRestriction \
                        --enable-bootstrap-token-auth=true --etcd-cafile=/pki/etcd/ca.crt \
@@ -29,10 +29,13 @@ const KUBEADM: &str = "--advertise-address=10.0.0.1 --allow-privileged=true \
                        --service-cluster-ip-range=10.96.0.0/12 --tls-cert-file=/pki/apiserver.crt \
                        --tls-private-key-file=/pki/apiserver.key";
 
-fn read_with_kubeadm_flags(more: &[&str]) -> Result<ValidatedOptions, Vec<String>> {
-    let arguments: Vec<String> =
-        KUBEADM.split_whitespace().chain(more.iter().copied()).map(str::to_owned).collect();
-    read(&Settings::new(
+fn parse_with_kubeadm_flags(extra_flags: &[&str]) -> Result<ValidatedOptions, Vec<String>> {
+    let arguments: Vec<String> = KUBEADM_FLAGS
+        .split_whitespace()
+        .chain(extra_flags.iter().copied())
+        .map(str::to_owned)
+        .collect();
+    from_settings(&Settings::new(
         &crate::commands::apiserver::flags::TABLE,
         &arguments,
         &Default::default(),
@@ -41,41 +44,43 @@ fn read_with_kubeadm_flags(more: &[&str]) -> Result<ValidatedOptions, Vec<String
 
 #[test]
 fn kubeadm_flags_are_converted_to_options() {
-    let ValidatedOptions { server: plan, members, store_files, .. } =
-        read_with_kubeadm_flags(&[]).unwrap();
-    assert_eq!(members, ["https://127.0.0.1:2379"]);
+    let ValidatedOptions { server: options, etcd_servers, store_files, .. } =
+        parse_with_kubeadm_flags(&[]).unwrap();
+    assert_eq!(etcd_servers, ["https://127.0.0.1:2379"]);
     assert_eq!(store_files.identity.unwrap().0, Path::new("/pki/apiserver-etcd-client.crt"));
     assert_eq!(
-        (plan.listen.address, plan.advertise),
+        (options.listen.address, options.advertise),
         ("0.0.0.0:6443".parse().unwrap(), "10.0.0.1:6443".parse().unwrap())
     );
-    assert_eq!(plan.service_networks.first.address(1).to_string(), "10.96.0.1");
-    let Signing::Local { key, others } = plan.signing else { panic!("this server has the key") };
+    assert_eq!(options.service_networks.first.address(1).to_string(), "10.96.0.1");
+    let Signing::Local { key, others: verification_keys } = options.signing else {
+        panic!("this server has the key")
+    };
     assert_eq!(
-        (key.as_path(), others.as_slice()),
+        (key.as_path(), verification_keys.as_slice()),
         (Path::new("/pki/sa.key"), &[PathBuf::from("/pki/sa.pub")][..])
     );
-    assert_eq!(plan.front_proxy.unwrap().1, ["front-proxy-client"]);
-    assert!(plan.kubelet_ca.is_none() && plan.audit.is_none());
-    assert_eq!(plan.settings.anonymous, Anonymous::Everywhere);
-    assert_eq!(plan.settings.requests_max, 600);
-    assert_eq!(plan.settings.kubelet_addresses, ["InternalIP", "ExternalIP", "Hostname"]);
-    assert!(plan.settings.authorities.rules().nodes);
+    assert_eq!(options.front_proxy.unwrap().1, ["front-proxy-client"]);
+    assert!(options.kubelet_ca.is_none() && options.audit.is_none());
+    assert_eq!(options.settings.anonymous, Anonymous::Everywhere);
+    assert_eq!(options.settings.requests_max, 600);
+    assert_eq!(options.settings.kubelet_addresses, ["InternalIP", "ExternalIP", "Hostname"]);
+    assert!(options.settings.authorities.rules().nodes);
 }
 
 #[test]
 fn rbac_only_mode_disables_the_node_authorizer() {
     let arguments: Vec<String> =
-        KUBEADM.replace("Node,RBAC", "RBAC").split_whitespace().map(str::to_owned).collect();
+        KUBEADM_FLAGS.replace("Node,RBAC", "RBAC").split_whitespace().map(str::to_owned).collect();
     let settings =
         Settings::new(&crate::commands::apiserver::flags::TABLE, &arguments, &Default::default())
             .unwrap();
-    assert!(!read(&settings).unwrap().server.settings.authorities.rules().nodes);
+    assert!(!from_settings(&settings).unwrap().server.settings.authorities.rules().nodes);
 }
 
 #[test]
 fn non_default_flag_values_are_applied() {
-    let plan = read_with_kubeadm_flags(&[
+    let options = parse_with_kubeadm_flags(&[
         "--disable-admission-plugins=PodSecurity",
         "--anonymous-auth=false",
         "--event-ttl=2h",
@@ -90,38 +95,38 @@ fn non_default_flag_values_are_applied() {
         "--tls-sni-cert-key=/a.crt,/a.key",
         "--tls-sni-cert-key=/b.crt,/b.key:b.example,*.c.example",
     ]);
-    let plan = plan.unwrap().server;
-    assert_eq!(plan.settings.transport_security.unwrap(), "max-age=31536000; includeSubDomains");
+    let options = options.unwrap().server;
+    assert_eq!(options.settings.transport_security.unwrap(), "max-age=31536000; includeSubDomains");
     assert_eq!(
-        (plan.issuer.as_str(), plan.settings.former_issuers.as_slice()),
+        (options.issuer.as_str(), options.settings.former_issuers.as_slice()),
         ("https://kubernetes.default.svc.cluster.local", &["https://former".to_owned()][..])
     );
     assert_eq!(
-        (plan.settings.anonymous, plan.settings.event_ttl),
+        (options.settings.anonymous, options.settings.event_ttl),
         (Anonymous::Nowhere, Duration::from_secs(7200))
     );
     assert_eq!(
-        (plan.settings.plugins_off, plan.settings.compaction_interval),
+        (options.settings.plugins_off, options.settings.compaction_interval),
         (vec!["PodSecurity".to_owned()], Duration::ZERO)
     );
-    assert_eq!(plan.settings.cipher_suites, ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"]);
-    assert_eq!(plan.settings.node_ports.to_string(), "80-1080");
-    let named: Vec<_> = plan
+    assert_eq!(options.settings.cipher_suites, ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"]);
+    assert_eq!(options.settings.node_ports.to_string(), "80-1080");
+    let sni_certificates: Vec<_> = options
         .named_certificates
         .iter()
         .map(|((file, key), names)| (file.as_path(), key.as_path(), names.join(" ")))
         .collect();
     let expected = [("/a.crt", "/a.key", ""), ("/b.crt", "/b.key", "b.example *.c.example")];
     assert_eq!(
-        named,
+        sni_certificates,
         expected.map(|(file, key, names)| (Path::new(file), Path::new(key), names.to_owned()))
     );
     assert_eq!(
-        plan.settings.admission.failing_nodes,
+        options.settings.admission.failing_nodes,
         Tolerated { not_ready: 300, unreachable: 20 }
     );
-    let place = plan.audit.unwrap().log_file.unwrap();
-    assert_eq!((place.path.as_path(), place.bytes_max), (Path::new("/dev/stdout"), 0));
+    let log_file = options.audit.unwrap().log_file.unwrap();
+    assert_eq!((log_file.path.as_path(), log_file.bytes_max), (Path::new("/dev/stdout"), 0));
 }
 
 #[test]
@@ -131,14 +136,14 @@ fn external_hostname_sets_external_address_and_default_jwks_uri() {
         ("a.example:443", "a.example:443"),
         ("fd00::1", "[fd00::1]:6443"),
     ] {
-        let settings = read_with_kubeadm_flags(&[&format!("--external-hostname={name}")])
+        let settings = parse_with_kubeadm_flags(&[&format!("--external-hostname={name}")])
             .unwrap()
             .server
             .settings;
         assert_eq!(settings.external_address, address);
         assert_eq!(settings.keys_uri, format!("https://{address}/openid/v1/jwks"));
     }
-    let both = read_with_kubeadm_flags(&[
+    let both = parse_with_kubeadm_flags(&[
         "--external-hostname=a.example",
         "--service-account-jwks-uri=https://b/keys",
     ]);
@@ -147,16 +152,16 @@ fn external_hostname_sets_external_address_and_default_jwks_uri() {
 
 #[test]
 fn flags_without_effect_are_accepted() {
-    let plan =
-        read_with_kubeadm_flags(&["--runtime-config=api/v1,apps/v1=true", "--audit-log-path=a"])
+    let options =
+        parse_with_kubeadm_flags(&["--runtime-config=api/v1,apps/v1=true", "--audit-log-path=a"])
             .unwrap()
             .server;
-    assert!(plan.audit.is_none(), "auditing is disabled without a policy");
+    assert!(options.audit.is_none(), "auditing is disabled without a policy");
 }
 
 #[test]
 fn unsupported_and_invalid_flags_are_rejected_with_a_reason() {
-    for (argument, part) in [
+    for (argument, expected) in [
         ("--etcd-servers-overrides=/events#https://a", "all objects are kept in one store"),
         ("--cors-allowed-origins=example.com", "does not pin to start/end of host"),
         ("--cors-allowed-origins=^($", "unclosed group"),
@@ -192,20 +197,20 @@ fn unsupported_and_invalid_flags_are_rejected_with_a_reason() {
         ("--audit-log-mode=blocking-strict", "invalid value \"blocking-strict\""),
         ("--nothing", "unknown flag: --nothing"),
     ] {
-        let errors = read_with_kubeadm_flags(&[argument]).err().unwrap();
-        assert!(errors.iter().any(|error| error.contains(part)), "{argument}: {errors:?}");
+        let errors = parse_with_kubeadm_flags(&[argument]).err().unwrap();
+        assert!(errors.iter().any(|error| error.contains(expected)), "{argument}: {errors:?}");
     }
 }
 
 #[test]
 fn generated_certificate_is_reused_and_includes_its_ca() {
     let directory = std::env::temp_dir().join(format!("kontiki-apiserver-{}", std::process::id()));
-    let made = |_| {
+    let generate = |_| {
         ensure_self_signed_certificate(&directory, &["10.0.0.1".parse().unwrap()])
             .map(|(file, _)| std::fs::read(file).unwrap())
     };
-    let first = made(()).unwrap();
-    let second = made(()).unwrap();
+    let first = generate(()).unwrap();
+    let second = generate(()).unwrap();
     std::fs::remove_dir_all(&directory).unwrap();
     assert_eq!(first, second);
     assert_eq!(
@@ -217,7 +222,7 @@ fn generated_certificate_is_reused_and_includes_its_ca() {
 
 #[test]
 fn empty_tls_file_flags_trigger_certificate_generation() {
-    let errors = read_with_kubeadm_flags(&[
+    let errors = parse_with_kubeadm_flags(&[
         "--tls-cert-file=",
         "--tls-private-key-file=",
         "--cert-dir=/dev/null/none",
@@ -231,6 +236,6 @@ fn empty_tls_file_flags_trigger_certificate_generation() {
 fn oidc_required_claim_is_not_split_at_commas() {
     let issuer = ["--oidc-issuer-url=https://a.example", "--oidc-client-id=c"];
     let claims = ["--oidc-required-claim=teams=a,b", "--oidc-required-claim=c,d"];
-    let errors = read_with_kubeadm_flags(&[issuer, claims].concat()).err().unwrap();
+    let errors = parse_with_kubeadm_flags(&[issuer, claims].concat()).err().unwrap();
     assert_eq!(errors, ["--oidc-required-claim \"c,d\": expected KEY=VALUE"]);
 }

@@ -7,11 +7,11 @@ use crate::flags::{
     flag,
 };
 
-const DISCOVERY: &str =
+const V3_DISCOVERY_ONLY: &str =
     "only v3 discovery is supported: use --discovery-token and --discovery-endpoints";
-const PASSWORD: &str =
+const NO_PASSWORDS: &str =
     "members authenticate to the discovery service with certificates, not passwords";
-const RETRIED: &str = "requests to the discovery service are retried until they succeed";
+const ALWAYS_RETRIED: &str = "requests to the discovery service are retried until they succeed";
 
 pub(super) const FLAGS: &[Flag] = &[
     flag(
@@ -63,26 +63,32 @@ pub(super) const FLAGS: &[Flag] = &[
         Honoured,
         "Comma-separated gRPC endpoints of the discovery service",
     ),
-    flag("discovery-dial-timeout", Duration, "2s", Satisfied(RETRIED), "Discovery dial timeout"),
+    flag(
+        "discovery-dial-timeout",
+        Duration,
+        "2s",
+        Satisfied(ALWAYS_RETRIED),
+        "Discovery dial timeout",
+    ),
     flag(
         "discovery-request-timeout",
         Duration,
         "5s",
-        Satisfied(RETRIED),
+        Satisfied(ALWAYS_RETRIED),
         "Discovery request timeout",
     ),
     flag(
         "discovery-keepalive-time",
         Duration,
         "2s",
-        Satisfied(RETRIED),
+        Satisfied(ALWAYS_RETRIED),
         "Discovery keep-alive time",
     ),
     flag(
         "discovery-keepalive-timeout",
         Duration,
         "6s",
-        Satisfied(RETRIED),
+        Satisfied(ALWAYS_RETRIED),
         "Discovery keep-alive timeout",
     ),
     flag(
@@ -114,31 +120,37 @@ pub(super) const FLAGS: &[Flag] = &[
         Honoured,
         "Path to the CA bundle that verifies the discovery service",
     ),
-    flag("discovery-user", Text, "", Refused(PASSWORD), "User name for the discovery service"),
-    flag("discovery-password", Text, "", Refused(PASSWORD), "Password for the discovery service"),
+    flag("discovery-user", Text, "", Refused(NO_PASSWORDS), "User name for the discovery service"),
+    flag(
+        "discovery-password",
+        Text,
+        "",
+        Refused(NO_PASSWORDS),
+        "Password for the discovery service",
+    ),
     flag(
         "discovery-srv",
         Text,
         "",
-        Refused(DISCOVERY),
+        Refused(V3_DISCOVERY_ONLY),
         "DNS SRV domain used to discover the cluster",
     ),
     flag(
         "discovery-srv-name",
         Text,
         "",
-        Refused(DISCOVERY),
+        Refused(V3_DISCOVERY_ONLY),
         "Suffix of the DNS SRV name used for discovery",
     ),
-    flag("discovery", Text, "", Refused(DISCOVERY), "URL for v2 discovery"),
+    flag("discovery", Text, "", Refused(V3_DISCOVERY_ONLY), "URL for v2 discovery"),
     flag(
         "discovery-fallback",
         OneOf(&["exit", "proxy"]),
         "proxy",
-        Satisfied(DISCOVERY),
+        Satisfied(V3_DISCOVERY_ONLY),
         "Behaviour when discovery fails",
     ),
-    flag("discovery-proxy", Text, "", Refused(DISCOVERY), "HTTP proxy for v2 discovery"),
+    flag("discovery-proxy", Text, "", Refused(V3_DISCOVERY_ONLY), "HTTP proxy for v2 discovery"),
     flag(
         "strict-reconfig-check",
         Bool,

@@ -1,6 +1,6 @@
 //! etcd's deprecated `experimental-` flag names.
 
-use super::{FLAGS, member::STATE};
+use super::{FLAGS, member::NO_BBOLT};
 use crate::flags::{
     Flag,
     Kind::Bool,
@@ -8,8 +8,8 @@ use crate::flags::{
     flag,
 };
 
-/// Maps deprecated `experimental-` names to their entries in `OLD`.
-const RENAMED: &[(&str, &str)] = &[
+/// Maps deprecated `experimental-` names to their entries in `EXPERIMENTAL_ONLY`.
+const EXPERIMENTAL_NAMES: &[(&str, &str)] = &[
     ("experimental-initial-corrupt-check", "initial-corrupt-check"),
     ("experimental-compact-hash-check-enabled", "compact-hash-check-enabled"),
     ("experimental-enable-lease-checkpoint", "enable-lease-checkpoint"),
@@ -19,7 +19,7 @@ const RENAMED: &[(&str, &str)] = &[
 ];
 
 /// Flags that are accepted only with the deprecated `experimental-` prefix.
-const OLD: &[Flag] = &[
+const EXPERIMENTAL_ONLY: &[Flag] = &[
     flag(
         "initial-corrupt-check",
         Bool,
@@ -52,7 +52,7 @@ const OLD: &[Flag] = &[
         "txn-mode-write-with-shared-buffer",
         Bool,
         "true",
-        Satisfied(STATE),
+        Satisfied(NO_BBOLT),
         "Use a shared buffer in write transactions",
     ),
     flag(
@@ -66,8 +66,8 @@ const OLD: &[Flag] = &[
 
 /// Resolves a deprecated flag name.
 pub(super) fn resolve(name: &str) -> Option<&'static Flag> {
-    let by_name = |name: &str| FLAGS.iter().chain(OLD).find(|flag| flag.name == name);
-    match RENAMED.iter().find(|(old, _)| *old == name) {
+    let by_name = |name: &str| FLAGS.iter().chain(EXPERIMENTAL_ONLY).find(|flag| flag.name == name);
+    match EXPERIMENTAL_NAMES.iter().find(|(old, _)| *old == name) {
         Some((_, new)) => by_name(new),
         None => name.strip_prefix("experimental-").and_then(by_name),
     }

@@ -2,7 +2,7 @@
 
 use crate::flags::{
     Flag,
-    Kind::{Bool, Duration, Number, OneOf, Text},
+    Kind::{Bool, Duration, Integer, OneOf, Text},
     Support::{Honoured, Refused, Satisfied},
     flag,
 };
@@ -34,7 +34,7 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "compaction-batch-limit",
-        Number,
+        Integer,
         "1000",
         Honoured,
         "Maximum revisions deleted in one compaction batch",
@@ -84,12 +84,12 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "bootstrap-defrag-threshold-megabytes",
-        Number,
+        Integer,
         "0",
         Honoured,
         "Defragment at startup if it frees at least this many megabytes; 0 disables it",
     ),
-    flag("max-learners", Number, "1", Honoured, "Maximum number of learners in the cluster"),
+    flag("max-learners", Integer, "1", Honoured, "Maximum number of learners in the cluster"),
     flag(
         "feature-gates",
         Text,

@@ -2,13 +2,13 @@
 
 use crate::flags::{
     Flag,
-    Kind::{Bool, Duration, Number, Text},
+    Kind::{Bool, Duration, Integer, Text},
     Support::{Honoured, Refused, Satisfied},
     flag,
 };
 
-pub(super) const STATE: &str = "the state is not kept in bbolt";
-const APPLIED: &str = "log entries are applied in batches";
+pub(super) const NO_BBOLT: &str = "the state is not kept in bbolt";
+const BATCHED_APPLY: &str = "log entries are applied in batches";
 
 pub(super) const FLAGS: &[Flag] = &[
     flag("name", Text, "default", Honoured, "Human-readable name for this member"),
@@ -16,22 +16,22 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("wal-dir", Text, "", Honoured, "Path to a dedicated directory for the write-ahead log"),
     flag(
         "snapshot-count",
-        Number,
+        Integer,
         "10000",
         Honoured,
         "Number of log entries after which the state is flushed and the log can be truncated",
     ),
     flag(
         "snapshot-catchup-entries",
-        Number,
+        Integer,
         "5000",
         Honoured,
         "Number of log entries retained for slow followers",
     ),
-    flag("heartbeat-interval", Number, "100", Honoured, "Heartbeat interval, in milliseconds"),
+    flag("heartbeat-interval", Integer, "100", Honoured, "Heartbeat interval, in milliseconds"),
     flag(
         "election-timeout",
-        Number,
+        Integer,
         "1000",
         Honoured,
         "Time within which a failed leader is replaced, in milliseconds",
@@ -67,14 +67,14 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "max-snapshots",
-        Number,
+        Integer,
         "5",
         Satisfied("snapshots are created on demand and not retained"),
         "Maximum number of snapshot files to retain",
     ),
     flag(
         "max-wals",
-        Number,
+        Integer,
         "5",
         Honoured,
         "Maximum number of files retained in the WAL copy for etcd's tools; 0 is unlimited. The \
@@ -82,38 +82,44 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "quota-backend-bytes",
-        Number,
+        Integer,
         "0",
         Honoured,
         "Size of keys and values, in bytes, above which writes are rejected; 0 means 2 GiB, \
          negative disables the quota",
     ),
-    flag("backend-bbolt-freelist-type", Text, "map", Satisfied(STATE), "Type of bbolt's freelist"),
+    flag(
+        "backend-bbolt-freelist-type",
+        Text,
+        "map",
+        Satisfied(NO_BBOLT),
+        "Type of bbolt's freelist",
+    ),
     flag(
         "backend-batch-interval",
         Duration,
         "0s",
-        Satisfied(APPLIED),
+        Satisfied(BATCHED_APPLY),
         "Maximum time before a backend commit",
     ),
     flag(
         "backend-batch-limit",
-        Number,
+        Integer,
         "0",
-        Satisfied(APPLIED),
+        Satisfied(BATCHED_APPLY),
         "Maximum operations before a backend commit",
     ),
-    flag("max-txn-ops", Number, "128", Honoured, "Maximum number of operations in a transaction"),
+    flag("max-txn-ops", Integer, "128", Honoured, "Maximum number of operations in a transaction"),
     flag(
         "max-request-bytes",
-        Number,
+        Integer,
         "1572864",
         Honoured,
         "Maximum size of a client request, in bytes",
     ),
     flag(
         "max-concurrent-streams",
-        Number,
+        Integer,
         "4294967295",
         Honoured,
         "Maximum concurrent streams per client connection",

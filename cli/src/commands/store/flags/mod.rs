@@ -22,9 +22,9 @@ const FLAGS: &[Flag] = &concat::<{ total_len(SECTIONS) }>(SECTIONS);
 /// etcd's flags.
 pub static TABLE: Table = Table {
     groups: &[("", FLAGS)],
-    former: deprecated::resolve,
-    variables: "ETCD_",
-    unknown: "flag provided but not defined: -",
+    resolve_deprecated: deprecated::resolve,
+    env_prefix: "ETCD_",
+    unknown_flag_message: "flag provided but not defined: -",
 };
 
 /// Renders `--help`, with each flag's support status.
@@ -63,14 +63,14 @@ mod tests {
         assert_eq!(TABLE.variable("listen-client-urls"), "ETCD_LISTEN_CLIENT_URLS");
     }
 
-    fn settings(arguments: &[&str], variables: &[(&str, &str)]) -> Result<Settings, Vec<String>> {
+    fn settings(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Settings, Vec<String>> {
         let arguments: Vec<String> =
             arguments.iter().map(|argument| (*argument).to_owned()).collect();
-        let variables = variables
+        let environment = environment
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
             .collect();
-        Settings::new(&TABLE, &arguments, &variables)
+        Settings::new(&TABLE, &arguments, &environment)
     }
 
     #[test]
@@ -92,17 +92,17 @@ mod tests {
     #[test]
     fn version_and_overridden_variables_are_ignored() {
         // Container images set this variable to record their etcd version.
-        assert!(!settings(&[], &[("ETCD_VERSION", "v3.6.14")]).unwrap().is_on("version"));
+        assert!(!settings(&[], &[("ETCD_VERSION", "v3.6.14")]).unwrap().is_enabled("version"));
         assert!(settings(&[], &[("ETCD_MAX_TXN_OPS", "many")]).is_err());
         let overridden =
             settings(&["--max-txn-ops=7"], &[("ETCD_MAX_TXN_OPS", "many"), ("ETCD_NAME", "n")])
                 .unwrap();
-        assert_eq!((overridden.number("max-txn-ops"), overridden.text("name")), (7, "n"));
+        assert_eq!((overridden.integer("max-txn-ops"), overridden.text("name")), (7, "n"));
     }
 
     #[test]
     fn unsupported_discovery_and_tracing_flags_are_rejected_with_a_reason() {
-        for (argument, why) in [
+        for (argument, reason) in [
             ("--discovery=https://discovery.example/1", "only v3 discovery is supported"),
             ("--discovery-srv=example.com", "only v3 discovery is supported"),
             ("--discovery-password=p", "certificates"),
@@ -111,7 +111,7 @@ mod tests {
         ] {
             let errors = settings(&[argument], &[]).unwrap_err();
             let [error] = errors.as_slice() else { panic!("{argument}: {errors:?}") };
-            assert!(error.contains("cannot be honoured") && error.contains(why), "{error}");
+            assert!(error.contains("cannot be honoured") && error.contains(reason), "{error}");
         }
         assert!(settings(&[], &[("ETCD_DISCOVERY", "https://discovery.example/1")]).is_err());
         assert!(settings(&["--enable-distributed-tracing=false", "--discovery="], &[]).is_ok());

@@ -2,12 +2,12 @@
 
 use crate::flags::{
     Flag,
-    Kind::{Bool, Number, Text},
+    Kind::{Bool, Integer, Text},
     Support::{Honoured, Refused, Satisfied},
     flag,
 };
 
-const TRACING: &str = "spans are not exported";
+const NO_TRACING: &str = "spans are not exported";
 
 pub(super) const FLAGS: &[Flag] = &[
     flag(
@@ -68,27 +68,33 @@ pub(super) const FLAGS: &[Flag] = &[
         Satisfied("it has no effect without --enable-log-rotation"),
         "Log rotation settings, as JSON",
     ),
-    flag("enable-distributed-tracing", Bool, "false", Refused(TRACING), "Export tracing spans"),
+    flag("enable-distributed-tracing", Bool, "false", Refused(NO_TRACING), "Export tracing spans"),
     flag(
         "distributed-tracing-address",
         Text,
         "localhost:4317",
-        Satisfied(TRACING),
+        Satisfied(NO_TRACING),
         "Address of the trace collector",
     ),
     flag(
         "distributed-tracing-service-name",
         Text,
         "etcd",
-        Satisfied(TRACING),
+        Satisfied(NO_TRACING),
         "Service name in spans",
     ),
-    flag("distributed-tracing-instance-id", Text, "", Satisfied(TRACING), "Instance ID in spans"),
+    flag(
+        "distributed-tracing-instance-id",
+        Text,
+        "",
+        Satisfied(NO_TRACING),
+        "Instance ID in spans",
+    ),
     flag(
         "distributed-tracing-sampling-rate",
-        Number,
+        Integer,
         "0",
-        Satisfied(TRACING),
+        Satisfied(NO_TRACING),
         "Samples per million spans",
     ),
 ];

@@ -2,7 +2,7 @@
 
 use crate::flags::{
     Flag,
-    Kind::{Bool, Number, Text},
+    Kind::{Bool, Integer, Text},
     Support::{Honoured, Refused, Satisfied},
     flag,
 };
@@ -106,7 +106,7 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "self-signed-cert-validity",
-        Number,
+        Integer,
         "1",
         Honoured,
         "Validity of generated self-signed certificates, in years",
@@ -151,14 +151,14 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     flag(
         "bcrypt-cost",
-        Number,
+        Integer,
         "10",
         Honoured,
         "bcrypt cost for password hashes (log2 of the rounds)",
     ),
     flag(
         "auth-token-ttl",
-        Number,
+        Integer,
         "300",
         Honoured,
         "Time after which an unused token expires, in seconds",

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use kontiki_store::AutoCompaction;
 
-use super::tuning::QUOTA_BYTES;
+use super::tuning::DEFAULT_QUOTA_BYTES;
 use super::*;
 
-fn given(arguments: &[&str]) -> Result<Options, Vec<String>> {
+fn parse_flags(arguments: &[&str]) -> Result<Options, Vec<String>> {
     let arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
-    options(&Settings::new(&super::super::flags::TABLE, &arguments, &Default::default())?)
+    from_settings(&Settings::new(&super::super::flags::TABLE, &arguments, &Default::default())?)
 }
 
 #[test]
 fn defaults_match_etcd() {
-    let options = given(&[]).unwrap();
+    let options = parse_flags(&[]).unwrap();
     assert_eq!(options.data_dir, PathBuf::from("default.etcd"));
     assert_eq!(
         options.initial_cluster,
@@ -25,13 +25,13 @@ fn defaults_match_etcd() {
         options.listen_client,
         [EndpointUrl { address: Address::Port("localhost:2379".to_owned()), tls: false }]
     );
-    assert_eq!(options.quota_bytes, QUOTA_BYTES);
+    assert_eq!(options.quota_bytes, DEFAULT_QUOTA_BYTES);
     assert_eq!(options.auto_compaction, None);
 }
 
 #[test]
 fn flags_are_applied_to_options() {
-    let options = given(&[
+    let options = parse_flags(&[
         "--name=a",
         "--initial-cluster=a=http://1.1.1.1:1,a=http://1.1.1.1:2,b=http://2.2.2.2:1",
         "--election-timeout=900",
@@ -59,26 +59,29 @@ fn flags_are_applied_to_options() {
 #[test]
 fn request_limits_revision_compaction_and_pre_vote_are_configurable() {
     let options =
-        given(&["--max-txn-ops=7", "--max-request-bytes=900", "--pre-vote=false"]).unwrap();
+        parse_flags(&["--max-txn-ops=7", "--max-request-bytes=900", "--pre-vote=false"]).unwrap();
     assert_eq!(
         (options.txn_operations_max, options.request_bytes_max, options.pre_vote),
         (7, 900, false)
     );
-    let usual = given(&[]).unwrap();
+    let defaults = parse_flags(&[]).unwrap();
     assert_eq!(
-        (usual.txn_operations_max, usual.request_bytes_max, usual.pre_vote),
+        (defaults.txn_operations_max, defaults.request_bytes_max, defaults.pre_vote),
         (128, 1_572_864, true)
     );
-    let kept = |retention: &str| {
-        given(&["--auto-compaction-mode=revision", retention]).unwrap().auto_compaction
+    let compaction = |retention: &str| {
+        parse_flags(&["--auto-compaction-mode=revision", retention]).unwrap().auto_compaction
     };
-    assert_eq!(kept("--auto-compaction-retention=1000"), Some(AutoCompaction::Revision(1000)));
-    assert_eq!(kept("--auto-compaction-retention=0"), None);
+    assert_eq!(
+        compaction("--auto-compaction-retention=1000"),
+        Some(AutoCompaction::Revision(1000))
+    );
+    assert_eq!(compaction("--auto-compaction-retention=0"), None);
 }
 
 #[test]
 fn compaction_uses_batch_limit_and_sleeps_only_if_interval_is_set() {
-    let steps = |arguments: &[&str]| given(arguments).unwrap().compaction_steps;
+    let steps = |arguments: &[&str]| parse_flags(arguments).unwrap().compaction_steps;
     assert_eq!(steps(&["--experimental-compaction-batch-limit=10"]), (10, Duration::ZERO));
     assert_eq!(steps(&["--compaction-sleep-interval=1s"]), (1000, Duration::from_secs(1)));
     assert!(steps(&[]).1.is_zero());
@@ -90,14 +93,14 @@ fn set_member_local_addr_uses_first_non_loopback_peer_address() {
         "--initial-advertise-peer-urls=http://127.0.0.1:1,http://10.0.0.7:1,http://10.0.0.8:1";
     let cluster = "--initial-cluster=default=http://127.0.0.1:1,default=http://10.0.0.7:1,\
                    default=http://10.0.0.8:1";
-    assert_eq!(given(&[urls, cluster]).unwrap().peer_address, None);
-    let options = given(&[urls, cluster, "--feature-gates=SetMemberLocalAddr=true"]).unwrap();
+    assert_eq!(parse_flags(&[urls, cluster]).unwrap().peer_address, None);
+    let options = parse_flags(&[urls, cluster, "--feature-gates=SetMemberLocalAddr=true"]).unwrap();
     assert_eq!(options.peer_address, Some([10, 0, 0, 7].into()));
 }
 
 #[test]
 fn unix_sockets_are_accepted_in_all_url_flags() {
-    let options = given(&[
+    let options = parse_flags(&[
         "--listen-client-urls=unix://localhost:m10,http://127.0.0.1:2379,unix://localhost:m10",
         "--listen-client-http-urls=unix:///run/http",
         "--listen-metrics-urls=unix:///run/metrics",
@@ -122,9 +125,9 @@ fn unix_sockets_are_accepted_in_all_url_flags() {
 
 #[test]
 fn validation_errors_use_etcd_messages() {
-    let check = |arguments: &[&str], part: &str| {
-        let errors = given(arguments).unwrap_err();
-        assert!(errors.iter().any(|error| error.contains(part)), "{arguments:?}: {errors:?}");
+    let check = |arguments: &[&str], expected: &str| {
+        let errors = parse_flags(arguments).unwrap_err();
+        assert!(errors.iter().any(|error| error.contains(expected)), "{arguments:?}: {errors:?}");
     };
     check(&["--election-timeout=100"], "should be at least as 5 times as");
     check(
@@ -173,7 +176,7 @@ fn validation_errors_use_etcd_messages() {
 
 #[test]
 fn zero_values_have_etcd_semantics() {
-    let options = given(&[
+    let options = parse_flags(&[
         "--snapshot-count=0",
         "--snapshot-catchup-entries=0",
         "--max-concurrent-streams=0",
@@ -189,5 +192,8 @@ fn zero_values_have_etcd_semantics() {
     );
     assert_eq!((options.concurrent_streams_max, options.auth_token_ttl.as_secs()), (u32::MAX, 300));
     assert!(options.client_keep_alive.0.is_zero());
-    assert_eq!((options.bcrypt_cost, given(&["--bcrypt-cost=100"]).unwrap().bcrypt_cost), (10, 10));
+    assert_eq!(
+        (options.bcrypt_cost, parse_flags(&["--bcrypt-cost=100"]).unwrap().bcrypt_cost),
+        (10, 10)
+    );
 }

@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use kontiki_store::{AutoCompaction, Options};
 
 use crate::flags::Settings;
 
 /// etcd's default quota.
-pub const QUOTA_BYTES: u64 = 2 << 30;
+pub const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 /// Snapshot request counts below this threshold are assumed to be meant to force snapshot
 /// transfers, as in tests.
-const FEW_REQUESTS: u64 = 1000;
+const SMALL_SNAPSHOT_COUNT: u64 = 1000;
 
-pub(super) fn auto_compaction(settings: &Settings) -> Result<Option<AutoCompaction>, String> {
+pub(super) fn auto_compaction(settings: &Settings) -> Result<Option<AutoCompaction>> {
     let retention = settings.text("auto-compaction-retention");
     let mode = match settings.text("auto-compaction-mode") {
         "periodic" => match retention.parse::<u64>() {
@@ -23,102 +24,110 @@ pub(super) fn auto_compaction(settings: &Settings) -> Result<Option<AutoCompacti
             _ => match kontiki_store::duration::parse(retention) {
                 Some(period) => AutoCompaction::Periodic(period),
                 None => {
-                    return Err(format!("error parsing auto-compaction-retention {retention:?}"));
+                    bail!("error parsing auto-compaction-retention {retention:?}");
                 }
             },
         },
         "revision" => match retention.parse::<i64>() {
             Ok(revisions @ 0..) => AutoCompaction::Revision(revisions),
-            _ => return Err(format!("error parsing auto-compaction-retention {retention:?}")),
+            _ => bail!("error parsing auto-compaction-retention {retention:?}"),
         },
-        other => return Err(format!("unknown auto-compaction-mode {other:?}")),
+        other => bail!("unknown auto-compaction-mode {other:?}"),
     };
-    let none =
+    let is_disabled =
         matches!(mode, AutoCompaction::Periodic(Duration::ZERO) | AutoCompaction::Revision(0));
-    Ok(Some(mode).filter(|_| !none))
+    Ok(Some(mode).filter(|_| !is_disabled))
 }
 
-pub(super) fn numbers(settings: &Settings, options: &mut Options, errors: &mut Vec<String>) {
-    let positive = |flag: &str, errors: &mut Vec<String>| -> u64 {
-        let number = settings.number(flag);
+pub(super) fn apply_tuning(settings: &Settings, options: &mut Options, errors: &mut Vec<String>) {
+    let non_negative = |flag: &str, errors: &mut Vec<String>| -> u64 {
+        let number = settings.integer(flag);
         u64::try_from(number).unwrap_or_else(|_| {
             errors.push(format!("invalid value {number} for --{flag}: it must not be negative"));
             0
         })
     };
     // For some flags, etcd treats 0 as the default value.
-    let or_usual = |flag: &str, errors: &mut Vec<String>| -> u64 {
-        match positive(flag, errors) {
-            0 => settings.default_of(flag).parse().unwrap_or(0),
+    let non_zero_or_default = |flag: &str, errors: &mut Vec<String>| -> u64 {
+        match non_negative(flag, errors) {
+            0 => settings.default_value(flag).parse().unwrap_or(0),
             number => number,
         }
     };
-    let size = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
+    let to_usize = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
     // The flags count requests, but one log entry can batch several. Halve small counts, so that a
     // member that lags by the configured number of requests still needs a snapshot.
-    let entries =
-        |requests: u64| if requests < FEW_REQUESTS { requests.div_ceil(2) } else { requests };
-    options.flush_entries = entries(or_usual("snapshot-count", errors));
-    options.keep_entries = entries(or_usual("snapshot-catchup-entries", errors));
-    options.txn_operations_max = size(positive("max-txn-ops", errors));
-    options.request_bytes_max = size(positive("max-request-bytes", errors));
+    let to_entries = |requests: u64| {
+        if requests < SMALL_SNAPSHOT_COUNT { requests.div_ceil(2) } else { requests }
+    };
+    options.flush_entries = to_entries(non_zero_or_default("snapshot-count", errors));
+    options.keep_entries = to_entries(non_zero_or_default("snapshot-catchup-entries", errors));
+    options.txn_operations_max = to_usize(non_negative("max-txn-ops", errors));
+    options.request_bytes_max = to_usize(non_negative("max-request-bytes", errors));
     options.concurrent_streams_max =
-        u32::try_from(or_usual("max-concurrent-streams", errors)).unwrap_or(u32::MAX);
-    options.learners_max = size(positive("max-learners", errors));
-    options.bcrypt_cost = u32::try_from(positive("bcrypt-cost", errors))
+        u32::try_from(non_zero_or_default("max-concurrent-streams", errors)).unwrap_or(u32::MAX);
+    options.learners_max = to_usize(non_negative("max-learners", errors));
+    options.bcrypt_cost = u32::try_from(non_negative("bcrypt-cost", errors))
         .ok()
         .filter(|cost| (4..=31).contains(cost))
         .unwrap_or(10);
     options.auth_token = settings.text("auth-token").to_owned();
-    options.auth_token_ttl = Duration::from_secs(or_usual("auth-token-ttl", errors));
-    options.quota_bytes = match settings.number("quota-backend-bytes") {
-        0 => QUOTA_BYTES,
+    options.auth_token_ttl = Duration::from_secs(non_zero_or_default("auth-token-ttl", errors));
+    options.quota_bytes = match settings.integer("quota-backend-bytes") {
+        0 => DEFAULT_QUOTA_BYTES,
         // As in etcd, a negative value disables the quota.
         bytes => u64::try_from(bytes).unwrap_or(0),
     };
-    let silence = settings.duration("grpc-keepalive-interval");
+    let keepalive_interval = settings.duration("grpc-keepalive-interval");
     let timeout = settings.duration("grpc-keepalive-timeout");
     // A zero timeout disables pings.
-    options.client_keep_alive = (if timeout.is_zero() { Duration::ZERO } else { silence }, timeout);
+    options.client_keep_alive =
+        (if timeout.is_zero() { Duration::ZERO } else { keepalive_interval }, timeout);
     options.watch_progress_interval = settings.duration("watch-progress-notify-interval");
     options.corrupt_check_interval = settings.duration("corrupt-check-time");
-    let rests = settings.is_given("compaction-sleep-interval");
-    if rests || settings.is_given("compaction-batch-limit") {
-        options.compaction_steps.0 = size(or_usual("compaction-batch-limit", errors));
+    let has_sleep_interval = settings.is_set("compaction-sleep-interval");
+    if has_sleep_interval || settings.is_set("compaction-batch-limit") {
+        options.compaction_steps.0 =
+            to_usize(non_zero_or_default("compaction-batch-limit", errors));
     }
     // Compaction does not block writes, so it sleeps only if the flag is set explicitly.
-    if rests {
+    if has_sleep_interval {
         options.compaction_steps.1 = settings.duration("compaction-sleep-interval");
     }
     options.slow_request = settings.duration("warning-unary-request-duration");
-    options.gateway = settings.is_on("enable-grpc-gateway");
+    options.gateway = settings.is_enabled("enable-grpc-gateway");
     options.origins = Some(settings.list("cors"));
-    options.strict_reconfig_check = settings.is_on("strict-reconfig-check");
-    options.pre_vote = settings.is_on("pre-vote");
+    options.strict_reconfig_check = settings.is_enabled("strict-reconfig-check");
+    options.pre_vote = settings.is_enabled("pre-vote");
 }
 
-pub(super) fn elections(settings: &Settings, options: &mut Options, errors: &mut Vec<String>) {
+pub(super) fn apply_election_timing(
+    settings: &Settings,
+    options: &mut Options,
+    errors: &mut Vec<String>,
+) {
     let milliseconds =
-        |flag: &str| Duration::from_millis(u64::try_from(settings.number(flag)).unwrap_or(0));
-    match Timing::new(milliseconds("heartbeat-interval"), milliseconds("election-timeout")) {
+        |flag: &str| Duration::from_millis(u64::try_from(settings.integer(flag)).unwrap_or(0));
+    match ElectionTiming::new(milliseconds("heartbeat-interval"), milliseconds("election-timeout"))
+    {
         Ok(timing)
-            if settings.is_given("heartbeat-interval") || settings.is_given("election-timeout") =>
+            if settings.is_set("heartbeat-interval") || settings.is_set("election-timeout") =>
         {
-            timing.apply(options)
+            timing.apply(options);
         }
         // Neither flag is set: keep the store's defaults, which are shorter than etcd's.
         Ok(_) => {}
-        Err(found) => errors.extend(found),
+        Err(timing_errors) => errors.extend(timing_errors),
     }
 }
 
 /// Valid values of `--heartbeat-interval` and `--election-timeout`.
-pub struct Timing {
+pub struct ElectionTiming {
     heartbeat: Duration,
     election: Duration,
 }
 
-impl Timing {
+impl ElectionTiming {
     pub fn new(heartbeat: Duration, election: Duration) -> Result<Self, Vec<String>> {
         let mut errors = Vec::new();
         if heartbeat.is_zero() || election.is_zero() {

@@ -1,10 +1,11 @@
 //! Parses etcd's YAML configuration file. Keys are flag names; nested maps hold the socket, client
 //! TLS and peer TLS settings.
 
+use anyhow::{Context, Result, anyhow, bail};
 use serde_json::Value;
 
 /// The nested maps, each with the mapping from its keys to flag names.
-const GROUPS: [(&str, &[(&str, &str)]); 3] = [
+const NESTED_MAPS: [(&str, &[(&str, &str)]); 3] = [
     (
         "socket-options",
         &[("reuse-port", "socket-reuse-port"), ("reuse-address", "socket-reuse-address")],
@@ -42,27 +43,25 @@ const GROUPS: [(&str, &[(&str, &str)]); 3] = [
 ];
 
 /// Returns the flag names and values, sorted by key.
-pub fn read(text: &str) -> Result<Vec<(String, String)>, String> {
+pub fn parse(text: &str) -> Result<Vec<(String, String)>> {
     let value: Value = serde_norway::from_str(text)
-        .map_err(|error| format!("error parsing the configuration file: {error}"))?;
+        .map_err(|error| anyhow!("error parsing the configuration file: {error}"))?;
     let Some(map) = value.as_object() else {
-        return Err("the configuration file must contain a map of settings".to_owned());
+        bail!("the configuration file must contain a map of settings");
     };
     let mut settings = Vec::new();
     for (key, value) in map {
-        let Some((_, keys)) = GROUPS.iter().find(|(group, _)| group == key) else {
-            settings.extend(plain(key, value)?.map(|value| (key.clone(), value)));
+        let Some((_, keys)) = NESTED_MAPS.iter().find(|(group, _)| group == key) else {
+            settings.extend(to_flag_value(key, value)?.map(|value| (key.clone(), value)));
             continue;
         };
         for (inner, value) in value.as_object().into_iter().flatten() {
-            let Some(value) = plain(inner, value)? else { continue };
+            let Some(value) = to_flag_value(inner, value)? else { continue };
             let flag = match keys.iter().find(|(name, _)| name == inner) {
                 Some((_, flag)) => (*flag).to_owned(),
                 // Ignoring an allowlist would silently admit every client.
                 None if inner.starts_with("allowed") => {
-                    return Err(format!(
-                        "{inner:?} of {key:?} in the configuration file cannot be honoured"
-                    ));
+                    bail!("{inner:?} of {key:?} in the configuration file cannot be honoured");
                 }
                 // Ignored later, like any other obsolete key.
                 None => format!("{key}.{inner}"),
@@ -74,7 +73,7 @@ pub fn read(text: &str) -> Result<Vec<(String, String)>, String> {
 }
 
 /// Converts a YAML value to a flag value. Returns `None` if it is null or empty.
-fn plain(key: &str, value: &Value) -> Result<Option<String>, String> {
+fn to_flag_value(key: &str, value: &Value) -> Result<Option<String>> {
     match value {
         Value::Null => Ok(None),
         Value::String(text) => Ok(Some(text.clone()).filter(|text| !text.is_empty())),
@@ -83,12 +82,11 @@ fn plain(key: &str, value: &Value) -> Result<Option<String>, String> {
             let texts = items.iter().map(|item| {
                 item.as_str()
                     .map(str::to_owned)
-                    .ok_or_else(|| format!("{key}: must be a list of strings"))
+                    .with_context(|| format!("{key}: must be a list of strings"))
             });
-            Ok(Some(texts.collect::<Result<Vec<_>, _>>()?.join(","))
-                .filter(|text| !text.is_empty()))
+            Ok(Some(texts.collect::<Result<Vec<_>>>()?.join(",")).filter(|text| !text.is_empty()))
         }
-        Value::Object(_) => Err(format!("{key}: must be a string, a number or a boolean")),
+        Value::Object(_) => bail!("{key}: must be a string, a number or a boolean"),
     }
 }
 
@@ -103,20 +101,20 @@ mod tests {
                     cors:\n\
                     log-outputs: [stderr]\n\
                     peer-transport-security:\n  cert-file: c\n  allowed-cn:\n";
-        let mut settings = read(text).unwrap();
+        let mut settings = parse(text).unwrap();
         settings.sort();
         let pairs: Vec<_> =
             settings.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         assert_eq!(pairs, [("log-outputs", "stderr"), ("name", "a"), ("peer-cert-file", "c")]);
-        assert!(read("- a").is_err());
-        assert!(read("client-transport-security:\n  allowed-cn: [x]\n").is_err());
+        assert!(parse("- a").is_err());
+        assert!(parse("client-transport-security:\n  allowed-cn: [x]\n").is_err());
     }
 
     #[test]
     fn obsolete_keys_are_not_errors() {
         let text = "peer-transport-security:\n  ca-file:\n  auto-tls: true\n\
                     client-transport-security:\n  ca-file: c\n";
-        let settings = read(text).unwrap();
+        let settings = parse(text).unwrap();
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         assert!(
             settings.contains(&pair("peer-auto-tls", "true")) && settings.len() == 2,
