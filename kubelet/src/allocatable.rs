@@ -22,19 +22,28 @@ pub struct Reserved {
     pub ephemeral_storage_bytes: u64,
 }
 
+/// Why a reservation in the configuration is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReservationError {
+    #[error("must be a positive quantity")]
+    InvalidQuantity,
+    #[error("only cpu, memory and ephemeral-storage can be reserved")]
+    UnsupportedResource,
+}
+
 impl Reserved {
     /// Adds a quantity to a resource's reservation.
-    pub fn add(&mut self, resource: &str, text: &str) -> Result<(), &'static str> {
+    pub fn add(&mut self, resource: &str, text: &str) -> Result<(), ReservationError> {
         let amount = text
             .parse::<Quantity>()
             .ok()
             .filter(|amount| !amount.is_negative())
-            .ok_or("must be a positive quantity")?;
+            .ok_or(ReservationError::InvalidQuantity)?;
         let (sum, more) = match resource {
             "cpu" => (&mut self.cpu_millis, amount.milli()),
             "memory" => (&mut self.memory_bytes, amount.whole()),
             "ephemeral-storage" => (&mut self.ephemeral_storage_bytes, amount.whole()),
-            _ => return Err("only cpu, memory and ephemeral-storage can be reserved"),
+            _ => return Err(ReservationError::UnsupportedResource),
         };
         *sum = sum.saturating_add(more.unsigned_abs());
         Ok(())

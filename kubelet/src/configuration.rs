@@ -22,7 +22,7 @@ use crate::{
     cgroups::CgroupDriver,
     cpu_manager,
     eviction::{
-        self,
+        self, SoftThreshold,
         thresholds::{self, Signal, ThresholdValue, Thresholds},
     },
     images::{PULLS_AT_ONCE, gc, verification::Verification},
@@ -135,7 +135,7 @@ impl Default for Configuration {
             },
             pulls_max: PULLS_AT_ONCE,
             verification: Verification::default(),
-            restart_wait_max: back_off::LONGEST,
+            restart_wait_max: back_off::DEFAULT.max,
             unsafe_sysctls: Vec::new(),
             dns_servers: Vec::new(),
             cluster_domain: None,
@@ -361,7 +361,7 @@ impl Configuration {
             let field = "crashLoopBackOff.maxContainerRestartPeriod";
             match errors.duration(field, period) {
                 Some(longest)
-                    if (Duration::from_secs(1)..=back_off::LONGEST).contains(&longest) =>
+                    if (Duration::from_secs(1)..=back_off::DEFAULT.max).contains(&longest) =>
                 {
                     self.restart_wait_max = longest;
                 }
@@ -452,7 +452,7 @@ fn read_thresholds(
         match thresholds::parse(name, text) {
             Ok((signal, Some(least))) => drop(wanted.insert(signal, least)),
             Ok((signal, None)) => drop(wanted.remove(&signal)),
-            Err(why) => errors.add(&format!("{field}[{name}]"), text, &why),
+            Err(error) => errors.add(&format!("{field}[{name}]"), text, &error.to_string()),
         }
     }
     wanted
@@ -465,17 +465,14 @@ fn reserved(
 ) -> Reserved {
     let mut reserved = Reserved::default();
     for (resource, text) in texts {
-        if let Err(why) = reserved.add(resource, text) {
-            errors.add(&format!("{field}[{resource}]"), text, why);
+        if let Err(error) = reserved.add(resource, text) {
+            errors.add(&format!("{field}[{resource}]"), text, &error.to_string());
         }
     }
     reserved
 }
 
-fn soft_thresholds(
-    file: &File,
-    errors: &mut ValidationErrors,
-) -> BTreeMap<Signal, (ThresholdValue, Duration)> {
+fn soft_thresholds(file: &File, errors: &mut ValidationErrors) -> BTreeMap<Signal, SoftThreshold> {
     let mut soft = BTreeMap::new();
     for (signal, least) in
         read_thresholds("evictionSoft", &file.eviction_soft, Thresholds::new(), errors)
@@ -484,7 +481,10 @@ fn soft_thresholds(
         match file.eviction_soft_grace_period.get(name) {
             Some(text) => {
                 let grace = errors.duration(&format!("evictionSoftGracePeriod[{name}]"), text);
-                soft.extend(grace.map(|grace| (signal, (least, grace))));
+                soft.extend(
+                    grace
+                        .map(|grace_period| (signal, SoftThreshold { value: least, grace_period })),
+                );
             }
             None => {
                 let written = file.eviction_soft.get(name).map_or("", String::as_str);

@@ -17,12 +17,14 @@ use tokio::{
     time::Instant,
 };
 
-use crate::disk;
+use crate::disk::{self, DiskUsage};
 
 /// How long a caller waits for a fresh size before it gets the cached one.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
-/// Cache TTL as (minimum, factor): a size is cached for `max(minimum, factor * scan time)`.
-const CACHE_TTL: (Duration, u32) = (Duration::from_secs(5), 10);
+/// The minimum time for which a size is cached.
+const CACHE_TTL_MIN: Duration = Duration::from_secs(5);
+/// A size is cached for at least this multiple of the time that its scan took.
+const CACHE_TTL_PER_SCAN_TIME: u32 = 10;
 /// A cache entry is dropped after going unrequested for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of concurrent directory scans.
@@ -31,28 +33,38 @@ const AT_ONCE: usize = 4;
 /// A directory's bytes and inodes, when the next scan is due, and whether a scan is in progress.
 #[derive(Clone, Copy)]
 struct Size {
-    found: (u64, u64),
+    found: DiskUsage,
     due: Instant,
     is_counted: bool,
 }
 
-/// A cache entry: the time of the last request, and a watch channel with the size.
-type Known = (Instant, Arc<watch::Sender<Size>>);
+/// A directory in the cache.
+struct CacheEntry {
+    last_requested: Instant,
+    size: Arc<watch::Sender<Size>>,
+}
 
-static SIZES: LazyLock<Mutex<HashMap<PathBuf, Known>>> = LazyLock::new(Mutex::default);
+static SIZES: LazyLock<Mutex<HashMap<PathBuf, CacheEntry>>> = LazyLock::new(Mutex::default);
 static SCAN_PERMITS: Semaphore = Semaphore::const_new(AT_ONCE);
 
 /// The bytes and inodes used under a directory. Zero until the first scan completes.
-pub async fn of(directory: PathBuf) -> (u64, u64) {
+pub async fn of(directory: PathBuf) -> DiskUsage {
     let now = Instant::now();
     let size = {
         let mut sizes = SIZES.lock();
-        sizes.retain(|_, (last_used, _)| now.duration_since(*last_used) < IDLE_TIMEOUT);
-        let unknown =
-            || Arc::new(watch::Sender::new(Size { found: (0, 0), due: now, is_counted: false }));
-        let (last_used, size) = sizes.entry(directory.clone()).or_insert_with(|| (now, unknown()));
-        *last_used = now;
-        Arc::clone(size)
+        sizes.retain(|_, entry| now.duration_since(entry.last_requested) < IDLE_TIMEOUT);
+        let unknown = || {
+            Arc::new(watch::Sender::new(Size {
+                found: DiskUsage::default(),
+                due: now,
+                is_counted: false,
+            }))
+        };
+        let entry = sizes
+            .entry(directory.clone())
+            .or_insert_with(|| CacheEntry { last_requested: now, size: unknown() });
+        entry.last_requested = now;
+        Arc::clone(&entry.size)
     };
     let begins = size.send_if_modified(|size| {
         let begins = !size.is_counted && size.due <= now;
@@ -73,7 +85,7 @@ async fn count(directory: PathBuf, size: Arc<watch::Sender<Size>>) {
     let began = Instant::now();
     let found =
         tokio::task::spawn_blocking(move || disk::size(&directory)).await.unwrap_or_default();
-    let rest = CACHE_TTL.0.max(began.elapsed().saturating_mul(CACHE_TTL.1));
+    let rest = CACHE_TTL_MIN.max(began.elapsed().saturating_mul(CACHE_TTL_PER_SCAN_TIME));
     size.send_replace(Size { found, due: Instant::now() + rest, is_counted: false });
 }
 
@@ -87,12 +99,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn directory_size_is_cached_until_it_expires() {
         let directory = tempfile::tempdir().unwrap();
-        let inodes = async || of(directory.path().to_owned()).await.1;
+        let inodes = async || of(directory.path().to_owned()).await.inodes;
         fs::write(directory.path().join("one"), "1").unwrap();
         assert_eq!(inodes().await, 1);
         fs::write(directory.path().join("two"), "2").unwrap();
         assert_eq!(inodes().await, 1, "the cached size is returned before it expires");
-        tokio::time::advance(CACHE_TTL.0 * 2).await;
+        tokio::time::advance(CACHE_TTL_MIN * 2).await;
         assert_eq!(inodes().await, 2);
     }
 }

@@ -16,6 +16,20 @@ use crate::runtime::FileSystem;
 /// Maximum number of bytes read from a file that a container may have written.
 const FOREIGN_BYTES_MAX: u64 = 1 << 20;
 
+/// The space that files occupy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskUsage {
+    pub bytes: u64,
+    pub inodes: u64,
+}
+
+impl std::ops::AddAssign for DiskUsage {
+    fn add_assign(&mut self, other: Self) {
+        self.bytes += other.bytes;
+        self.inodes += other.inodes;
+    }
+}
+
 /// Capacity and free space of the file system that contains a directory. Zero if `statvfs` fails.
 pub fn file_system(directory: &Path) -> FileSystem {
     statvfs(directory).map_or_else(
@@ -96,13 +110,13 @@ pub fn read_inside(directory: &Path, path: &str) -> Option<Vec<u8>> {
 }
 
 /// The bytes and inodes used under a directory. Does not follow symlinks.
-pub fn size(directory: &Path) -> (u64, u64) {
-    let mut total = (0, 0);
+pub fn size(directory: &Path) -> DiskUsage {
+    let mut total = DiskUsage::default();
     let mut left = vec![directory.to_owned()];
     while let Some(directory) = left.pop() {
         for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
             let Ok(metadata) = entry.metadata() else { continue };
-            total = (total.0 + metadata.blocks() * 512, total.1 + 1);
+            total += DiskUsage { bytes: metadata.blocks() * 512, inodes: 1 };
             if metadata.is_dir() {
                 left.push(entry.path());
             }
@@ -121,9 +135,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("a")).unwrap();
         fs::write(directory.path().join("a/b"), vec![1; 10_000]).unwrap();
-        let (bytes, inodes) = size(directory.path());
+        let DiskUsage { bytes, inodes } = size(directory.path());
         assert!(bytes >= 10_000, "{bytes}");
         assert_eq!(inodes, 2);
-        assert_eq!(size(&directory.path().join("none")), (0, 0));
+        assert_eq!(size(&directory.path().join("none")), DiskUsage::default());
     }
 }

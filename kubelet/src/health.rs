@@ -33,6 +33,13 @@ impl Pressure {
     }
 }
 
+/// The number of devices of one device plugin resource.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DeviceCounts {
+    pub total: usize,
+    pub healthy: usize,
+}
+
 /// A snapshot of the node's health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
@@ -45,8 +52,8 @@ pub struct Health {
     pub pressures: BTreeSet<Pressure>,
     /// Attached volumes that must stay attached, by their unique names in the Node's status.
     pub volumes_in_use: BTreeSet<String>,
-    /// Total and healthy device counts, by device plugin resource.
-    pub devices: BTreeMap<String, (usize, usize)>,
+    /// By device plugin resource.
+    pub devices: BTreeMap<String, DeviceCounts>,
 }
 
 /// A shared, watchable handle to the node's health.
@@ -125,7 +132,7 @@ impl NodeHealth {
     }
 
     /// Sets the device counts.
-    pub fn set_devices(&self, devices: BTreeMap<String, (usize, usize)>) {
+    pub fn set_devices(&self, devices: BTreeMap<String, DeviceCounts>) {
         self.now.send_if_modified(|health| {
             let changed = health.devices != devices;
             health.devices = devices;

@@ -8,6 +8,8 @@
 
 use std::{fs, path::Path};
 
+use anyhow::{Result, ensure};
+
 /// Sysctl names and values, as in Kubernetes.
 const SETTINGS: [(&str, &str); 6] = [
     // Always overcommit: pod limits already bound memory use, and a large process, such as a
@@ -26,13 +28,13 @@ const SETTINGS: [(&str, &str); 6] = [
 const FIRST_NAMESPACE: &str = "pid:[4026531836]";
 
 /// Sets the kernel parameters. With `is_protected`, changes nothing and fails if any differ.
-pub fn configure(is_protected: bool) -> Result<(), String> {
+pub fn configure(is_protected: bool) -> Result<()> {
     let has_machine =
         || fs::read_link("/proc/self/ns/pid").is_ok_and(|own| own.as_os_str() == FIRST_NAMESPACE);
     if is_protected || has_machine() { apply("/proc/sys".as_ref(), is_protected) } else { Ok(()) }
 }
 
-fn apply(directory: &Path, is_protected: bool) -> Result<(), String> {
+fn apply(directory: &Path, is_protected: bool) -> Result<()> {
     let mut wrong = Vec::new();
     for (name, wanted) in SETTINGS {
         let file = directory.join(name);
@@ -55,7 +57,8 @@ fn apply(directory: &Path, is_protected: bool) -> Result<(), String> {
             );
         }
     }
-    if wrong.is_empty() { Ok(()) } else { Err(wrong.join(", ")) }
+    ensure!(wrong.is_empty(), "{}", wrong.join(", "));
+    Ok(())
 }
 
 #[cfg(test)]
@@ -74,8 +77,8 @@ mod tests {
         fs::write(file("vm/overcommit_memory"), "0\n").unwrap();
         let expected =
             "invalid kernel flag: vm/overcommit_memory, expected value: 1, actual value: 0";
-        assert_eq!(apply(directory.path(), true).unwrap_err(), expected);
+        assert_eq!(apply(directory.path(), true).unwrap_err().to_string(), expected);
         apply(directory.path(), false).unwrap();
-        assert_eq!(apply(directory.path(), true), Ok(()));
+        apply(directory.path(), true).unwrap();
     }
 }

@@ -33,11 +33,8 @@ pub fn lower(files: u64) -> io::Result<()> {
 
 /// Resets a child process to the limit from before [`raise`].
 pub fn give_back(child: u32) -> io::Result<()> {
-    let (Some(before), Some(child)) =
-        (BEFORE.get(), i32::try_from(child).ok().and_then(Pid::from_raw))
-    else {
-        return Ok(());
-    };
+    let Some(before) = BEFORE.get() else { return Ok(()) };
+    let Some(child) = i32::try_from(child).ok().and_then(Pid::from_raw) else { return Ok(()) };
     prlimit(Some(child), Resource::Nofile, *before)?;
     Ok(())
 }

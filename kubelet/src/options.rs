@@ -136,8 +136,8 @@ pub enum Error {
     Placement(String),
     /// Kernel parameters differ from the required values, and `protectKernelDefaults` forbids
     /// changing them.
-    #[error("protectKernelDefaults: {0}")]
-    Kernel(String),
+    #[error("protectKernelDefaults: {0:#}")]
+    Kernel(anyhow::Error),
     /// A directory cannot be created.
     #[error("cannot create {path}")]
     Folder {

@@ -12,7 +12,9 @@ use std::{
     time::Duration,
 };
 
+use anyhow::anyhow;
 use async_trait::async_trait;
+use kontiki_backoff::{Backoff, Exponential};
 use kontiki_proto::{
     plugin,
     pluginregistration::{
@@ -28,8 +30,8 @@ pub const FOLDER: &str = "plugins_registry";
 const PERIOD: Duration = Duration::from_secs(1);
 /// Timeout for registration calls to a plugin.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// Initial and maximum backoff after a failed registration.
-const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(120));
+/// The backoff after a failed registration.
+const BACKOFF: Exponential = Exponential::new(Duration::from_secs(1), Duration::from_secs(120));
 
 /// The handler for one type of plugin.
 #[async_trait]
@@ -37,13 +39,18 @@ pub trait PluginHandler: Send + Sync {
     /// The type that its plugins report, such as `CSIPlugin`.
     fn plugin_type(&self) -> &'static str;
     /// Validates and registers the plugin that serves at `endpoint`.
-    async fn take(self: Arc<Self>, endpoint: &Path, info: &PluginInfo) -> Result<(), String>;
+    async fn register(self: Arc<Self>, endpoint: &Path, info: &PluginInfo) -> anyhow::Result<()>;
     /// Deregisters a plugin whose socket is gone.
-    async fn forget(self: Arc<Self>, endpoint: &Path, name: &str);
+    async fn deregister(self: Arc<Self>, endpoint: &Path, name: &str);
 }
 
-/// The inode and ctime of each socket, by path. They change when a socket is recreated.
-type Sockets = BTreeMap<PathBuf, (u64, i64)>;
+/// Changes when a socket is recreated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct SocketId {
+    inode: u64,
+    /// Nanoseconds since the epoch.
+    ctime: i64,
+}
 
 /// A registered plugin.
 struct Registered {
@@ -53,66 +60,78 @@ struct Registered {
 }
 
 /// The registration state of a socket.
-struct Known {
-    identity: (u64, i64),
-    taken: Option<Registered>,
-    /// The time of the next retry, and the current backoff.
-    again: Option<(Instant, Duration)>,
+struct SocketState {
+    id: SocketId,
+    plugin: Option<Registered>,
+    backoff: Backoff,
+    /// `None` once the plugin has been notified of its registration.
+    retry_at: Option<Instant>,
 }
 
-impl Known {
-    fn is_due(&self, identity: (u64, i64)) -> bool {
-        self.identity != identity || self.again.is_some_and(|(at, _)| at <= Instant::now())
+/// The result of an attempt to register a plugin.
+#[derive(Default)]
+struct RegistrationOutcome {
+    plugin: Option<Registered>,
+    /// Whether the plugin was notified of the success, which some plugins wait for.
+    was_notified: bool,
+}
+
+impl SocketState {
+    fn new(id: SocketId) -> Self {
+        Self { id, plugin: None, backoff: BACKOFF.start(), retry_at: None }
+    }
+
+    fn needs_registration(&self, id: SocketId) -> bool {
+        self.id != id || self.retry_at.is_some_and(|retry_at| retry_at <= Instant::now())
+    }
+
+    /// A failed retry keeps the plugin of an earlier attempt, so that it is still deregistered.
+    fn record(&mut self, outcome: RegistrationOutcome) {
+        self.plugin = outcome.plugin.or(self.plugin.take());
+        self.retry_at = (!outcome.was_notified).then(|| Instant::now() + self.backoff.next_delay());
     }
 }
 
 /// Discovers and registers plugins under the kubelet root until cancelled.
-pub async fn run(root: &Path, hosts: Vec<Arc<dyn PluginHandler>>, cancel: CancellationToken) {
+pub async fn run(root: &Path, handlers: Vec<Arc<dyn PluginHandler>>, cancel: CancellationToken) {
     let directory = root.join(FOLDER);
-    let look = async {
-        let mut known: BTreeMap<PathBuf, Known> = BTreeMap::new();
+    let watch = async {
+        let mut states: BTreeMap<PathBuf, SocketState> = BTreeMap::new();
         let mut period = tokio::time::interval(PERIOD);
         period.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             period.tick().await;
-            let sockets = sockets(&directory);
-            let gone: Vec<PathBuf> =
-                known.keys().filter(|path| !sockets.contains_key(*path)).cloned().collect();
-            for path in gone {
-                if let Some(taken) = known.remove(&path).and_then(|known| known.taken) {
-                    taken.host.forget(&taken.endpoint, &taken.name).await;
+            let sockets = list_sockets(&directory);
+            let removed: Vec<PathBuf> =
+                states.keys().filter(|path| !sockets.contains_key(*path)).cloned().collect();
+            for path in removed {
+                if let Some(plugin) = states.remove(&path).and_then(|state| state.plugin) {
+                    plugin.host.deregister(&plugin.endpoint, &plugin.name).await;
                 }
             }
-            let due = sockets.into_iter().filter(|(path, identity)| {
-                known.get(path).is_none_or(|known| known.is_due(*identity))
+            let due = sockets.into_iter().filter(|(path, id)| {
+                states.get(path).is_none_or(|state| state.needs_registration(*id))
             });
-            let calls = due.map(|(path, identity)| {
-                let before = known
-                    .get(&path)
-                    .filter(|known| known.identity == identity)
-                    .and_then(|known| known.again);
-                let hosts = &hosts;
-                async move { (register(hosts, &path).await, path, identity, before) }
+            let attempts = due.map(|(path, id)| {
+                let handlers = &handlers;
+                async move { (register(handlers, &path).await, path, id) }
             });
-            for ((taken, is_reported), path, identity, before) in
-                futures::future::join_all(calls).await
-            {
-                let wait = before.map_or(RETRY.0, |(_, wait)| (wait * 2).min(RETRY.1));
-                let again = (!is_reported).then(|| (Instant::now() + wait, wait));
-                let earlier = known.remove(&path).filter(|known| known.identity == identity);
-                let taken = taken.or_else(|| earlier.and_then(|known| known.taken));
-                known.insert(path, Known { identity, taken, again });
+            for (outcome, path, id) in futures::future::join_all(attempts).await {
+                let previous = states.remove(&path).filter(|state| state.id == id);
+                let mut state = previous.unwrap_or_else(|| SocketState::new(id));
+                state.record(outcome);
+                states.insert(path, state);
             }
         }
     };
     tokio::select! {
-        () = look => {}
-        () = cancel.cancelled() => {}
+                () = watch => {}
+                () = cancel.cancelled() => {}
     }
 }
 
 /// Lists the sockets in the directory and its immediate subdirectories.
-fn sockets(directory: &Path) -> Sockets {
+fn list_sockets(directory: &Path) -> BTreeMap<PathBuf, SocketId> {
     let entries = |directory: &Path| {
         fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
     };
@@ -121,14 +140,14 @@ fn sockets(directory: &Path) -> Sockets {
     let identity = |path: &Path| {
         let metadata =
             fs::metadata(path).ok().filter(|metadata| metadata.file_type().is_socket())?;
-        Some((metadata.ino(), metadata.ctime_nsec() + metadata.ctime() * 1_000_000_000))
+        let ctime = metadata.ctime_nsec() + metadata.ctime() * 1_000_000_000;
+        Some(SocketId { inode: metadata.ino(), ctime })
     };
     all.filter_map(|path| identity(&path).map(|identity| (path, identity))).collect()
 }
 
-/// Queries the plugin at `socket` and registers it with the handler for its type. Also returns
-/// whether the plugin was notified of the success, which some plugins wait for.
-async fn register(hosts: &[Arc<dyn PluginHandler>], socket: &Path) -> (Option<Registered>, bool) {
+/// Queries the plugin at `socket` and registers it with the handler for its type.
+async fn register(hosts: &[Arc<dyn PluginHandler>], socket: &Path) -> RegistrationOutcome {
     let mut client = RegistrationClient::new(plugin::channel(socket));
     let info = match plugin::within(DEADLINE, client.get_info(InfoRequest {})).await {
         Ok(info) => info,
@@ -138,16 +157,16 @@ async fn register(hosts: &[Arc<dyn PluginHandler>], socket: &Path) -> (Option<Re
                 error = plugin::error_message(&status),
                 "cannot get plugin info from a socket",
             );
-            return (None, false);
+            return RegistrationOutcome::default();
         }
     };
     let endpoint = if info.endpoint.is_empty() { socket } else { Path::new(&info.endpoint) };
     let host = hosts.iter().find(|host| host.plugin_type() == info.r#type);
     let taken = match host {
-        Some(host) => Arc::clone(host).take(endpoint, &info).await.map(|()| Arc::clone(host)),
-        None => Err(format!("no handler registered for plugin type: {}", info.r#type)),
+        Some(host) => Arc::clone(host).register(endpoint, &info).await.map(|()| Arc::clone(host)),
+        None => Err(anyhow!("no handler registered for plugin type: {}", info.r#type)),
     };
-    let error = taken.as_ref().err().cloned().unwrap_or_default();
+    let error = taken.as_ref().err().map(|error| format!("{error:#}")).unwrap_or_default();
     let status = RegistrationStatus { plugin_registered: taken.is_ok(), error: error.clone() };
     let response = plugin::within(DEADLINE, client.notify_registration_status(status)).await;
     if let Err(status) = &response {
@@ -160,14 +179,12 @@ async fn register(hosts: &[Arc<dyn PluginHandler>], socket: &Path) -> (Option<Re
     match taken {
         Ok(host) => {
             tracing::info!(r#type = info.r#type, plugin = info.name, "a plugin has registered");
-            (
-                Some(Registered { host, endpoint: endpoint.to_owned(), name: info.name }),
-                response.is_ok(),
-            )
+            let plugin = Registered { host, endpoint: endpoint.to_owned(), name: info.name };
+            RegistrationOutcome { plugin: Some(plugin), was_notified: response.is_ok() }
         }
         Err(_) => {
             tracing::warn!(plugin = info.name, error, "a plugin cannot register");
-            (None, false)
+            RegistrationOutcome::default()
         }
     }
 }
@@ -193,11 +210,11 @@ mod tests {
             "any"
         }
 
-        async fn take(self: Arc<Self>, _: &Path, _: &PluginInfo) -> Result<(), String> {
+        async fn register(self: Arc<Self>, _: &Path, _: &PluginInfo) -> anyhow::Result<()> {
             Ok(())
         }
 
-        async fn forget(self: Arc<Self>, _: &Path, _: &str) {}
+        async fn deregister(self: Arc<Self>, _: &Path, _: &str) {}
     }
 
     /// A mock plugin. With `is_deaf`, `NotifyRegistrationStatus` fails.
@@ -237,8 +254,8 @@ mod tests {
                 &socket,
                 Server::builder().add_service(RegistrationServer::new(Plugin { is_deaf })),
             );
-            let (taken, is_reported) = register(&hosts, &socket).await;
-            assert_eq!((taken.is_some(), is_reported), (true, !is_deaf));
+            let outcome = register(&hosts, &socket).await;
+            assert_eq!((outcome.plugin.is_some(), outcome.was_notified), (true, !is_deaf));
         }
     }
 
@@ -249,10 +266,10 @@ mod tests {
         fs::create_dir(directory.path().join("below")).unwrap();
         let at = directory.path().join("below/a.sock");
         let _first = std::os::unix::net::UnixListener::bind(&at).unwrap();
-        let before = sockets(directory.path());
+        let before = list_sockets(directory.path());
         assert_eq!(before.keys().collect::<Vec<_>>(), [&at]);
         fs::rename(&at, directory.path().join("b.sock")).unwrap();
         let _second = std::os::unix::net::UnixListener::bind(&at).unwrap();
-        assert_ne!(before[&at], sockets(directory.path())[&at]);
+        assert_ne!(before[&at], list_sockets(directory.path())[&at]);
     }
 }

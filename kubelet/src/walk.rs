@@ -28,10 +28,16 @@ const ROUNDS_MAX: usize = 20;
 const FOLDER: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
+#[derive(PartialEq, Eq)]
+struct FileId {
+    device: u64,
+    inode: u64,
+}
+
 /// A directory on the path from the root to the walk's current position.
 struct Level {
-    /// Device and inode number, verified when the walk returns through `..`.
-    identity: (u64, u64),
+    /// Verified when the walk returns through `..`.
+    identity: FileId,
     /// Subdirectories still to visit, in reverse order.
     left: Vec<CString>,
     /// The offset at which to resume reading; `None` at the end.
@@ -154,9 +160,9 @@ fn clear_immutable_flags(directory: BorrowedFd<'_>, name: &CStr) -> io::Result<(
     Ok(())
 }
 
-fn identity(directory: &OwnedFd) -> io::Result<(u64, u64)> {
+fn identity(directory: &OwnedFd) -> io::Result<FileId> {
     let stat = fstat(directory)?;
-    Ok((stat.st_dev, stat.st_ino))
+    Ok(FileId { device: stat.st_dev, inode: stat.st_ino })
 }
 
 fn is_directory(directory: &OwnedFd, entry: &DirEntry) -> bool {

@@ -23,7 +23,7 @@ use sha2::{Digest, Sha256};
 
 use crate::{
     images::tree,
-    pods::{lost_containers::runtime_id, model},
+    pods::{enums::WaitingReason, lost_containers::runtime_id, model},
     runtime::{PreviousContainer, RetainedLayer},
     static_pods::annotation,
 };
@@ -34,7 +34,7 @@ pub const ANNOTATION: &str = "compose.kontiki.io/anonymous-volumes";
 pub const VOLUME: &str = "anonymous-volumes";
 /// The waiting reason of a container that needs [`VOLUME`] and lacks it. `kontiki compose up` then
 /// adds it.
-pub const REQUIRED: &str = "AnonymousVolumesRequired";
+pub const REQUIRED: &str = WaitingReason::AnonymousVolumesRequired.as_str();
 /// The condition of a pod from 0.3.0 that tells `kontiki compose up` whether its image's volumes
 /// hold data to take over.
 pub const IMAGE_VOLUMES_CONDITION: &str = "compose.kontiki.io/ImageVolumes";

@@ -74,7 +74,14 @@ fn soft_eviction_threshold_requires_a_grace_period() {
     let eviction = read.eviction;
     assert_eq!(
         eviction.soft,
-        [(Signal::Memory, (ThresholdValue::Amount(1 << 30), Duration::from_secs(90)))].into()
+        [(
+            Signal::Memory,
+            SoftThreshold {
+                value: ThresholdValue::Amount(1 << 30),
+                grace_period: Duration::from_secs(90)
+            }
+        )]
+        .into()
     );
     assert_eq!(eviction.reclaim, [(Signal::NodeFs, ThresholdValue::Amount(1 << 30))].into());
     assert_eq!((eviction.grace_max.as_secs(), eviction.hard.len()), (60, 5));

@@ -18,7 +18,11 @@ use parking_lot::Mutex;
 use self::topology::{Cpu, Set};
 use crate::{
     Options, disk,
-    pods::{config::qos_class, model},
+    pods::{
+        config::qos_class,
+        enums::{ContainerType, QosClass},
+        model,
+    },
     runtime::{ContainerState, RuntimeService},
     topology_manager::{AdmissionError, Hints, Nodes, bit, hints, numa::Node},
 };
@@ -89,7 +93,7 @@ impl CpuManager {
         // Count only app containers and sidecars; ordinary init containers exit before the app
         // containers start.
         let lasting = containers.filter(|spec| {
-            model::list_of(pod, &spec.name) == "containers" || model::is_sidecar(spec)
+            model::list_of(pod, &spec.name) == ContainerType::Regular || model::is_sidecar(spec)
         });
         if self.all.is_empty() { 0 } else { lasting.filter_map(|spec| wanted(pod, spec)).sum() }
     }
@@ -265,7 +269,7 @@ fn ids(all: &[Cpu]) -> Set {
 
 /// The number of exclusive CPUs that a container qualifies for.
 fn wanted(pod: &Pod, spec: &ContainerSpec) -> Option<usize> {
-    let resources = spec.resources.as_ref().filter(|_| qos_class(pod) == "Guaranteed")?;
+    let resources = spec.resources.as_ref().filter(|_| qos_class(pod) == QosClass::Guaranteed)?;
     let amount = |list: &Option<
         BTreeMap<String, k8s_openapi::apimachinery::pkg::api::resource::Quantity>,
     >| { list.as_ref()?.get("cpu")?.0.parse::<Quantity>().ok() };

@@ -2,6 +2,7 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
+use anyhow::anyhow;
 use async_trait::async_trait;
 use kontiki_proto::pluginregistration::PluginInfo;
 use tokio_util::sync::CancellationToken;
@@ -58,17 +59,19 @@ impl PluginHandler for Csi {
         "CSIPlugin"
     }
 
-    async fn take(self: Arc<Self>, endpoint: &Path, info: &PluginInfo) -> Result<(), String> {
+    async fn register(self: Arc<Self>, endpoint: &Path, info: &PluginInfo) -> anyhow::Result<()> {
         if let Some(refusal) = refusal(info) {
-            return Err(refusal);
+            return Err(anyhow!(refusal));
         }
-        let (driver, node) = Driver::connect(endpoint).await?;
-        node_objects::install(&self.client, &self.node, &info.name, &node).await?;
+        let (driver, node) = Driver::connect(endpoint).await.map_err(|error| anyhow!(error))?;
+        node_objects::install(&self.client, &self.node, &info.name, &node)
+            .await
+            .map_err(|error| anyhow!(error))?;
         self.drivers.lock().insert(info.name.clone(), driver);
         Ok(())
     }
 
-    async fn forget(self: Arc<Self>, _endpoint: &Path, driver: &str) {
+    async fn deregister(self: Arc<Self>, _endpoint: &Path, driver: &str) {
         tracing::info!(driver, "a CSI driver was deregistered");
         self.drivers.lock().remove(driver);
         if let Err(error) = node_objects::uninstall(&self.client, &self.node, driver).await {

@@ -8,6 +8,7 @@ use kontiki_proto::deviceplugin::{ContainerAllocateResponse, Device};
 use serde_json::{Value, json};
 
 use crate::{
+    health::DeviceCounts,
     pods::model,
     topology_manager::{Hints, Nodes, bit, hints},
 };
@@ -62,9 +63,10 @@ fn nodes(device: &Device) -> Nodes {
 
 impl Inventory {
     /// The total and healthy device counts of each resource.
-    pub fn amounts(&self) -> BTreeMap<String, (usize, usize)> {
+    pub fn amounts(&self) -> BTreeMap<String, DeviceCounts> {
         let count = |devices: &Vec<Device>| {
-            (devices.len(), devices.iter().filter(|device| device.health == HEALTHY).count())
+            let healthy = devices.iter().filter(|device| device.health == HEALTHY).count();
+            DeviceCounts { total: devices.len(), healthy }
         };
         self.resources.iter().map(|(name, devices)| (name.clone(), count(devices))).collect()
     }
@@ -336,7 +338,7 @@ mod tests {
     #[test]
     fn init_container_devices_are_reused_only_within_the_pod() {
         let mut all = inventory(&[("a", HEALTHY), ("b", HEALTHY), ("c", "Unhealthy")]);
-        assert_eq!(all.amounts()[GPU], (3, 2));
+        assert_eq!(all.amounts()[GPU], DeviceCounts { total: 3, healthy: 2 });
         let one = pod("1", 1, 2);
         let other = pod("2", 0, 1);
         let init = &model::init_containers(&one)[0];

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::anyhow;
 use async_trait::async_trait;
 use futures::{StreamExt, stream};
 use kontiki_proto::{
@@ -121,14 +122,14 @@ impl PluginHandler for DevicePlugins {
         "DevicePlugin"
     }
 
-    async fn take(self: Arc<Self>, endpoint: &Path, info: &PluginInfo) -> Result<(), String> {
+    async fn register(self: Arc<Self>, endpoint: &Path, info: &PluginInfo) -> anyhow::Result<()> {
         if let Some(refusal) = refusal(&info.supported_versions, &info.name) {
-            return Err(refusal);
+            return Err(anyhow!(refusal));
         }
-        self.connect(info.name.clone(), endpoint).await
+        self.connect(info.name.clone(), endpoint).await.map_err(|error| anyhow!(error))
     }
 
-    async fn forget(self: Arc<Self>, _endpoint: &Path, _name: &str) {
+    async fn deregister(self: Arc<Self>, _endpoint: &Path, _name: &str) {
         // Deregistration is handled when the `ListAndWatch` stream ends.
     }
 }

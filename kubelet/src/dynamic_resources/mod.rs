@@ -22,6 +22,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::anyhow;
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 use kontiki_api::resources::RESOURCE_CLAIMS;
@@ -362,8 +363,9 @@ impl PluginHandler for Claims {
         "DRAPlugin"
     }
 
-    async fn take(self: Arc<Self>, endpoint: &Path, info: &PluginInfo) -> Result<(), String> {
-        let driver = Driver::new(endpoint, &info.supported_versions)?;
+    async fn register(self: Arc<Self>, endpoint: &Path, info: &PluginInfo) -> anyhow::Result<()> {
+        let driver =
+            Driver::new(endpoint, &info.supported_versions).map_err(|error| anyhow!(error))?;
         let listen =
             driver.gone.clone().run_until_cancelled_owned(Arc::clone(&self).listen(driver.clone()));
         tokio::spawn(self.cancel.clone().run_until_cancelled_owned(listen));
@@ -374,7 +376,7 @@ impl PluginHandler for Claims {
         Ok(())
     }
 
-    async fn forget(self: Arc<Self>, endpoint: &Path, name: &str) {
+    async fn deregister(self: Arc<Self>, endpoint: &Path, name: &str) {
         if let Some(drivers) = self.drivers.lock().get_mut(name) {
             remove_driver(drivers, endpoint);
         }

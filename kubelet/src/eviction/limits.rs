@@ -11,28 +11,44 @@ use crate::pods::{model, resize::sized};
 
 const RESOURCE: &str = "ephemeral-storage";
 
-fn positive(text: Option<&QuantityText>) -> Option<(u64, &str)> {
-    let text = text?.0.as_str();
-    let amount =
-        text.parse::<Quantity>().ok().and_then(|amount| u64::try_from(amount.whole()).ok());
-    amount.filter(|amount| *amount > 0).map(|amount| (amount, text))
+/// The positive storage limit of a volume or a container.
+struct StorageLimit<'a> {
+    /// The name of the volume or container.
+    name: &'a str,
+    bytes: u64,
+    /// The limit as written in the pod spec.
+    text: &'a str,
 }
 
-/// `emptyDir` volumes with a size limit: the name, the limit in bytes and the limit as written.
-fn folders(pod: &Pod) -> impl Iterator<Item = (&str, u64, &str)> {
+/// A storage limit that a pod exceeds.
+pub struct Violation {
+    /// The signal name for metrics.
+    pub signal: &'static str,
+    /// The eviction message, in Kubernetes' wording.
+    pub message: String,
+}
+
+impl<'a> StorageLimit<'a> {
+    fn parse(name: &'a str, quantity: &'a QuantityText) -> Option<Self> {
+        let text = quantity.0.as_str();
+        let bytes = u64::try_from(text.parse::<Quantity>().ok()?.whole()).ok()?;
+        (bytes > 0).then_some(Self { name, bytes, text })
+    }
+}
+
+/// `emptyDir` volumes with a size limit.
+fn folders(pod: &Pod) -> impl Iterator<Item = StorageLimit<'_>> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     volumes.iter().filter_map(|volume| {
-        let (limit, text) = positive(volume.empty_dir.as_ref()?.size_limit.as_ref())?;
-        Some((volume.name.as_str(), limit, text))
+        StorageLimit::parse(&volume.name, volume.empty_dir.as_ref()?.size_limit.as_ref()?)
     })
 }
 
 /// Containers with an ephemeral storage limit.
-fn containers(pod: &Pod) -> impl Iterator<Item = (&str, u64, &str)> {
+fn containers(pod: &Pod) -> impl Iterator<Item = StorageLimit<'_>> {
     model::containers(pod).iter().filter_map(|spec| {
         let limits = spec.resources.as_ref()?.limits.as_ref()?;
-        let (limit, text) = positive(limits.get(RESOURCE))?;
-        Some((spec.name.as_str(), limit, text))
+        StorageLimit::parse(&spec.name, limits.get(RESOURCE)?)
     })
 }
 
@@ -46,37 +62,37 @@ pub fn has_limits(pod: &Pod) -> bool {
     folders(pod).next().is_some() || total(pod).is_some_and(|limit| limit.whole() > 0)
 }
 
-/// If the pod exceeds a limit, returns the signal name for metrics and the Kubernetes eviction
-/// message.
-pub fn exceeded(one: &PodUse) -> Option<(&'static str, String)> {
-    let used = |volume: &str| {
-        one.empty_dirs.iter().find(|(name, _)| name == volume).map_or(0, |(_, used)| *used)
+/// Returns the first limit that the pod exceeds: a volume's, the pod's, or a container's.
+pub fn exceeded(usage: &PodUse) -> Option<Violation> {
+    let volume_bytes = |volume: &str| {
+        usage.empty_dirs.iter().find(|(name, _)| name == volume).map_or(0, |(_, bytes)| *bytes)
     };
-    if let Some((volume, _, limit)) =
-        folders(&one.pod).find(|(volume, limit, _)| used(volume) > *limit)
+    if let Some(StorageLimit { name, text, .. }) =
+        folders(&usage.pod).find(|limit| volume_bytes(limit.name) > limit.bytes)
     {
-        return Some((
-            "emptydirfs.limit",
-            format!("Usage of EmptyDir volume {volume:?} exceeds the limit {limit:?}. "),
-        ));
+        let message = format!("Usage of EmptyDir volume {name:?} exceeds the limit {text:?}. ");
+        return Some(Violation { signal: "emptydirfs.limit", message });
     }
     if let Some(limit) =
-        total(&one.pod).filter(|limit| i128::from(one.disk.0) > i128::from(limit.whole()))
+        total(&usage.pod).filter(|limit| i128::from(usage.disk.bytes) > i128::from(limit.whole()))
     {
         let limit = limit.to_binary();
         let message = format!(
             "Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "
         );
-        return Some(("ephemeralpodfs.limit", message));
+        return Some(Violation { signal: "ephemeralpodfs.limit", message });
     }
-    let written = |name: &str| {
-        one.containers.iter().find(|container| container.name == name).map_or(0, |own| own.disk)
+    let container_bytes = |name: &str| {
+        usage
+            .containers
+            .iter()
+            .find(|container| container.name == name)
+            .map_or(0, |container| container.disk)
     };
-    let (name, _, limit) = containers(&one.pod).find(|(name, limit, _)| written(name) > *limit)?;
-    Some((
-        "ephemeralcontainerfs.limit",
-        format!("Container {name} exceeded its local ephemeral storage limit {limit:?}. "),
-    ))
+    let StorageLimit { name, text, .. } =
+        containers(&usage.pod).find(|limit| container_bytes(limit.name) > limit.bytes)?;
+    let message = format!("Container {name} exceeded its local ephemeral storage limit {text:?}. ");
+    Some(Violation { signal: "ephemeralcontainerfs.limit", message })
 }
 
 #[cfg(test)]
@@ -87,7 +103,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::eviction::rank::ContainerUse;
+    use crate::{disk::DiskUsage, eviction::rank::ContainerUse};
 
     fn check(directory: u64, container: u64, other: u64, expected: Option<(&str, &str)>) {
         let limits = |amount: &str| json!({"limits": {"ephemeral-storage": amount}});
@@ -106,13 +122,13 @@ mod tests {
         let own = |name: &str, disk| ContainerUse { name: name.to_owned(), disk, memory: 0 };
         let one = PodUse {
             pod: Arc::new(pod),
-            disk: (directory + container + other, 0),
+            disk: DiskUsage { bytes: directory + container + other, inodes: 0 },
             containers: vec![own("a", container), own("b", other)],
             empty_dirs: vec![("cache".into(), directory), ("free".into(), 1 << 40)],
             ..PodUse::default()
         };
         assert_eq!(
-            exceeded(&one).as_ref().map(|(signal, message)| (*signal, message.as_str())),
+            exceeded(&one).as_ref().map(|violation| (violation.signal, violation.message.as_str())),
             expected
         );
     }
@@ -139,7 +155,11 @@ mod tests {
         let spec = json!({"initContainers": [sidecar], "containers": [{"name": "a"}]});
         let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
         assert!(has_limits(&pod));
-        let one = PodUse { pod: Arc::new(pod), disk: (2 << 20, 0), ..PodUse::default() };
-        assert_eq!(exceeded(&one).map(|(signal, _)| signal), Some("ephemeralpodfs.limit"));
+        let one = PodUse {
+            pod: Arc::new(pod),
+            disk: DiskUsage { bytes: 2 << 20, inodes: 0 },
+            ..PodUse::default()
+        };
+        assert_eq!(exceeded(&one).map(|violation| violation.signal), Some("ephemeralpodfs.limit"));
     }
 }

@@ -11,9 +11,10 @@ use super::{
 use crate::{
     Options,
     allocatable::allocatable,
-    dir_size, disk,
+    dir_size,
+    disk::{self, DiskUsage},
     pods::{config, model},
-    runtime::{FileSystem, SandboxState},
+    runtime::SandboxState,
     volumes,
 };
 
@@ -34,17 +35,14 @@ pub async fn node(options: &Options) -> Measures {
         allocatable(&options.capacity, &options.configuration.reserved, &Thresholds::new())
             .memory_bytes;
     add(Signal::PodMemory, of_pods.saturating_sub(stats.pods.memory_working_set), of_pods);
-    let of = |room: &FileSystem| {
-        ((room.available_bytes, room.capacity_bytes), (room.inodes_free, room.inodes))
-    };
+
     let file_systems = [
         (Signal::NodeFs, Signal::NodeFsInodes, &node_fs),
         (Signal::ImageFs, Signal::ImageFsInodes, &stats.file_system),
     ];
-    for (bytes, inodes, room) in file_systems {
-        let (in_bytes, in_inodes) = of(room);
-        add(bytes, in_bytes.0, in_bytes.1);
-        add(inodes, in_inodes.0, in_inodes.1);
+    for (bytes_signal, inodes_signal, file_system) in file_systems {
+        add(bytes_signal, file_system.available_bytes, file_system.capacity_bytes);
+        add(inodes_signal, file_system.inodes_free, file_system.inodes);
     }
     if let Some(Measure { available, capacity }) = processes {
         add(Signal::Pid, available, capacity);
@@ -86,12 +84,12 @@ pub async fn pod(options: &Options, pod: Arc<Pod>) -> Option<PodUse> {
     {
         let Ok(stats) = options.cgroups.container_stats(&container.id).await else { continue };
         let memory = stats.usage.memory_working_set;
-        one.disk = (one.disk.0 + stats.written_bytes, one.disk.1 + stats.written_inodes);
+        one.disk += DiskUsage { bytes: stats.written_bytes, inodes: stats.written_inodes };
         match one.containers.iter_mut().find(|known| known.name == container.name) {
             // Another instance of the same container, whose writable layer still uses disk.
             Some(known) => {
-                (known.memory, known.disk) =
-                    (known.memory.max(memory), known.disk + stats.written_bytes)
+                known.memory = known.memory.max(memory);
+                known.disk += stats.written_bytes;
             }
             None => one.containers.push(ContainerUse {
                 name: container.name,
@@ -102,28 +100,34 @@ pub async fn pod(options: &Options, pod: Arc<Pod>) -> Option<PodUse> {
     }
     for container in &mut one.containers {
         // Includes the logs of previous instances.
-        let (bytes, inodes) =
-            dir_size::of(config::log_directory(options, &pod).join(&container.name)).await;
-        container.disk += bytes;
-        one.disk = (one.disk.0 + bytes, one.disk.1 + inodes);
+        let logs = dir_size::of(config::log_directory(options, &pod).join(&container.name)).await;
+        container.disk += logs.bytes;
+        one.disk += logs;
     }
-    for (name, directory, in_memory) in empty_dirs(options, &pod) {
-        let (bytes, inodes) = dir_size::of(directory).await;
-        one.empty_dirs.push((name, bytes));
-        if !in_memory {
-            one.disk = (one.disk.0 + bytes, one.disk.1 + inodes);
+    for EmptyDir { name, directory, is_in_memory } in empty_dirs(options, &pod) {
+        let size = dir_size::of(directory).await;
+        one.empty_dirs.push((name, size.bytes));
+        if !is_in_memory {
+            one.disk += size;
         }
     }
     one.pod = pod;
     Some(one)
 }
 
-/// The pod's `emptyDir` volumes: name, directory, and whether the volume is memory-backed.
-fn empty_dirs(options: &Options, pod: &Pod) -> Vec<(String, PathBuf, bool)> {
+/// An `emptyDir` volume.
+struct EmptyDir {
+    name: String,
+    directory: PathBuf,
+    is_in_memory: bool,
+}
+
+fn empty_dirs(options: &Options, pod: &Pod) -> Vec<EmptyDir> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let one = |volume: &Volume| {
-        let in_memory = volume.empty_dir.as_ref()?.medium.as_deref() == Some("Memory");
-        Some((volume.name.clone(), volumes::own_folder(&options.root, pod, volume)?, in_memory))
+        let is_in_memory = volume.empty_dir.as_ref()?.medium.as_deref() == Some("Memory");
+        let directory = volumes::own_folder(&options.root, pod, volume)?;
+        Some(EmptyDir { name: volume.name.clone(), directory, is_in_memory })
     };
     volumes.iter().filter_map(one).collect()
 }

@@ -20,10 +20,13 @@ use jiff::Timestamp;
 use kontiki_client::events::{EventType, Recorder};
 use tokio_util::sync::CancellationToken;
 
-pub use self::{measure::processes, pressure::Policy};
+pub use self::{
+    measure::processes,
+    pressure::{Policy, SoftThreshold},
+};
 use self::{
     pressure::{Shortage, ThresholdState},
-    rank::PodUse,
+    rank::{EvictionMessage, PodUse},
 };
 use crate::{
     Options,
@@ -92,9 +95,7 @@ impl Manager<'_> {
             self.pods.clear_ended(self.options).await;
             self.images.free(self.options, self.pods, u64::MAX).await;
             let left = policy.shortages(&measure::node(self.options).await);
-            if !left.iter().any(|shortage| {
-                (shortage.signal, shortage.is_soft) == (worst.signal, worst.is_soft)
-            }) {
+            if !left.iter().any(|shortage| shortage.threshold_id() == worst.threshold_id()) {
                 return None;
             }
         }
@@ -105,8 +106,13 @@ impl Manager<'_> {
     async fn beyond_limits(&self) -> Option<PodUse> {
         for pod in self.pods.active().into_iter().filter(|pod| limits::has_limits(pod)) {
             let Some(used) = measure::pod(self.options, pod).await else { continue };
-            if let Some((signal, message)) = limits::exceeded(&used)
-                && self.evict(&used, (message, BTreeMap::new()), GRACE, false)
+            if let Some(limits::Violation { signal, message }) = limits::exceeded(&used)
+                && self.evict(
+                    &used,
+                    EvictionMessage { text: message, annotations: BTreeMap::new() },
+                    GRACE,
+                    false,
+                )
             {
                 metrics::evicted(signal);
                 return Some(used);
@@ -146,11 +152,11 @@ impl Manager<'_> {
     fn evict(
         &self,
         one: &PodUse,
-        error_text: (String, BTreeMap<String, String>),
+        message: EvictionMessage,
         grace: Duration,
         is_disruption: bool,
     ) -> bool {
-        let (message, annotations) = error_text;
+        let EvictionMessage { text: message, annotations } = message;
         if rank::is_critical(&one.pod) {
             return false;
         }

@@ -18,8 +18,8 @@ use crate::health::Pressure;
 pub struct Policy {
     /// Hard thresholds, which trigger eviction immediately.
     pub hard: Thresholds,
-    /// Soft thresholds, each with its grace period.
-    pub soft: BTreeMap<Signal, (ThresholdValue, Duration)>,
+    /// Soft thresholds, which trigger eviction after their grace period.
+    pub soft: BTreeMap<Signal, SoftThreshold>,
     /// `evictionMinimumReclaim`: the headroom above a threshold that is required before evictions
     /// stop.
     pub reclaim: Thresholds,
@@ -27,6 +27,13 @@ pub struct Policy {
     pub grace_max: Duration,
     /// How long a pressure condition persists after its threshold was last met.
     pub transition: Duration,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SoftThreshold {
+    pub value: ThresholdValue,
+    /// How long the threshold may be met before eviction starts.
+    pub grace_period: Duration,
 }
 
 /// A threshold that is met.
@@ -39,8 +46,18 @@ pub struct Shortage {
     pub available: u64,
 }
 
-/// A threshold: its signal, and whether it is a soft one.
-type Threshold = (Signal, bool);
+/// Identifies a threshold. A signal can have a hard and a soft one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ThresholdId {
+    signal: Signal,
+    is_soft: bool,
+}
+
+impl Shortage {
+    pub fn threshold_id(&self) -> ThresholdId {
+        ThresholdId { signal: self.signal, is_soft: self.is_soft }
+    }
+}
 
 impl Policy {
     /// All thresholds that are met, ignoring grace periods.
@@ -52,7 +69,7 @@ impl Policy {
     fn shortages_beyond(
         &self,
         measures: &Measures,
-        unresolved: &BTreeSet<Threshold>,
+        unresolved: &BTreeSet<ThresholdId>,
     ) -> Vec<Shortage> {
         // The node's memory threshold also applies to allocatable memory. Otherwise the OOM killer
         // would pick the victim.
@@ -60,7 +77,7 @@ impl Policy {
             self.hard.get(&Signal::Memory).filter(|_| !self.hard.contains_key(&Signal::PodMemory));
         let of_pods = of_pods.map(|least| (Signal::PodMemory, false, *least));
         let hard = self.hard.iter().map(|(signal, least)| (*signal, false, *least)).chain(of_pods);
-        let soft = self.soft.iter().map(|(signal, (least, _))| (*signal, true, *least));
+        let soft = self.soft.iter().map(|(signal, soft)| (*signal, true, soft.value));
         let one = |(signal, is_soft, least): (Signal, bool, ThresholdValue)| {
             let measure = measures.get(&signal).filter(|measure| measure.capacity > 0)?;
             let least = least.of(measure.capacity);
@@ -70,18 +87,18 @@ impl Policy {
                 .reclaim
                 .get(&signal)
                 .or_else(|| self.reclaim.get(&of_node))
-                .filter(|_| unresolved.contains(&(signal, is_soft)));
+                .filter(|_| unresolved.contains(&ThresholdId { signal, is_soft }));
             let wanted = least.saturating_add(more.map_or(0, |more| more.of(measure.capacity)));
             (available < wanted).then_some(Shortage { signal, is_soft, least, available })
         };
         let mut met: Vec<_> = hard.chain(soft).filter_map(one).collect();
-        met.sort_by_key(|shortage| (shortage.signal, shortage.is_soft));
+        met.sort_by_key(Shortage::threshold_id);
         met
     }
 
     /// How long a threshold may be met before eviction starts. Zero for hard thresholds.
-    fn grace_period(&self, (signal, is_soft): Threshold) -> Duration {
-        self.soft.get(&signal).filter(|_| is_soft).map_or(Duration::ZERO, |(_, grace)| *grace)
+    fn grace_period(&self, ThresholdId { signal, is_soft }: ThresholdId) -> Duration {
+        self.soft.get(&signal).filter(|_| is_soft).map_or(Duration::ZERO, |soft| soft.grace_period)
     }
 }
 
@@ -91,9 +108,9 @@ pub struct ThresholdState {
     /// When each pressure condition was last observed.
     pressures: BTreeMap<Pressure, Timestamp>,
     /// When each currently met threshold was first met.
-    since: BTreeMap<Threshold, Timestamp>,
+    since: BTreeMap<ThresholdId, Timestamp>,
     /// The thresholds that required eviction in the last evaluation.
-    unresolved: BTreeSet<Threshold>,
+    unresolved: BTreeSet<ThresholdId>,
 }
 
 impl ThresholdState {
@@ -110,7 +127,7 @@ impl ThresholdState {
         let mut met = policy.shortages_beyond(measures, &self.unresolved);
         self.pressures.extend(met.iter().map(|shortage| (shortage.signal.pressure(), now)));
         self.pressures.retain(|_, at| passed(at) <= policy.transition);
-        let thresholds = met.iter().map(|shortage| (shortage.signal, shortage.is_soft));
+        let thresholds = met.iter().map(Shortage::threshold_id);
         self.since = thresholds
             .map(|threshold| (threshold, self.since.get(&threshold).copied().unwrap_or(now)))
             .collect();
@@ -120,7 +137,7 @@ impl ThresholdState {
             .filter(|(one, since)| passed(since) >= policy.grace_period(**one))
             .map(|(one, _)| *one)
             .collect();
-        met.retain(|shortage| self.unresolved.contains(&(shortage.signal, shortage.is_soft)));
+        met.retain(|shortage| self.unresolved.contains(&shortage.threshold_id()));
         (self.pressures.keys().copied().collect(), met)
     }
 }
@@ -136,7 +153,14 @@ mod tests {
                 (Signal::NodeFs, ThresholdValue::Part(100_000)),
             ]
             .into(),
-            soft: [(Signal::Memory, (ThresholdValue::Amount(200), Duration::from_secs(30)))].into(),
+            soft: [(
+                Signal::Memory,
+                SoftThreshold {
+                    value: ThresholdValue::Amount(200),
+                    grace_period: Duration::from_secs(30),
+                },
+            )]
+            .into(),
             reclaim: [(Signal::Memory, ThresholdValue::Amount(50))].into(),
             grace_max: Duration::ZERO,
             transition: Duration::from_secs(60),

@@ -8,7 +8,10 @@ use k8s_openapi::api::core::v1::Pod;
 use kontiki_api::quantity::Quantity;
 
 use super::{pressure::Shortage, thresholds::Signal};
-use crate::pods::{model, resize::sized};
+use crate::{
+    disk::DiskUsage,
+    pods::{model, resize::sized},
+};
 
 /// A container's resource usage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,7 +30,7 @@ pub struct PodUse {
     /// Working set, in bytes.
     pub memory: u64,
     /// Bytes and inodes used by writable layers, logs and disk-backed `emptyDir` volumes.
-    pub disk: (u64, u64),
+    pub disk: DiskUsage,
     pub processes: u64,
     pub containers: Vec<ContainerUse>,
     /// Bytes used by each `emptyDir`, by volume name.
@@ -47,8 +50,8 @@ pub fn rank(pods: &mut [PodUse], signal: Signal) {
         let resource = signal.resource();
         let used = match signal {
             Signal::Memory | Signal::PodMemory => one.memory,
-            Signal::NodeFs | Signal::ImageFs => one.disk.0,
-            Signal::NodeFsInodes | Signal::ImageFsInodes => one.disk.1,
+            Signal::NodeFs | Signal::ImageFs => one.disk.bytes,
+            Signal::NodeFsInodes | Signal::ImageFsInodes => one.disk.inodes,
             Signal::Pid => one.processes,
         };
         let request = requested(&one.pod, resource);
@@ -73,8 +76,15 @@ fn bytes(amount: u64) -> String {
     Quantity::from_whole(i64::try_from(amount).unwrap_or(i64::MAX)).to_binary()
 }
 
-/// Builds the Kubernetes eviction message and the event's annotations.
-pub fn eviction_message(shortage: &Shortage, one: &PodUse) -> (String, BTreeMap<String, String>) {
+pub struct EvictionMessage {
+    /// The message of the pod's status and of its event.
+    pub text: String,
+    /// The event's annotations.
+    pub annotations: BTreeMap<String, String>,
+}
+
+/// Builds the eviction message in Kubernetes' wording.
+pub fn eviction_message(shortage: &Shortage, one: &PodUse) -> EvictionMessage {
     let resource = shortage.signal.resource();
     let written = |amount| match shortage.signal {
         Signal::NodeFsInodes | Signal::ImageFsInodes | Signal::Pid => format!("{amount}"),
@@ -134,7 +144,7 @@ pub fn eviction_message(shortage: &Shortage, one: &PodUse) -> (String, BTreeMap<
         ("offending_containers_usage", amounts.join(",")),
     ];
     annotations.extend(offending.map(|(name, value)| (name.to_owned(), value)));
-    (message, annotations)
+    EvictionMessage { text: message, annotations }
 }
 
 #[cfg(test)]
@@ -154,7 +164,7 @@ mod tests {
         PodUse {
             pod: Arc::new(pod),
             memory,
-            disk: (memory, 0),
+            disk: DiskUsage { bytes: memory, inodes: 0 },
             processes: memory,
             containers,
             ..PodUse::default()
@@ -205,13 +215,13 @@ mod tests {
     fn eviction_message_names_the_resource_and_offending_containers() {
         let shortage =
             |signal| Shortage { signal, is_soft: false, least: 100 << 20, available: 52_429_000 };
-        let message = |signal, one: &PodUse| eviction_message(&shortage(signal), one).0;
-        let (error_text, annotations) =
+        let message = |signal, one: &PodUse| eviction_message(&shortage(signal), one).text;
+        let EvictionMessage { text, annotations } =
             eviction_message(&shortage(Signal::Memory), &one("a", 0, "1Mi", 3 << 20));
         let wanted = "The node was low on resource: memory. Threshold quantity: 100Mi, available: \
                       52429000. Container c was using 3Mi, request is 1Mi, has larger consumption \
                       of memory. ";
-        assert_eq!(error_text, wanted);
+        assert_eq!(text, wanted);
         let wanted = [
             ("offending_containers", "c"),
             ("offending_containers_usage", "3Mi"),

@@ -109,13 +109,24 @@ impl ThresholdValue {
 /// Thresholds by signal. A signal without an entry is not monitored.
 pub type Thresholds = BTreeMap<Signal, ThresholdValue>;
 
+/// Why a threshold in the configuration is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseError {
+    #[error("unsupported eviction signal")]
+    UnsupportedSignal,
+    #[error("a percentage must be between 0% and 100%")]
+    InvalidPercentage,
+    #[error("a threshold must be a positive quantity or a percentage")]
+    InvalidQuantity,
+}
+
 /// Parses one threshold. The value is `None` for 0% and 100%, which disable it.
-pub fn parse(signal: &str, text: &str) -> Result<(Signal, Option<ThresholdValue>), String> {
+pub fn parse(signal: &str, text: &str) -> Result<(Signal, Option<ThresholdValue>), ParseError> {
     let known = SIGNALS.iter().find(|(_, name)| *name == signal);
-    let (signal, _) = known.ok_or_else(|| "unsupported eviction signal".to_owned())?;
+    let (signal, _) = known.ok_or(ParseError::UnsupportedSignal)?;
     if let Some(part) = text.strip_suffix('%') {
         let percent = part.parse::<f64>().ok().filter(|percent| (0.0..=100.0).contains(percent));
-        let percent = percent.ok_or("a percentage must be between 0% and 100%")?;
+        let percent = percent.ok_or(ParseError::InvalidPercentage)?;
         let millionths = (percent * 10_000.0).round() as u32;
         return Ok((
             *signal,
@@ -127,12 +138,7 @@ pub fn parse(signal: &str, text: &str) -> Result<(Signal, Option<ThresholdValue>
         .ok()
         .and_then(|amount| u64::try_from(amount.whole()).ok())
         .filter(|amount| *amount > 0);
-    Ok((
-        *signal,
-        Some(ThresholdValue::Amount(
-            amount.ok_or("a threshold must be a positive quantity or a percentage")?,
-        )),
-    ))
+    Ok((*signal, Some(ThresholdValue::Amount(amount.ok_or(ParseError::InvalidQuantity)?))))
 }
 
 /// An observation of one signal.

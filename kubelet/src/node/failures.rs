@@ -47,7 +47,8 @@ impl Failures {
 
     /// Records a success.
     pub fn reset(&mut self) {
-        (self.first_failure, self.last_warning) = (None, None);
+        self.first_failure = None;
+        self.last_warning = None;
     }
 
     fn record(&mut self, is_rejected: bool, now: Instant) -> Level {

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use kontiki_api::resources::NODES;
+use kontiki_backoff::Exponential;
 use kontiki_client::{
     Error,
     events::{EventType, ObjectReference, Recorder},
@@ -27,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use self::{
     failures::Failures,
     object::{Conditions, describe, lasting_labels, patch, status},
-    own::OwnNode,
+    own::{Node, OwnNode},
 };
 use crate::{Options, health::NodeHealth};
 
@@ -37,8 +38,8 @@ const REPORT_PERIOD: Duration = Duration::from_secs(300);
 const STATUS_CHECK_PERIOD: Duration = Duration::from_secs(10);
 /// Timeout for listing images, after which the status reuses the previous list.
 const IMAGES_TIMEOUT: Duration = Duration::from_secs(2);
-/// Initial and maximum backoff after an error.
-const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(7));
+/// The backoff after an error.
+const BACKOFF: Exponential = Exponential::new(Duration::from_millis(50), Duration::from_secs(7));
 /// How long registration may fail before a warning: the API servers may be starting too.
 const REGISTRATION_GRACE: Duration = Duration::from_secs(20);
 /// How long status and Lease updates may fail before a warning: enough for an election, and well
@@ -87,9 +88,8 @@ impl NodeEvents<'_> {
     }
 
     /// Records a reboot event if the boot ID stored in `node` differs from `boot`.
-    fn record_reboot(&self, node: &Value, boot: &str) {
-        let before =
-            node.pointer("/status/nodeInfo/bootID").and_then(Value::as_str).unwrap_or_default();
+    fn record_reboot(&self, node: &Node, boot: &str) {
+        let before = node.status.node_info.boot_id.as_str();
         if !before.is_empty() && before != boot {
             let message =
                 format!("Node {} has been rebooted, boot id: {boot}", self.options.node_name);
@@ -124,7 +124,7 @@ pub async fn run(
 
 /// Registers the node, retrying until it succeeds. Returns the Node's existing conditions.
 async fn register(events: &NodeEvents<'_>) -> Conditions {
-    let mut pause = RETRY.0;
+    let mut backoff = BACKOFF.start();
     let mut failures = Failures::new("cannot register the node", REGISTRATION_GRACE);
     loop {
         match try_register(events).await {
@@ -135,8 +135,7 @@ async fn register(events: &NodeEvents<'_>) -> Conditions {
             Err(error) => failures.log(&error),
         }
         let jitter = rand::rng().random_range(0.75..1.25);
-        tokio::time::sleep(pause.mul_f64(jitter)).await;
-        pause = (pause * 2).min(RETRY.1);
+        tokio::time::sleep(backoff.next_delay().mul_f64(jitter)).await;
     }
 }
 
@@ -152,10 +151,10 @@ async fn try_register(events: &NodeEvents<'_>) -> Result<Conditions, Error> {
                 spec.remove("spec");
                 spec.remove("status");
             }
-            let found: Value =
+            let found: Node =
                 options.client.patch(NODES, "", &options.node_name, None, patch(node)).await?;
             if options.external_ips.is_empty()
-                && found["metadata"]["annotations"][object::EXTERNAL_IP_ANNOTATION].is_string()
+                && found.metadata.annotations.contains_key(object::EXTERNAL_IP_ANNOTATION)
             {
                 let removal = serde_json::json!({
                     "metadata": { "annotations": { object::EXTERNAL_IP_ANNOTATION: null } },
@@ -167,7 +166,7 @@ async fn try_register(events: &NodeEvents<'_>) -> Result<Conditions, Error> {
                     .await?;
             }
             events.record_reboot(&found, &object::boot_id());
-            Ok(Conditions::of(&found))
+            Ok(Conditions::from_node(&found))
         }
         Err(error) => Err(error),
     }
@@ -184,7 +183,7 @@ async fn report(
     let mut sent: Option<(Value, tokio::time::Instant)> = None;
     // The resource version of the last status patch. Older versions from the watch are stale.
     let mut reported_in = 0;
-    let mut pause = RETRY.0;
+    let mut backoff = BACKOFF.start();
     let mut is_closed = false;
     let mut images = Vec::new();
     let mut failures = Failures::new("cannot report the node's status", HEARTBEAT_GRACE);
@@ -227,18 +226,15 @@ async fn report(
             let body = patch(body);
             match options
                 .client
-                .patch::<Value>(NODES, "", &options.node_name, Some("status"), body)
+                .patch::<Node>(NODES, "", &options.node_name, Some("status"), body)
                 .await
             {
                 Ok(node) => {
-                    reported_in = node["metadata"]["resourceVersion"]
-                        .as_str()
-                        .and_then(|own| own.parse().ok())
-                        .unwrap_or_default();
+                    reported_in = node.metadata.resource_version.parse().unwrap_or_default();
                     sent = Some((wanted, tokio::time::Instant::now()));
                     node_health.mark_reported(reported);
                     failures.reset();
-                    pause = RETRY.0;
+                    backoff.reset();
                 }
                 Err(error) => {
                     failures.log(&error);
@@ -246,8 +242,7 @@ async fn report(
                         // The Node was deleted, so register again.
                         conditions = register(events).await;
                     }
-                    wait = pause;
-                    pause = (pause * 2).min(RETRY.1);
+                    wait = backoff.next_delay();
                 }
             }
         }

@@ -8,11 +8,11 @@ use kontiki_api::{kinds::pod::features, quantity::Quantity, version::GIT_VERSION
 use kontiki_client::Patch;
 use serde_json::{Value, json};
 
-use super::own::Condition;
+use super::own::{Condition, ConditionStatus, Node};
 use crate::{
     Options,
     cgroups::{Capacity, huge_pages, swap_space},
-    health::{Health, Pressure},
+    health::{DeviceCounts, Health, Pressure},
     runtime::{Image, RuntimeHandler},
 };
 
@@ -30,63 +30,66 @@ const PROVIDED_IP_ANNOTATION: &str = "alpha.kubernetes.io/provided-node-ip";
 /// Keeps pods off a node until a cloud controller manager has initialized it.
 const UNINITIALIZED_TAINT: &str = "node.cloudprovider.kubernetes.io/uninitialized";
 
+const NOT_READY_EVENT: &str = "NodeNotReady";
+
 /// The node's conditions and their transition times.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Conditions {
     /// Why the runtime or the network is not ready.
     runtime_error: Option<String>,
     health: Health,
-    /// Status and last transition time, by condition type.
-    since: BTreeMap<String, (bool, String)>,
+    /// The last transition of each condition, by type.
+    transitions: BTreeMap<String, Transition>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Transition {
+    is_true: bool,
+    /// In RFC 3339 format.
+    time: String,
+}
+
+/// A condition as the kubelet currently observes it.
+struct CurrentCondition<'a> {
+    kind: &'static str,
+    is_true: bool,
+    reason: &'static str,
+    message: &'a str,
+    /// The reason of the event for a transition to this status.
+    event_reason: &'static str,
 }
 
 fn time(at: Timestamp) -> String {
     at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-fn word(state: bool) -> &'static str {
-    if state { "True" } else { "False" }
-}
-
-/// The event reason for a condition's transition to `state`.
-fn reason(kind: &str, state: bool) -> Option<&'static str> {
-    let (when_true, when_false) = match kind {
-        "MemoryPressure" => ("NodeHasInsufficientMemory", "NodeHasSufficientMemory"),
-        "DiskPressure" => ("NodeHasDiskPressure", "NodeHasNoDiskPressure"),
-        "PIDPressure" => ("NodeHasInsufficientPID", "NodeHasSufficientPID"),
-        "Ready" => ("NodeReady", "NodeNotReady"),
-        _ => return None,
-    };
-    Some(if state { when_true } else { when_false })
-}
-
 impl Conditions {
     /// Reads the conditions from a Node object.
-    pub fn of(node: &Value) -> Self {
-        let mut found = Self::default();
-        for condition in node["status"]["conditions"].as_array().into_iter().flatten() {
-            let (Some(kind), Some(at)) =
-                (condition["type"].as_str(), condition["lastTransitionTime"].as_str())
-            else {
-                continue;
-            };
+    pub fn from_node(node: &Node) -> Self {
+        let mut conditions = Self::default();
+        for condition in &node.status.conditions {
+            let Some(time) = &condition.last_transition_time else { continue };
             // `Unknown` is set by a controller for an unresponsive node, never by the kubelet.
-            if condition["status"] != "Unknown" {
-                found.since.insert(kind.to_owned(), (condition["status"] == "True", at.to_owned()));
+            if condition.status != ConditionStatus::Unknown {
+                let is_true = condition.status == ConditionStatus::True;
+                conditions
+                    .transitions
+                    .insert(condition.kind.clone(), Transition { is_true, time: time.clone() });
             }
         }
-        found
+        conditions
     }
 
     /// Discards conditions that another writer, such as the node lifecycle controller, has
     /// overwritten, so that the next observation counts as a transition. Returns whether there were
     /// any.
     pub fn discard_overwritten(&mut self, reported: &[Condition]) -> bool {
-        let before = self.since.len();
-        self.since.retain(|kind, (state, _)| {
-            reported.iter().all(|one| one.kind != *kind || one.status == word(*state))
+        let count = self.transitions.len();
+        self.transitions.retain(|kind, transition| {
+            let status = ConditionStatus::from(transition.is_true);
+            reported.iter().all(|condition| condition.kind != *kind || condition.status == status)
         });
-        self.since.len() != before
+        self.transitions.len() != count
     }
 
     /// Updates the conditions from `health`. Returns the event reasons of those that changed.
@@ -94,66 +97,108 @@ impl Conditions {
         self.runtime_error = health.network_error.clone().or_else(|| health.runtime.error());
         self.health = health.clone();
         let mut events = Vec::new();
-        for (kind, state) in self.all().map(|(kind, state, ..)| (kind, state)) {
-            let before = self.since.get(kind).map(|(before, _)| *before);
-            if before != Some(state) {
-                self.since.insert(kind.to_owned(), (state, time(now)));
+        let current = self
+            .current()
+            .map(|condition| (condition.kind, condition.is_true, condition.event_reason));
+        for (kind, is_true, event_reason) in current {
+            let was_true = self.transitions.get(kind).map(|transition| transition.is_true);
+            if was_true != Some(is_true) {
+                self.transitions.insert(kind.to_owned(), Transition { is_true, time: time(now) });
                 // A new node is expected to start as NotReady, so that needs no event.
-                events.extend(
-                    reason(kind, state)
-                        .filter(|reason| *reason != "NodeNotReady" || before.is_some()),
-                );
+                if event_reason != NOT_READY_EVENT || was_true.is_some() {
+                    events.push(event_reason);
+                }
             }
         }
         events
     }
 
-    /// The type, status, reason and message of each condition.
-    fn all(&self) -> [(&'static str, bool, &'static str, &str); 4] {
-        let pressure = |pressure: Pressure,
-                        well: (&'static str, &'static str),
-                        ill: (&'static str, &'static str)| {
-            let is_ill = self.health.pressures.contains(&pressure);
-            let (reason, message) = if is_ill { ill } else { well };
-            (pressure.condition(), is_ill, reason, message)
-        };
-        let ready = match (self.health.shutting_down, self.runtime_error.as_deref()) {
-            (true, _) => ("Ready", false, "KubeletNotReady", "node is shutting down"),
-            (false, None) => ("Ready", true, "KubeletReady", "kubelet is posting ready status"),
-            (false, Some(error)) => ("Ready", false, "KubeletNotReady", error),
-        };
+    /// The conditions that the kubelet owns.
+    fn current(&self) -> [CurrentCondition<'_>; 4] {
         [
-            pressure(
-                Pressure::Memory,
-                ("KubeletHasSufficientMemory", "kubelet has sufficient memory available"),
-                ("KubeletHasInsufficientMemory", "kubelet has insufficient memory available"),
-            ),
-            pressure(
-                Pressure::Disk,
-                ("KubeletHasNoDiskPressure", "kubelet has no disk pressure"),
-                ("KubeletHasDiskPressure", "kubelet has disk pressure"),
-            ),
-            pressure(
-                Pressure::Pid,
-                ("KubeletHasSufficientPID", "kubelet has sufficient PID available"),
-                ("KubeletHasInsufficientPID", "kubelet has insufficient PID available"),
-            ),
-            ready,
+            self.pressure_condition(Pressure::Memory),
+            self.pressure_condition(Pressure::Disk),
+            self.pressure_condition(Pressure::Pid),
+            self.ready_condition(),
         ]
     }
 
+    fn pressure_condition(&self, pressure: Pressure) -> CurrentCondition<'_> {
+        let is_true = self.health.pressures.contains(&pressure);
+        let (reason, message, event_reason) = match (pressure, is_true) {
+            (Pressure::Memory, false) => (
+                "KubeletHasSufficientMemory",
+                "kubelet has sufficient memory available",
+                "NodeHasSufficientMemory",
+            ),
+            (Pressure::Memory, true) => (
+                "KubeletHasInsufficientMemory",
+                "kubelet has insufficient memory available",
+                "NodeHasInsufficientMemory",
+            ),
+            (Pressure::Disk, false) => (
+                "KubeletHasNoDiskPressure",
+                "kubelet has no disk pressure",
+                "NodeHasNoDiskPressure",
+            ),
+            (Pressure::Disk, true) => {
+                ("KubeletHasDiskPressure", "kubelet has disk pressure", "NodeHasDiskPressure")
+            }
+            (Pressure::Pid, false) => (
+                "KubeletHasSufficientPID",
+                "kubelet has sufficient PID available",
+                "NodeHasSufficientPID",
+            ),
+            (Pressure::Pid, true) => (
+                "KubeletHasInsufficientPID",
+                "kubelet has insufficient PID available",
+                "NodeHasInsufficientPID",
+            ),
+        };
+        CurrentCondition { kind: pressure.condition(), is_true, reason, message, event_reason }
+    }
+
+    fn ready_condition(&self) -> CurrentCondition<'_> {
+        let error = if self.health.shutting_down {
+            Some("node is shutting down")
+        } else {
+            self.runtime_error.as_deref()
+        };
+        match error {
+            None => CurrentCondition {
+                kind: "Ready",
+                is_true: true,
+                reason: "KubeletReady",
+                message: "kubelet is posting ready status",
+                event_reason: "NodeReady",
+            },
+            Some(message) => CurrentCondition {
+                kind: "Ready",
+                is_true: false,
+                reason: "KubeletNotReady",
+                message,
+                event_reason: NOT_READY_EVENT,
+            },
+        }
+    }
+
     fn list(&self, now: Option<Timestamp>) -> Vec<Value> {
-        let condition = |(kind, state, reason, message): (&str, bool, &str, &str)| {
+        let condition = |current: CurrentCondition<'_>| {
+            let status = if current.is_true { "True" } else { "False" };
+            let transition = self.transitions.get(current.kind);
             let mut condition = json!({
-                "type": kind, "status": word(state), "reason": reason, "message": message,
-                "lastTransitionTime": self.since.get(kind).map(|(_, at)| at),
+                "type": current.kind,
+                "status": status,
+                "reason": current.reason,
+                "message": current.message,
+                "lastTransitionTime": transition.map(|transition| &transition.time),
             });
             if let Some(now) = now {
                 condition["lastHeartbeatTime"] = json!(time(now));
             }
             condition
         };
-        self.all().into_iter().map(condition).collect()
+        self.current().into_iter().map(condition).collect()
     }
 }
 
@@ -256,14 +301,14 @@ pub fn status(
 ) -> Value {
     let mut capacity = amounts(&options.capacity);
     let mut allocatable = amounts(&options.allocatable());
-    for (size, all) in &*huge_pages::OF_NODE {
-        let all = if *all > 0 { format!("{}Ki", all / 1024) } else { "0".to_owned() };
-        (capacity[huge_pages::resource(*size)], allocatable[huge_pages::resource(*size)]) =
-            (json!(all), json!(all));
+    for (page_size, bytes) in &*huge_pages::OF_NODE {
+        let quantity = if *bytes > 0 { format!("{}Ki", bytes / 1024) } else { "0".to_owned() };
+        capacity[huge_pages::resource(*page_size)] = json!(quantity);
+        allocatable[huge_pages::resource(*page_size)] = json!(quantity);
     }
-    for (resource, (all, usable)) in &conditions.health.devices {
-        capacity[resource] = json!(all.to_string());
-        allocatable[resource] = json!(usable.to_string());
+    for (resource, DeviceCounts { total, healthy }) in &conditions.health.devices {
+        capacity[resource] = json!(total.to_string());
+        allocatable[resource] = json!(healthy.to_string());
     }
     let mut listed: Vec<&Image> = images.iter().collect();
     listed.sort_by_key(|image| std::cmp::Reverse(image.size));
@@ -362,6 +407,8 @@ pub(crate) fn node_info(options: &Options) -> Value {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
     use super::*;
     use crate::runtime::NotReady;
 
@@ -433,17 +480,17 @@ mod tests {
                 ],
             },
         });
-        let mut conditions = Conditions::of(&node);
+        let mut conditions = Conditions::from_node(&serde_json::from_value(node).unwrap());
         conditions.observe(&Health::default(), Timestamp::UNIX_EPOCH);
         let list = conditions.list(None);
         assert_eq!(list[3]["lastTransitionTime"], "1970-01-01T00:00:00Z");
         assert_eq!(list[1]["lastTransitionTime"], "2026-01-01T00:00:00Z");
-        let reported = |status: &str| {
-            [Condition { kind: "DiskPressure".to_owned(), status: status.to_owned() }]
+        let reported = |status| {
+            [Condition { kind: "DiskPressure".to_owned(), status, last_transition_time: None }]
         };
         assert!(
-            !conditions.discard_overwritten(&reported("False"))
-                && conditions.discard_overwritten(&reported("Unknown"))
+            !conditions.discard_overwritten(&reported(ConditionStatus::False))
+                && conditions.discard_overwritten(&reported(ConditionStatus::Unknown))
         );
         conditions.observe(&Health::default(), Timestamp::UNIX_EPOCH);
         assert_eq!(conditions.list(None)[1]["lastTransitionTime"], "1970-01-01T00:00:00Z");

@@ -1,8 +1,8 @@
 //! Watches this node's Node object, which other components also write.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
-use kontiki_api::{resources::NODES, taint::Taint};
+use kontiki_api::{object::Metadata, resources::NODES, taint::Taint};
 use kontiki_client::reflector::{Reflector, ReflectorOptions};
 use serde::Deserialize;
 use tokio::sync::watch;
@@ -20,14 +20,6 @@ pub struct Node {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct Metadata {
-    pub name: String,
-    pub labels: BTreeMap<String, String>,
-    pub resource_version: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Spec {
     pub taints: Vec<Taint>,
@@ -41,6 +33,14 @@ pub struct Status {
     pub conditions: Vec<Condition>,
     /// Set by the attach/detach controller.
     pub volumes_attached: Vec<AttachedVolume>,
+    pub node_info: NodeInfo,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct NodeInfo {
+    #[serde(rename = "bootID")]
+    pub boot_id: String,
 }
 
 /// A volume that is attached to the node.
@@ -53,13 +53,30 @@ pub struct AttachedVolume {
 
 /// A node condition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub struct Condition {
     /// The condition type, such as `Ready`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// `True`, `False` or `Unknown`.
-    pub status: String,
+    pub status: ConditionStatus,
+    pub last_transition_time: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum ConditionStatus {
+    True,
+    False,
+    Unknown,
+    /// Missing or unrecognized. The API server does not validate the field.
+    #[default]
+    #[serde(other)]
+    Invalid,
+}
+
+impl From<bool> for ConditionStatus {
+    fn from(is_true: bool) -> Self {
+        if is_true { Self::True } else { Self::False }
+    }
 }
 
 /// A watch on this kubelet's Node. Cheap to clone.

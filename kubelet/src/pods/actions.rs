@@ -2,15 +2,18 @@
 
 use std::{sync::Arc, time::Duration};
 
+use anyhow::{Context, anyhow};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_api::resources::RUNTIME_CLASSES;
 use kontiki_client::events::EventType;
-use serde_json::Value;
+use serde::Deserialize;
 
 use super::{
-    back_off, config, log_links,
-    model::{self, Failure, Observed},
+    back_off, config,
+    enums::WaitingReason,
+    log_links,
+    model::{self, Failure, Observed, Waiting},
     names,
     plan::Action,
     stopping::Ended,
@@ -18,18 +21,15 @@ use super::{
 };
 use crate::runtime::RuntimeError;
 
-/// The reason reported for a pod that is waiting for the node's network.
-pub(super) const NO_NETWORK: &str = "NetworkNotReady";
 /// Delay before rechecking network readiness.
 const NETWORK_RETRY: Duration = Duration::from_millis(200);
 
 /// Why a container did not start.
 pub(super) struct NotStarted {
-    /// The Kubernetes reason, such as `ErrImagePull`.
-    pub(super) reason: String,
+    pub(super) reason: WaitingReason,
     pub(super) message: String,
     /// The reason and message to report during the backoff, if they differ.
-    pub(super) waiting: Option<(String, String)>,
+    pub(super) waiting: Option<Waiting>,
     /// The delay before the next attempt; `None` for the reason's default.
     pub(super) retry_after: Option<Duration>,
 }
@@ -37,7 +37,7 @@ pub(super) struct NotStarted {
 impl From<super::pull::NoImage> for NotStarted {
     fn from(error: super::pull::NoImage) -> Self {
         Self {
-            reason: error.reason.to_owned(),
+            reason: error.reason,
             message: error.message,
             waiting: Some(error.waiting),
             retry_after: None,
@@ -46,14 +46,16 @@ impl From<super::pull::NoImage> for NotStarted {
 }
 
 impl NotStarted {
-    pub(super) fn new(reason: &str, message: impl Into<String>) -> Self {
-        Self {
-            reason: reason.to_owned(),
-            message: message.into(),
-            waiting: None,
-            retry_after: None,
-        }
+    pub(super) fn new(reason: WaitingReason, message: impl Into<String>) -> Self {
+        Self { reason, message: message.into(), waiting: None, retry_after: None }
     }
+}
+
+/// The field of a RuntimeClass that the kubelet reads.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RuntimeClass {
+    handler: String,
 }
 
 impl Worker {
@@ -146,15 +148,24 @@ impl Worker {
                 .get("")
                 .is_some_and(|failure| failure.message == message);
             if !is_repeated {
-                self.event(pod, EventType::Warning, NO_NETWORK, &message);
+                self.event(
+                    pod,
+                    EventType::Warning,
+                    WaitingReason::NetworkNotReady.as_str(),
+                    &message,
+                );
             }
-            self.fail("", "", NotStarted::new(NO_NETWORK, message));
+            self.fail("", "", NotStarted::new(WaitingReason::NetworkNotReady, message));
             return;
         }
         if let Err(error) = Box::pin(self.drivers.claims.prepare(pod)).await {
             let message = format!("Failed to prepare dynamic resources: {error}");
             self.event(pod, EventType::Warning, "FailedPrepareDynamicResources", &message);
-            self.fail("", "", NotStarted::new("FailedPrepareDynamicResources", message));
+            self.fail(
+                "",
+                "",
+                NotStarted::new(WaitingReason::FailedPrepareDynamicResources, message),
+            );
             return;
         }
         if attempt > 0 || has_run(pod) {
@@ -166,7 +177,7 @@ impl Worker {
         }
         let handler = match (self.options.admit_ports)(pod).await {
             Ok(()) => self.runtime_handler(pod).await,
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(anyhow!("{error}")),
         };
         let made = match handler
             .and_then(|handler| config::sandbox(&self.options, pod, attempt, handler))
@@ -175,7 +186,7 @@ impl Worker {
                 let runtime = Arc::clone(&self.options.runtime);
                 self.make(async move { runtime.run_sandbox(sandbox).await })
                     .await
-                    .map_err(|error| error.to_string())
+                    .map_err(anyhow::Error::from)
             }
             Err(error) => Err(error),
         };
@@ -185,7 +196,7 @@ impl Worker {
                 self.memory.lock().failures.remove("");
             }
             Err(error) => {
-                let message = format!("Failed to create pod sandbox: {error}");
+                let message = format!("Failed to create pod sandbox: {error:#}");
                 self.event(pod, EventType::Warning, "FailedCreatePodSandBox", &message);
                 let retry_after = Some(Duration::from_secs(2));
                 self.fail(
@@ -193,7 +204,7 @@ impl Worker {
                     "",
                     NotStarted {
                         retry_after,
-                        ..NotStarted::new("FailedCreatePodSandBox", message)
+                        ..NotStarted::new(WaitingReason::FailedCreatePodSandBox, message)
                     },
                 );
             }
@@ -215,15 +226,18 @@ impl Worker {
 
     /// The handler of the pod's RuntimeClass. A failed lookup is an error, so that a pod never runs
     /// with weaker isolation than it requested.
-    async fn runtime_handler(&self, pod: &Pod) -> Result<String, String> {
+    async fn runtime_handler(&self, pod: &Pod) -> anyhow::Result<String> {
         let Some(name) = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref())
         else {
             return Ok(String::new());
         };
-        let class: Result<Value, _> = self.options.client.get(RUNTIME_CLASSES, "", name).await;
-        let class =
-            class.map_err(|error| format!("failed to get RuntimeClass {name:?}: {error}"))?;
-        Ok(class["handler"].as_str().unwrap_or_default().to_owned())
+        let class: RuntimeClass = self
+            .options
+            .client
+            .get(RUNTIME_CLASSES, "", name)
+            .await
+            .with_context(|| format!("failed to get RuntimeClass {name:?}"))?;
+        Ok(class.handler)
     }
 
     /// Records a failure. The next attempt with the same image is made after its backoff.
@@ -231,9 +245,9 @@ impl Worker {
         let mut memory = self.memory.lock();
         let before = memory.failures.get(name).filter(|failure| failure.image == image);
         let times = before.map_or(1, |failure| failure.times.saturating_add(1));
-        let wait = error.retry_after.unwrap_or_else(|| match error.reason.as_str() {
-            NO_NETWORK => NETWORK_RETRY,
-            "ErrImagePull" => back_off::after(times, back_off::LONGEST),
+        let wait = error.retry_after.unwrap_or_else(|| match error.reason {
+            WaitingReason::NetworkNotReady => NETWORK_RETRY,
+            WaitingReason::ErrImagePull => back_off::DEFAULT.delay_after(times),
             // A fixed delay: the missing dependency may appear at any time, and a retry puts no
             // load on a registry.
             _ => back_off::RETRY,
@@ -241,8 +255,7 @@ impl Worker {
         let retry_at = Timestamp::now()
             .checked_add(SignedDuration::try_from(wait).unwrap_or_default())
             .unwrap_or(Timestamp::MAX);
-        let waiting =
-            error.waiting.unwrap_or_else(|| (error.reason.clone(), error.message.clone()));
+        let waiting = error.waiting.unwrap_or_else(|| Waiting::new(error.reason, &error.message));
         let image = image.to_owned();
         let failure = Failure {
             image,
@@ -272,7 +285,7 @@ impl Worker {
                 tracing::debug!(
                     pod = model::describe(pod),
                     container = name,
-                    reason = error.reason,
+                    reason = error.reason.as_str(),
                     error.message,
                     "cannot start a container"
                 );

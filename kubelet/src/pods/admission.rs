@@ -9,6 +9,7 @@ use kontiki_api::taint::{NO_SCHEDULE, Taint};
 
 use super::{
     config,
+    enums::QosClass,
     model::{self, Termination},
     resize::{self, Amount, NodeResources},
     selection::tolerations,
@@ -147,7 +148,7 @@ pub fn refuse_for_health(pod: &Pod, health: &Health) -> Option<Termination> {
     let only_memory = health.pressures.iter().eq([&Pressure::Memory]);
     let taint = Taint::new("node.kubernetes.io/memory-pressure", NO_SCHEDULE);
     let tolerates = || tolerations(pod).iter().any(|toleration| toleration.tolerates(&taint));
-    if only_memory && (config::qos_class(pod) != "BestEffort" || tolerates()) {
+    if only_memory && (config::qos_class(pod) != QosClass::BestEffort || tolerates()) {
         return None;
     }
     let conditions: Vec<_> = health.pressures.iter().map(|pressure| pressure.condition()).collect();

@@ -10,8 +10,9 @@ use tokio::sync::watch;
 
 use super::{
     admission, config,
+    enums::{Phase, WaitingReason},
     model::{self, Failure, Observed, Termination},
-    resize::{self, Allocation, Amount, NodeResources},
+    resize::{self, Allocation, Amount, NodeResources, PendingReason},
     selection,
     worker::{Desired, Worker},
 };
@@ -26,7 +27,7 @@ impl Worker {
         let others = self.pods.enter(pod);
         let observed = self.observe(model::uid(pod)).await;
         let known = model::start_time(pod).is_some() || !observed.sandboxes.is_empty();
-        if known || model::is_deleted(pod) || model::phase(pod) != "Pending" {
+        if known || model::is_deleted(pod) || model::phase(pod) != Phase::Pending {
             return;
         }
         let room = self.node_resources(&others);
@@ -110,7 +111,10 @@ impl Worker {
     /// Clears failures caused by missing dependencies, so that they are retried immediately.
     pub(super) fn clear_config_failures(&self) {
         let missing = |failure: &Failure| {
-            matches!(failure.reason.as_str(), "CreateContainerConfigError" | "ContainerCreating")
+            matches!(
+                failure.reason,
+                WaitingReason::CreateContainerConfigError | WaitingReason::ContainerCreating
+            )
         };
         self.memory.lock().failures.retain(|_, failure| !missing(failure));
     }
@@ -128,8 +132,10 @@ impl Worker {
         if next.pending != memory.allocation.pending
             && let Some(pending) = &next.pending
         {
-            let reason =
-                if pending.reason == "Infeasible" { "ResizeInfeasible" } else { "ResizeDeferred" };
+            let reason = match pending.reason {
+                PendingReason::Infeasible => "ResizeInfeasible",
+                PendingReason::Deferred => "ResizeDeferred",
+            };
             self.event(pod, EventType::Warning, reason, &pending.message);
         }
         if before.differs(&next) {

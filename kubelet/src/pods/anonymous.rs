@@ -12,13 +12,14 @@ use serde_json::{Value, json};
 use super::{
     Pods,
     actions::NotStarted,
+    enums::WaitingReason,
     model::{self, Observed},
     worker::Worker,
 };
 use crate::{
     Options,
     anonymous_volumes::{
-        self, AnonymousVolume, REQUIRED, Request, VOLUME,
+        self, AnonymousVolume, Request, VOLUME,
         seed::{self, Seed},
         slots::{self, Holder, Record},
     },
@@ -84,9 +85,8 @@ impl Worker {
         // Containers that a user or a webhook has added to the pod follow Kubernetes' rules.
         let is_service =
             model::containers(pod).first().is_some_and(|first| first.name == spec.name);
-        let (Some(request), Some(image), true) = (Request::of(pod), image, is_service) else {
-            return Ok(None);
-        };
+        let Some(image) = image.filter(|_| is_service) else { return Ok(None) };
+        let Some(request) = Request::of(pod) else { return Ok(None) };
         let failed = |error: anyhow::Error| {
             self.container_event(
                 pod,
@@ -95,7 +95,7 @@ impl Worker {
                 "Failed",
                 &format!("Error: {error:#}"),
             );
-            NotStarted::new("CreateContainerConfigError", format!("{error:#}"))
+            NotStarted::new(WaitingReason::CreateContainerConfigError, format!("{error:#}"))
         };
         let request = request
             .with_context(|| format!("invalid annotation {}", anonymous_volumes::ANNOTATION))
@@ -118,8 +118,9 @@ impl Worker {
                 "the volume /{} has no storage; `kontiki compose up` adds it",
                 first.path.display()
             );
-            let storage =
-                directories.get(VOLUME).ok_or_else(|| NotStarted::new(REQUIRED, message))?;
+            let storage = directories
+                .get(VOLUME)
+                .ok_or_else(|| NotStarted::new(WaitingReason::AnonymousVolumesRequired, message))?;
             let slot = self
                 .create_missing(pod, &request, &volumes, image, storage)
                 .await

@@ -13,6 +13,7 @@ use kontiki_client::events::EventType;
 use super::{
     actions::NotStarted,
     claim_users::{self, ClaimUse, Conflict, Owner},
+    enums::WaitingReason,
     model,
     worker::Worker,
 };
@@ -24,7 +25,7 @@ use crate::{
 /// The reason of the event for a pod that waits.
 const REASON: &str = "VolumeInUse";
 /// The waiting reason of its containers. Tools take any other reason for a failure.
-const WAITING_REASON: &str = "ContainerCreating";
+const WAITING_REASON: WaitingReason = WaitingReason::ContainerCreating;
 /// Mean interval between checks.
 const RETRY: Duration = Duration::from_millis(500);
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_api::resources::PODS;
+use kontiki_backoff::Exponential;
 use kontiki_client::DeleteOptions;
 
 use super::{
@@ -12,6 +13,9 @@ use super::{
     worker::{Desired, Worker},
 };
 use crate::{Options, runtime::SandboxState, volumes};
+
+const DELETE_BACKOFF: Exponential =
+    Exponential::new(Duration::from_millis(50), Duration::from_secs(10));
 
 impl Handle {
     /// Removes the containers and logs of terminated pods to reclaim disk space. Their final status
@@ -79,7 +83,7 @@ impl Worker {
             grace_period_seconds: Some(0),
             ..DeleteOptions::with_uid(model::uid(pod))
         };
-        let mut pause = Duration::from_millis(50);
+        let mut backoff = DELETE_BACKOFF.start();
         loop {
             match self
                 .options
@@ -97,8 +101,7 @@ impl Worker {
                     )
                 }
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(Duration::from_secs(10));
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 }

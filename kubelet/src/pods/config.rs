@@ -5,6 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::{Result, bail};
 use k8s_openapi::{
     api::core::v1::{
         AppArmorProfile, Container as ContainerSpec, ContainerPort, Pod, ResourceRequirements,
@@ -15,6 +16,7 @@ use k8s_openapi::{
 use kontiki_api::quantity::Quantity;
 
 use super::{
+    enums::QosClass,
     model, names,
     resize::{is_limited, pod_level, sized},
 };
@@ -38,10 +40,13 @@ const CPU_PERIOD: u64 = 100_000;
 /// "unchanged", leaving the process as root.
 const USER_MAX: i64 = 2_147_483_647;
 
-/// `Guaranteed`, `Burstable` or `BestEffort`.
-pub fn qos_class(pod: &Pod) -> &'static str {
-    let spec = sized(pod);
-    kontiki_api::kinds::pod::resources::qos_class(&spec)
+/// Computes the pod's QoS class from its requests and limits.
+pub fn qos_class(pod: &Pod) -> QosClass {
+    match kontiki_api::kinds::pod::resources::qos_class(&sized(pod)) {
+        "Guaranteed" => QosClass::Guaranteed,
+        "BestEffort" => QosClass::BestEffort,
+        _ => QosClass::Burstable,
+    }
 }
 
 /// The parent cgroup of all pods, and its Burstable and BestEffort QoS cgroups.
@@ -51,9 +56,9 @@ pub const GROUPS: [&str; 3] = ["kubepods", "kubepods/burstable", "kubepods/beste
 pub fn cgroup(pod: &Pod) -> String {
     let [all, burstable, best_effort] = GROUPS;
     let group = match qos_class(pod) {
-        "Burstable" => burstable,
-        "BestEffort" => best_effort,
-        _ => all,
+        QosClass::Burstable => burstable,
+        QosClass::BestEffort => best_effort,
+        QosClass::Guaranteed => all,
     };
     format!("{group}/pod{}", model::uid(pod))
 }
@@ -73,7 +78,7 @@ pub fn sandbox(
     pod: &Pod,
     attempt: u32,
     runtime_handler: String,
-) -> Result<SandboxConfig, String> {
+) -> Result<SandboxConfig> {
     let security = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
     let sysctls = security.and_then(|security| security.sysctls.as_deref()).unwrap_or_default();
     Ok(SandboxConfig {
@@ -208,7 +213,7 @@ pub fn resources(
         .as_ref()
         .is_some_and(|spec| spec.priority_class_name.as_deref() == Some("system-node-critical"));
     // Node-critical pods are OOM-killed last, regardless of their requests.
-    let class = if is_critical { "Guaranteed" } else { qos_class(pod) };
+    let class = if is_critical { QosClass::Guaranteed } else { qos_class(pod) };
     Resources {
         // A missing CPU request defaults to the limit.
         cpu_shares: Some(shares(amount(&own.requests, "cpu").or(cpu_limit))),
@@ -251,11 +256,11 @@ fn memory_share(pod: &Pod, own: &ResourceRequirements) -> Option<Quantity> {
 }
 
 /// <https://kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction/#node-out-of-memory-behavior>
-fn oom_score(class: &str, request: Option<Quantity>, memory_capacity: u64) -> i32 {
+fn oom_score(class: QosClass, request: Option<Quantity>, memory_capacity: u64) -> i32 {
     match class {
-        "Guaranteed" => -997,
-        "BestEffort" => 1000,
-        _ => {
+        QosClass::Guaranteed => -997,
+        QosClass::BestEffort => 1000,
+        QosClass::Burstable => {
             let request =
                 request.and_then(|request| u64::try_from(request.whole()).ok()).unwrap_or(0);
             let part = 1000 * u128::from(request) / u128::from(memory_capacity.max(1));
@@ -311,40 +316,40 @@ fn requested_apparmor<'a>(pod: &'a Pod, spec: &'a ContainerSpec) -> Option<&'a A
     own.or_else(of_pod)
 }
 
-/// Returns an error message if the container would violate `runAsNonRoot`.
-pub fn root_refusal(pod: &Pod, spec: &ContainerSpec, image_user: &str) -> Option<String> {
+/// Fails if the container would violate `runAsNonRoot`.
+pub fn verify_run_as_non_root(pod: &Pod, spec: &ContainerSpec, image_user: &str) -> Result<()> {
     let security = spec.security_context.as_ref();
-    let of_pod = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
-    let non_root =
-        security.and_then(|own| own.run_as_non_root).or(of_pod.and_then(|own| own.run_as_non_root));
+    let pod_security = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
+    let non_root = security
+        .and_then(|context| context.run_as_non_root)
+        .or(pod_security.and_then(|context| context.run_as_non_root));
     if non_root != Some(true) {
-        return None;
+        return Ok(());
     }
-    let place = format!("(pod: {:?}, container: {})", model::describe(pod), spec.name);
-    match security.and_then(|own| own.run_as_user).or(of_pod.and_then(|own| own.run_as_user)) {
-        Some(0) => return Some(format!("container's runAsUser breaks non-root policy {place}")),
-        Some(_) => return None,
+    let subject = format!("(pod: {:?}, container: {})", model::describe(pod), spec.name);
+    let run_as_user = security
+        .and_then(|context| context.run_as_user)
+        .or(pod_security.and_then(|context| context.run_as_user));
+    match run_as_user {
+        Some(0) => bail!("container's runAsUser breaks non-root policy {subject}"),
+        Some(_) => return Ok(()),
         None => {}
     }
     let user = image_user.split(':').next().unwrap_or_default();
     match user.parse::<i64>() {
-        Ok(0) => Some(format!("container has runAsNonRoot and image will run as root {place}")),
-        Ok(1..=USER_MAX) => None,
-        Ok(uid) => {
-            let words = format!(
-                "container has runAsNonRoot and image has an invalid user id ({uid}). (Must be \
-                 1-({USER_MAX}))"
-            );
-            Some(format!("{words}: must be between 0 and {USER_MAX}, inclusive {place}"))
-        }
+        Ok(0) => bail!("container has runAsNonRoot and image will run as root {subject}"),
+        Ok(1..=USER_MAX) => Ok(()),
+        Ok(uid) => bail!(
+            "container has runAsNonRoot and image has an invalid user id ({uid}). (Must be \
+             1-({USER_MAX})): must be between 0 and {USER_MAX}, inclusive {subject}"
+        ),
         Err(_) if user.is_empty() => {
-            Some(format!("container has runAsNonRoot and image will run as root {place}"))
+            bail!("container has runAsNonRoot and image will run as root {subject}")
         }
-        Err(_) => {
-            let words =
-                format!("container has runAsNonRoot and image has non-numeric user ({user})");
-            Some(format!("{words}, cannot verify user is non-root {place}"))
-        }
+        Err(_) => bail!(
+            "container has runAsNonRoot and image has non-numeric user ({user}), cannot verify \
+             user is non-root {subject}"
+        ),
     }
 }
 
@@ -461,7 +466,8 @@ mod tests {
         };
         let refusal = |security, user: &str| {
             let pod = pod(security);
-            root_refusal(&pod, &model::containers(&pod)[0], user)
+            let result = verify_run_as_non_root(&pod, &model::containers(&pod)[0], user);
+            result.err().map(|error| error.to_string())
         };
         let must_not = json!({"runAsNonRoot": true});
         assert_eq!(refusal(json!({}), ""), None);

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
-use super::model;
+use super::{enums::ContainerType, model};
 
 /// Identifies a counter by its metric name and labels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,9 +87,9 @@ impl Started {
 
 fn kind(pod: &Pod, container: &str) -> &'static str {
     match model::list_of(pod, container) {
-        "initContainers" => "init_container",
-        "ephemeralContainers" => "ephemeral_container",
-        _ => "container",
+        ContainerType::Init => "init_container",
+        ContainerType::Ephemeral => "ephemeral_container",
+        ContainerType::Regular => "container",
     }
 }
 

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
+use kontiki_backoff::Exponential;
 
 use super::{
     back_off::{self, LONG_RUN},
@@ -40,8 +41,9 @@ pub fn wait(
     observed: &Observed,
     memory: &WorkerState,
 ) -> Duration {
-    let longest = memory.restart_wait_max.unwrap_or(back_off::LONGEST);
-    let wait = back_off::after(memory.restarts.get(&spec.name).copied().unwrap_or(0), longest);
+    let max = memory.restart_wait_max.unwrap_or(back_off::DEFAULT.max);
+    let restarts = memory.restarts.get(&spec.name).copied().unwrap_or(0);
+    let wait = Exponential { max, ..back_off::DEFAULT }.delay_after(restarts);
     // For a kubelet-initiated restart, skip the backoff if that much time has already passed since
     // the previous instance exited.
     let has_waited = |before: &Container| between(before.finished_at, newest.finished_at) >= wait;

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Context, Result, bail};
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 use kontiki_api::quantity::Quantity;
 
@@ -44,7 +45,7 @@ impl Amounts {
 }
 
 /// The value of a downward API `fieldPath`.
-pub fn field_value(pod: &Pod, path: &str) -> Result<String, String> {
+pub fn field_value(pod: &Pod, path: &str) -> Result<String> {
     let metadata = &pod.metadata;
     let spec = pod.spec.as_ref();
     let subscript =
@@ -77,7 +78,7 @@ pub fn field_value(pod: &Pod, path: &str) -> Result<String, String> {
         "spec.serviceAccountName" => {
             spec.and_then(|spec| spec.service_account_name.clone()).unwrap_or_default()
         }
-        _ => return Err(format!("unsupported fieldPath: {path}")),
+        _ => bail!("unsupported fieldPath: {path}"),
     })
 }
 
@@ -121,10 +122,10 @@ pub fn amount(
     resource: &str,
     divisor: Option<&str>,
     most: &Amounts,
-) -> Result<String, String> {
+) -> Result<String> {
     let (list, name) = resource
         .split_once('.')
-        .ok_or_else(|| format!("unsupported container resource : {resource}"))?;
+        .with_context(|| format!("unsupported container resource : {resource}"))?;
     let is_limit = list == "limits";
     let own = container
         .resources

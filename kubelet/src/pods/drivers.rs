@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 use kontiki_proto::deviceplugin::ContainerAllocateResponse;
 
@@ -93,15 +94,14 @@ impl Drivers {
     }
 
     /// Prepares a container's devices and claims, and returns the additions to its configuration.
-    pub async fn give(&self, pod: &Pod, spec: &ContainerSpec) -> Result<ContainerEdits, String> {
+    pub async fn give(&self, pod: &Pod, spec: &ContainerSpec) -> anyhow::Result<ContainerEdits> {
         let mut given = ContainerEdits::default();
         // Box these large futures to keep each pod's worker small.
-        Box::pin(self.devices.start(pod, spec))
-            .await?
-            .into_iter()
-            .for_each(|needs| given.add(needs));
-        Box::pin(self.claims.prepare(pod)).await?;
-        given.cdi_devices.extend(self.claims.needs(pod, spec)?);
+        let responses =
+            Box::pin(self.devices.start(pod, spec)).await.map_err(|error| anyhow!(error))?;
+        responses.into_iter().for_each(|response| given.add(response));
+        Box::pin(self.claims.prepare(pod)).await.map_err(|error| anyhow!(error))?;
+        given.cdi_devices.extend(self.claims.needs(pod, spec).map_err(|error| anyhow!(error))?);
         Ok(given)
     }
 

@@ -7,6 +7,8 @@
 
 use std::path::Path;
 
+use anyhow::{Result, anyhow};
+
 use crate::disk;
 
 /// Reads the file as UTF-8. It must be inside the volume and be a regular file, because a FIFO
@@ -16,13 +18,13 @@ pub fn read(volume: &Path, path: &str) -> Option<String> {
 }
 
 /// Looks up `key` in `NAME='value'` lines. Values may span lines, and `#` starts a comment.
-pub fn value(text: &str, key: &str) -> Result<Option<String>, String> {
+pub fn value(text: &str, key: &str) -> Result<Option<String>> {
     let mut rest = text;
     while !rest.is_empty() {
         let here = rest.trim_start_matches([' ', '\t']);
         let error = |what: &str| {
             let line = text[..text.len() - here.len()].matches('\n').count() + 1;
-            format!("invalid environment variable format at line {line}: {what}")
+            anyhow!("invalid environment variable format at line {line}: {what}")
         };
         let (line, after) = here.split_once('\n').unwrap_or((here, ""));
         rest = after;
@@ -80,7 +82,10 @@ mod tests {
         for (text, line) in
             [("A", 1), ("\nA ='x'", 2), ("A='1'\nB=2", 2), ("A='x", 1), ("A='x\n' y", 1)]
         {
-            assert!(value(text, "Z").unwrap_err().contains(&format!("at line {line}:")), "{text}");
+            assert!(
+                value(text, "Z").unwrap_err().to_string().contains(&format!("at line {line}:")),
+                "{text}"
+            );
         }
     }
 

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use anyhow::{Result, anyhow, bail};
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, EnvVarSource, Pod};
 use serde::Deserialize;
 use serde_json::Value;
@@ -115,8 +116,14 @@ pub fn texts_of(config_map: &Value) -> BTreeMap<String, String> {
     entries.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
 }
 
-/// Names of the ConfigMaps and Secrets that a container's environment needs.
-pub fn references(spec: &ContainerSpec) -> (Vec<String>, Vec<String>) {
+/// Names of ConfigMaps and Secrets.
+pub struct References {
+    pub config_maps: Vec<String>,
+    pub secrets: Vec<String>,
+}
+
+/// The objects that a container's environment needs.
+pub fn references(spec: &ContainerSpec) -> References {
     let mut config_maps = Vec::new();
     let mut secrets = Vec::new();
     for from in spec.env_from.iter().flatten() {
@@ -128,7 +135,7 @@ pub fn references(spec: &ContainerSpec) -> (Vec<String>, Vec<String>) {
             .extend(source.config_map_key_ref.as_ref().map(|reference| reference.name.clone()));
         secrets.extend(source.secret_key_ref.as_ref().map(|reference| reference.name.clone()));
     }
-    (config_maps, secrets)
+    References { config_maps, secrets }
 }
 
 /// Volumes and paths of the files that a container's environment needs.
@@ -147,7 +154,7 @@ pub fn build(
     spec: &ContainerSpec,
     services: Vec<(String, String)>,
     sources: &Sources,
-) -> Result<Vec<(String, String)>, String> {
+) -> Result<Vec<(String, String)>> {
     let mut environment = services;
     let mut own: Vec<(String, String)> = Vec::new();
     for from in spec.env_from.iter().flatten() {
@@ -169,7 +176,7 @@ pub fn build(
                 .iter()
                 .for_each(|(key, value)| set(&mut own, format!("{prefix}{key}"), value.clone())),
             None if optional == Some(true) => {}
-            None => return Err(format!("{what} \"{name}\" not found")),
+            None => bail!("{what} \"{name}\" not found"),
         }
     }
     for variable in spec.env.iter().flatten() {
@@ -208,7 +215,7 @@ fn from_source(
     spec: &ContainerSpec,
     source: &EnvVarSource,
     sources: &Sources,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>> {
     if let Some(field) = &source.field_ref {
         return match field.field_path.as_str() {
             "status.podIP" => Ok(Some(texts(sources.pod_ips.get(..1)))),
@@ -238,9 +245,10 @@ fn from_source(
             .flatten()
             .filter(|value| !value.is_empty());
         return match value {
-            None if file.optional != Some(true) => Err(format!(
+            None if file.optional != Some(true) => Err(anyhow!(
                 "environment variable key {:?} not found in file {:?}",
-                file.key, file.path
+                file.key,
+                file.path
             )),
             value => Ok(value),
         };
@@ -268,9 +276,9 @@ fn from_source(
     match (entries.map(|entries| entries.get(key)), optional) {
         (Some(Some(value)), _) => Ok(Some(value.clone())),
         (_, Some(true)) => Ok(None),
-        (None, _) => Err(format!("{what} \"{name}\" not found")),
+        (None, _) => Err(anyhow!("{what} \"{name}\" not found")),
         (Some(None), _) => {
-            Err(format!("couldn't find key {key} in {kind} {}/{name}", model::namespace(pod)))
+            Err(anyhow!("couldn't find key {key} in {kind} {}/{name}", model::namespace(pod)))
         }
     }
 }
@@ -353,10 +361,13 @@ mod tests {
         }));
         let spec = &model::containers(&pod)[0];
         let mut sources = Sources::default();
-        assert_eq!(build(&pod, spec, vec![], &sources).unwrap_err(), "configmap \"c\" not found");
+        assert_eq!(
+            build(&pod, spec, vec![], &sources).unwrap_err().to_string(),
+            "configmap \"c\" not found"
+        );
         sources.config_maps.insert("c".into(), BTreeMap::new());
         assert_eq!(
-            build(&pod, spec, vec![], &sources).unwrap_err(),
+            build(&pod, spec, vec![], &sources).unwrap_err().to_string(),
             "couldn't find key k in ConfigMap n/c"
         );
         sources.config_maps.insert("c".into(), BTreeMap::from([("k".into(), "v".into())]));

@@ -88,7 +88,7 @@ impl Handle {
 
     /// Whether the pod is terminal in the API or has been removed from it.
     pub fn is_over(&self, pod: &Pod) -> bool {
-        let (_, api) = self.pods.both();
+        let api = self.pods.api_pods();
         let named = |known: &&Arc<Pod>| {
             model::namespace(known) == model::namespace(pod)
                 && model::name(known) == model::name(pod)

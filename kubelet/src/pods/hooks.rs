@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Result, anyhow};
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, LifecycleHandler, Pod};
 
 use super::{model, worker::Worker};
@@ -48,7 +49,7 @@ impl Worker {
         address: std::net::IpAddr,
         handler: &LifecycleHandler,
         timeout: Option<Duration>,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let timeout = timeout.unwrap_or(HOOK_TIMEOUT);
         run(spec, address, handler, timeout, |command| {
             self.options.runtime.exec_sync(id, command, timeout)
@@ -64,15 +65,13 @@ pub async fn run<F: Future<Output = Result<ExecResult, RuntimeError>>>(
     handler: &LifecycleHandler,
     timeout: Duration,
     exec: impl FnOnce(Vec<String>) -> F,
-) -> Result<(), String> {
+) -> Result<()> {
     if let Some(action) = &handler.exec {
-        let result = exec(action.command.clone().unwrap_or_default())
-            .await
-            .map_err(|error| error.to_string())?;
+        let result = exec(action.command.clone().unwrap_or_default()).await?;
         return if result.exit_code == 0 {
             Ok(())
         } else {
-            Err(format!(
+            Err(anyhow!(
                 "command exited with {}: {}",
                 result.exit_code,
                 String::from_utf8_lossy(&result.stderr)
@@ -82,7 +81,7 @@ pub async fn run<F: Future<Output = Result<ExecResult, RuntimeError>>>(
     if let Some(get) = &handler.http_get {
         return tokio::time::timeout(timeout, http_get(spec, address, get))
             .await
-            .map_err(|_| "timed out".to_owned())?;
+            .map_err(|_| anyhow!("timed out"))?;
     }
     if let Some(sleep) = &handler.sleep {
         let wanted = Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0));

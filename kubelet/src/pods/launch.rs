@@ -18,13 +18,14 @@ use kontiki_client::events::EventType;
 use serde_json::Value;
 
 use super::{
-    actions::{NO_NETWORK, NotStarted},
+    actions::NotStarted,
     admission, claim_users,
     config::{self, Parts},
+    enums::WaitingReason,
     env_file,
-    environment::{self, Sources},
+    environment::{self, References, Sources},
     hooks, limits, log_links,
-    model::{self, Observed},
+    model::{self, Observed, Waiting},
     mounts,
     plan::Stop,
     stopping::Ended,
@@ -82,7 +83,8 @@ impl Worker {
         let config = self
             .build_config(pod, spec, around, image, attempt, processes)
             .await
-            .map_err(|message| {
+            .map_err(|error| {
+                let message = format!("{error:#}");
                 self.container_event(
                     pod,
                     spec,
@@ -90,7 +92,7 @@ impl Worker {
                     "Failed",
                     &format!("Error: {message}"),
                 );
-                NotStarted::new("CreateContainerConfigError", message)
+                NotStarted::new(WaitingReason::CreateContainerConfigError, message)
             })?;
         let log = config::log_directory(&self.options, pod).join(&config.log_path);
         let cpus = config.resources.cpus.clone();
@@ -124,10 +126,10 @@ impl Worker {
         {
             let message =
                 "network is not ready: the node has not applied the pod's network policies yet";
-            self.event(pod, EventType::Warning, NO_NETWORK, message);
+            self.event(pod, EventType::Warning, WaitingReason::NetworkNotReady.as_str(), message);
             return Err(NotStarted {
-                waiting: Some(("ContainerCreating".into(), message.into())),
-                ..NotStarted::new(NO_NETWORK, message)
+                waiting: Some(Waiting::new(WaitingReason::ContainerCreating, message)),
+                ..NotStarted::new(WaitingReason::NetworkNotReady, message)
             });
         }
         let mut sources = self.sources(pod, spec, addresses.clone()).await?;
@@ -145,7 +147,7 @@ impl Worker {
                     admission::beyond_attachments(&volumes::missing(pod, &directories)),
                 );
             }
-            return Err(NotStarted::new("ContainerCreating", message));
+            return Err(NotStarted::new(WaitingReason::ContainerCreating, message));
         }
         for (volume, path) in environment::files(spec) {
             let text =
@@ -170,18 +172,14 @@ impl Worker {
         image: Option<String>,
         attempt: u32,
         processes: Processes,
-    ) -> Result<ContainerConfig, String> {
+    ) -> anyhow::Result<ContainerConfig> {
         let Dependencies { addresses, sources, directories, storage, image_volumes } = around;
         let status = match &image {
-            Some(image) => {
-                self.options.images.image_status(image).await.map_err(|error| error.to_string())?
-            }
+            Some(image) => self.options.images.image_status(image).await?,
             None => None,
         };
         let user = status.map(|image| image.user).unwrap_or_default();
-        if let Some(message) = config::root_refusal(pod, spec, &user) {
-            return Err(message);
-        }
+        config::verify_run_as_non_root(pod, spec, &user)?;
         let given = self.drivers.give(pod, spec).await?;
         let own = self.environment(pod, spec, &sources)?;
         let environment: Vec<_> = given.environment.into_iter().chain(own).collect();
@@ -252,8 +250,9 @@ impl Worker {
         // The attempt and handler are placeholders: the runtime already has the real values for
         // this sandbox.
         let sandbox = config::sandbox(&self.options, pod, 0, String::new());
-        let sandbox =
-            sandbox.map_err(|message| NotStarted::new("CreateContainerConfigError", message))?;
+        let sandbox = sandbox.map_err(|error| {
+            NotStarted::new(WaitingReason::CreateContainerConfigError, format!("{error:#}"))
+        })?;
         let made =
             self.make(async move { runtime.create_container(&place, config, sandbox).await }).await;
         let id = made.map_err(|error| {
@@ -265,7 +264,7 @@ impl Worker {
                 "Failed",
                 &format!("Error: {message}"),
             );
-            NotStarted::new("CreateContainerError", message)
+            NotStarted::new(WaitingReason::CreateContainerError, message)
         })?;
         self.container_event(pod, spec, EventType::Normal, "Created", "Container created");
         Ok(id)
@@ -343,7 +342,7 @@ impl Worker {
                 let message =
                     format!("MountVolume.SetUp failed for volume \"{}\" : {error}", volume.name);
                 self.event(pod, EventType::Warning, "FailedMount", &message);
-                NotStarted::new("ContainerCreating", message)
+                NotStarted::new(WaitingReason::ContainerCreating, message)
             })?;
             match mounted {
                 ImageVolume::MountedOnNode => drop(directories.insert(volume.name.clone(), at)),
@@ -363,6 +362,7 @@ impl Worker {
         };
         let Some(address) = self.address(pod, observed) else { return };
         if let Err(error) = self.hook(spec, id, address, handler, None).await {
+            let error = format!("{error:#}");
             tracing::debug!(pod = model::describe(pod), error, "the postStart hook failed");
             self.container_event(
                 pod,
@@ -391,7 +391,7 @@ impl Worker {
         pod: &Pod,
         spec: &ContainerSpec,
         sources: &Sources,
-    ) -> Result<Vec<(String, String)>, String> {
+    ) -> anyhow::Result<Vec<(String, String)>> {
         let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
         let all = self.services.list();
         let services =
@@ -419,7 +419,7 @@ impl Worker {
         pod_ips: Vec<IpAddr>,
     ) -> Result<Sources, NotStarted> {
         let mut sources = self.known(pod_ips);
-        let (config_maps, secrets) = environment::references(spec);
+        let References { config_maps, secrets } = environment::references(spec);
         for (kind, names) in [(CONFIG_MAPS, config_maps), (SECRETS, secrets)] {
             for name in names {
                 let found: Result<Value, _> =
@@ -429,7 +429,7 @@ impl Worker {
                     Err(error) if error.is_not_found() => continue,
                     Err(error) => {
                         return Err(NotStarted::new(
-                            "CreateContainerConfigError",
+                            WaitingReason::CreateContainerConfigError,
                             error.to_string(),
                         ));
                     }

@@ -12,7 +12,9 @@ use kontiki_client::events::EventType;
 
 use super::{
     config,
+    enums::QosClass,
     model::{self, Observed},
+    plan::ContainerRef,
     resize,
     worker::Worker,
 };
@@ -30,7 +32,7 @@ pub fn swap(pod: &Pod, spec: &ContainerSpec, memory: u64, swap: u64) -> u64 {
     let limit = amount(own.and_then(|own| own.limits.as_ref()));
     let request =
         amount(own.and_then(|own| own.requests.as_ref())).filter(|request| Some(*request) != limit);
-    if config::qos_class(pod) != "Burstable" || is_critical(pod) {
+    if config::qos_class(pod) != QosClass::Burstable || is_critical(pod) {
         return 0;
     }
     let part = u128::from(request.unwrap_or(0)) * u128::from(swap) / u128::from(memory.max(1));
@@ -60,29 +62,24 @@ impl Worker {
     }
 
     /// Writes new limits to the cgroups of a running pod.
-    pub(super) async fn resize(
-        &self,
-        pod: &Pod,
-        containers: &[(String, String)],
-        observed: &Observed,
-    ) {
+    pub(super) async fn resize(&self, pod: &Pod, containers: &[ContainerRef], observed: &Observed) {
         let sandbox =
             observed.sandboxes.last().map(|sandbox| sandbox.id.clone()).unwrap_or_default();
-        let done = match self.check_memory_usage(pod, containers, &sandbox).await {
-            Some(why) => Err(why),
+        let error = match self.check_memory_usage(pod, containers, &sandbox).await {
+            Some(message) => Some(message),
             None => self
                 .write_limits(pod, containers, &sandbox)
                 .await
-                .map_err(|error| error.to_string()),
+                .err()
+                .map(|error| error.to_string()),
         };
-        let before =
-            std::mem::replace(&mut self.memory.lock().resize_error, done.as_ref().err().cloned());
-        match done {
-            Ok(()) => {
+        let before = std::mem::replace(&mut self.memory.lock().resize_error, error.clone());
+        match error {
+            None => {
                 let message = format!("Pod resize completed: {}", resize::summary(pod, None));
                 self.event(pod, EventType::Normal, "ResizeCompleted", &message);
             }
-            Err(error) => {
+            Some(error) => {
                 if before.as_ref() != Some(&error) {
                     self.event(
                         pod,
@@ -104,14 +101,14 @@ impl Worker {
     async fn write_limits(
         &self,
         pod: &Pod,
-        containers: &[(String, String)],
+        containers: &[ContainerRef],
         sandbox: &str,
     ) -> Result<(), RuntimeError> {
         // Update the pod's cgroup first. If that fails, as it can below a container's limit, retry
         // after the containers.
         let grown = self.raise_pod_limits(pod, sandbox).await;
         let mut done = Ok(());
-        for (id, name) in containers {
+        for ContainerRef { id, name } in containers {
             let Some(spec) = model::container(pod, name) else { continue };
             let mut limits =
                 config::resources(pod, spec.resources.as_ref(), self.options.capacity.memory_bytes);
@@ -132,7 +129,7 @@ impl Worker {
     async fn check_memory_usage(
         &self,
         pod: &Pod,
-        containers: &[(String, String)],
+        containers: &[ContainerRef],
         sandbox: &str,
     ) -> Option<String> {
         let cgroups = &self.options.cgroups;
@@ -145,7 +142,7 @@ impl Worker {
         {
             refused.push(why);
         }
-        for (id, name) in containers {
+        for ContainerRef { id, name } in containers {
             let Some(spec) = model::container(pod, name) else { continue };
             let Some(limit) = config::resources(pod, spec.resources.as_ref(), 0).memory_limit
             else {

@@ -18,6 +18,7 @@ pub mod counters;
 mod crash_loop;
 pub mod downward;
 mod drivers;
+pub mod enums;
 mod env_file;
 pub mod environment;
 mod handle;

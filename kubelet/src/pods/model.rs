@@ -12,8 +12,13 @@ use k8s_openapi::api::core::v1::{
     EphemeralContainer, Pod, ResourceRequirements,
 };
 use kontiki_client::events::ObjectReference;
+use serde::{Deserialize, Serialize};
 
-use super::{resize::Allocation, status::is_terminal, teardown::Teardown};
+use super::{
+    enums::{ContainerType, Phase, RestartPolicy, WaitingReason},
+    resize::Allocation,
+    teardown::Teardown,
+};
 use crate::{
     probes::Verdicts,
     runtime::{Container, ContainerState, Resources, Sandbox},
@@ -83,20 +88,32 @@ impl Observed {
     }
 }
 
+/// The `waiting` state in a container's status.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Waiting {
+    pub reason: WaitingReason,
+    pub message: String,
+}
+
+impl Waiting {
+    pub fn new(reason: WaitingReason, message: impl Into<String>) -> Self {
+        Self { reason, message: message.into() }
+    }
+}
+
 /// A failed attempt to start a container or sandbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The image in the container's spec at the time. Empty for a sandbox.
     pub image: String,
-    /// The Kubernetes reason, such as `ErrImagePull`.
-    pub reason: String,
+    pub reason: WaitingReason,
     pub message: String,
     /// The earliest time of the next attempt.
     pub retry_at: Timestamp,
     /// The number of consecutive failures.
     pub times: u32,
     /// The reason and message to report during the backoff.
-    pub waiting: (String, String),
+    pub waiting: Waiting,
 }
 
 /// The cause of a kubelet-initiated termination or rejection. The pod's containers may still be
@@ -183,7 +200,8 @@ pub fn describe(pod: &Pod) -> String {
 
 /// The object reference for events about the pod or one of its containers.
 pub fn reference(pod: &Pod, spec: Option<&ContainerSpec>) -> ObjectReference {
-    let part = spec.map(|spec| format!("spec.{}{{{}}}", list_of(pod, &spec.name), spec.name));
+    let part =
+        spec.map(|spec| format!("spec.{}{{{}}}", list_of(pod, &spec.name).spec_field(), spec.name));
     ObjectReference {
         api_version: "v1".to_owned(),
         kind: "Pod".to_owned(),
@@ -218,7 +236,7 @@ pub fn init_containers(pod: &Pod) -> &[ContainerSpec] {
 
 /// Whether an init container is a sidecar, which keeps running alongside the regular containers.
 pub fn is_sidecar(container: &ContainerSpec) -> bool {
-    container.restart_policy.as_deref() == Some("Always")
+    container_restart_policy(container) == Some(RestartPolicy::Always)
 }
 
 /// The ports of regular containers and sidecars. Other init containers are excluded.
@@ -259,20 +277,26 @@ pub fn container<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, ContainerSpec>>
         .or_else(|| ephemeral().map(|container| Cow::Owned(as_container(container))))
 }
 
-/// The name of the pod spec field that lists the container.
-pub fn list_of(pod: &Pod, name: &str) -> &'static str {
+/// The type of the named container; `Regular` if the pod has no such container.
+pub fn list_of(pod: &Pod, name: &str) -> ContainerType {
     if init_containers(pod).iter().any(|container| container.name == name) {
-        "initContainers"
+        ContainerType::Init
     } else if ephemeral_containers(pod).iter().any(|container| container.name == name) {
-        "ephemeralContainers"
+        ContainerType::Ephemeral
     } else {
-        "containers"
+        ContainerType::Regular
     }
 }
 
-/// `Always`, `OnFailure` or `Never`.
-pub fn restart_policy(pod: &Pod) -> &str {
-    pod.spec.as_ref().and_then(|spec| spec.restart_policy.as_deref()).unwrap_or("Always")
+/// `spec.restartPolicy`, defaulting to `Always`.
+pub fn restart_policy(pod: &Pod) -> RestartPolicy {
+    let policy = pod.spec.as_ref().and_then(|spec| spec.restart_policy.as_deref());
+    policy.map_or(RestartPolicy::Always, RestartPolicy::parse)
+}
+
+/// The container's own restart policy, which overrides the pod's.
+pub fn container_restart_policy(container: &ContainerSpec) -> Option<RestartPolicy> {
+    container.restart_policy.as_deref().map(RestartPolicy::parse)
 }
 
 /// Whether the pod shares the node's network.
@@ -305,13 +329,16 @@ pub fn start_time(pod: &Pod) -> Option<Timestamp> {
 }
 
 /// `status.phase`, defaulting to `Pending`.
-pub fn phase(pod: &Pod) -> &str {
-    pod.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or("Pending")
+pub fn phase(pod: &Pod) -> Phase {
+    pod.status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref())
+        .map_or(Phase::Pending, Phase::parse)
 }
 
 /// Whether the pod's phase in the API is terminal: its containers have exited and will not restart.
 pub fn is_over(pod: &Pod) -> bool {
-    is_terminal(phase(pod))
+    phase(pod).is_terminal()
 }
 
 /// The container's restart count in the pod's status, or `None` if it has never run.

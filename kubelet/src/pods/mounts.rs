@@ -8,6 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::{Context, Result, anyhow, bail};
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, VolumeDevice, VolumeMount};
 
 use super::{
@@ -33,10 +34,7 @@ pub fn message_file(options: &Options, pod: &Pod, container: &str, attempt: u32)
 
 /// The mount's `subPath` or expanded `subPathExpr`. An unset or empty variable is an error, because
 /// it would expose more of the volume than intended.
-fn sub_path_of(
-    mount: &VolumeMount,
-    environment: &[(String, String)],
-) -> Result<Option<String>, String> {
+fn sub_path_of(mount: &VolumeMount, environment: &[(String, String)]) -> Result<Option<String>> {
     let expression = mount.sub_path_expr.as_deref().filter(|expression| !expression.is_empty());
     let Some(expression) = expression else {
         return Ok(mount.sub_path.clone().filter(|path| !path.is_empty()));
@@ -52,7 +50,7 @@ fn sub_path_of(
     if missing.is_empty() {
         return Ok(Some(path));
     }
-    Err(format!("missing value for {}", missing.into_iter().collect::<Vec<_>>().join(", ")))
+    Err(anyhow!("missing value for {}", missing.into_iter().collect::<Vec<_>>().join(", ")))
 }
 
 /// Whether a volume is read-only regardless of the mount's settings.
@@ -78,7 +76,7 @@ pub fn split(
     image_volumes: &BTreeMap<String, String>,
     has_recursive_read_only: bool,
     environment: &[(String, String)],
-) -> Result<(ContainerSpec, Vec<ImageMount>), String> {
+) -> Result<(ContainerSpec, Vec<ImageMount>)> {
     let mut own = Vec::new();
     let mut images = Vec::new();
     for mount in spec.volume_mounts.iter().flatten() {
@@ -117,18 +115,14 @@ fn volume(pod: &Pod, mount: &VolumeMount, host_path: PathBuf) -> Mount {
 
 /// The host and container paths of a container's raw block volumes. Anything but a block device is
 /// rejected, because a directory could contain arbitrary user-created device nodes.
-pub fn devices(
-    pod: &Pod,
-    spec: &ContainerSpec,
-    directories: &VolumePaths,
-) -> Result<Vec<Mount>, String> {
+pub fn devices(pod: &Pod, spec: &ContainerSpec, directories: &VolumePaths) -> Result<Vec<Mount>> {
     let device = |device: &VolumeDevice| {
         let host_path = directories
             .get(&device.name)
-            .ok_or_else(|| format!("volume {} is not available", device.name))?
+            .with_context(|| format!("volume {} is not available", device.name))?
             .clone();
         if !fs::metadata(&host_path).is_ok_and(|metadata| metadata.file_type().is_block_device()) {
-            return Err(format!("volume {} is not a block device", device.name));
+            bail!("volume {} is not a block device", device.name);
         }
         let read_only = is_read_only(pod, &device.name);
         Ok(Mount {
@@ -150,13 +144,13 @@ pub fn mounts(
     directories: &VolumePaths,
     environment: &[(String, String)],
     addresses: &[IpAddr],
-) -> Result<Vec<Mount>, String> {
+) -> Result<Vec<Mount>> {
     let mut mounts = Vec::new();
     let own = volumes::pod_folder(&options.root, pod);
     for (number, mount) in spec.volume_mounts.iter().flatten().enumerate() {
         let directory = directories
             .get(&mount.name)
-            .ok_or_else(|| format!("volume {} is not mounted", mount.name))?;
+            .with_context(|| format!("volume {} is not mounted", mount.name))?;
         let mut seen = directory.clone();
         if let Some(part) = sub_path_of(mount, environment)? {
             seen = own
@@ -164,15 +158,14 @@ pub fn mounts(
                 .join(&mount.name)
                 .join(&spec.name)
                 .join(number.to_string());
-            sub_path::mount_sub_path(directory, &part, &seen)?;
+            sub_path::mount_sub_path(directory, &part, &seen).map_err(|error| anyhow!(error))?;
         }
         mounts.push(volume(pod, mount, seen));
     }
-    fs::create_dir_all(&own).map_err(|error| error.to_string())?;
-    let file = |name: &str, contents: String| -> Result<PathBuf, String> {
+    fs::create_dir_all(&own)?;
+    let file = |name: &str, contents: String| -> Result<PathBuf> {
         let path = own.join(name);
-        fs::write(&path, contents)
-            .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        fs::write(&path, contents).with_context(|| format!("cannot write {}", path.display()))?;
         Ok(path)
     };
     let node_hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
@@ -202,7 +195,7 @@ pub fn mounts(
     let made = fs::create_dir_all(parent)
         .and_then(|()| fs::write(&message, ""))
         .and_then(|()| fs::set_permissions(&message, fs::Permissions::from_mode(0o666)));
-    made.map_err(|error| format!("cannot write {}: {error}", message.display()))?;
+    made.with_context(|| format!("cannot write {}", message.display()))?;
     let at = spec.termination_message_path.as_deref().filter(|path| !path.is_empty());
     managed.push((at.unwrap_or(TERMINATION_LOG), message, false));
     for (at, host_path, read_only) in managed {
@@ -236,8 +229,8 @@ mod tests {
         };
         let directories = VolumePaths::from([("v".to_owned(), PathBuf::from("/dev"))]);
         assert_eq!(
-            devices(&Pod::default(), &spec, &directories),
-            Err("volume v is not a block device".to_owned())
+            devices(&Pod::default(), &spec, &directories).unwrap_err().to_string(),
+            "volume v is not a block device"
         );
     }
 
@@ -255,8 +248,8 @@ mod tests {
         );
         let why = "missing value for NONE, OTHER".to_owned();
         assert_eq!(
-            sub_path_of(&mount("$(OTHER)$(POD)$(NONE)"), &environment),
-            Err(why),
+            sub_path_of(&mount("$(OTHER)$(POD)$(NONE)"), &environment).unwrap_err().to_string(),
+            why,
             "an empty variable could expose the whole volume"
         );
     }

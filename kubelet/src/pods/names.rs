@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use anyhow::{Result, bail};
 use k8s_openapi::api::core::v1::Pod;
 
 use super::model;
@@ -44,7 +45,7 @@ fn full_name(options: &Options, pod: &Pod) -> Option<String> {
 
 /// The hostname to set in the kernel. With `setHostnameAsFQDN` it is the FQDN, which fails if too
 /// long. A `hostNetwork` pod uses the node's name.
-pub fn kernel_hostname(options: &Options, pod: &Pod) -> Result<String, String> {
+pub fn kernel_hostname(options: &Options, pod: &Pod) -> Result<String> {
     let is_wanted = pod.spec.as_ref().and_then(|spec| spec.set_hostname_as_fqdn).unwrap_or(false);
     let full = is_wanted && !model::host_network(pod);
     full_name(options, pod)
@@ -53,30 +54,45 @@ pub fn kernel_hostname(options: &Options, pod: &Pod) -> Result<String, String> {
 }
 
 /// Checks that an FQDN fits the kernel's hostname limit.
-fn short_enough(name: String) -> Result<String, String> {
+fn short_enough(name: String) -> Result<String> {
     let length = name.len();
-    let most = KERNEL_NAME_MAX;
-    if length <= most {
+    if length <= KERNEL_NAME_MAX {
         return Ok(name);
     }
-    let what = format!(
-        "FQDN {name} is too long ({most} characters is the max, {length} characters requested)"
-    );
-    Err(format!("failed to construct FQDN from pod hostname and cluster domain, {what}"))
+    bail!(
+        "failed to construct FQDN from pod hostname and cluster domain, FQDN {name} is too long \
+         ({KERNEL_NAME_MAX} characters is the max, {length} characters requested)"
+    )
+}
+
+/// The source of a pod's DNS settings, to which `dnsConfig` is added.
+#[derive(Clone, Copy)]
+enum DnsSource {
+    None,
+    Node,
+    Cluster,
+}
+
+/// Resolves `dnsPolicy`. An unknown policy is treated as `Default`.
+fn dns_source(pod: &Pod) -> DnsSource {
+    let policy = pod.spec.as_ref().and_then(|spec| spec.dns_policy.as_deref());
+    match policy.unwrap_or("ClusterFirst") {
+        "None" => DnsSource::None,
+        "ClusterFirstWithHostNet" => DnsSource::Cluster,
+        "ClusterFirst" if !model::host_network(pod) => DnsSource::Cluster,
+        _ => DnsSource::Node,
+    }
 }
 
 /// `/etc/resolv.conf`, by the pod's DNS policy.
 /// <https://kubernetes.io/docs/concepts/services-networking/dns-pod-service/#pod-s-dns-policy>
 pub fn resolv_conf(options: &Options, pod: &Pod) -> ResolvConf {
     let spec = pod.spec.as_ref();
-    let mut policy = spec.and_then(|spec| spec.dns_policy.as_deref()).unwrap_or("ClusterFirst");
-    if policy == "ClusterFirst" && model::host_network(pod) {
-        policy = "Default";
-    }
+
     let mut file = ResolvConf::parse(&options.node_resolv_conf);
-    match (policy, options.cluster_dns.as_slice()) {
-        ("None", _) => file = ResolvConf::default(),
-        ("ClusterFirst" | "ClusterFirstWithHostNet", resolvers @ [_, ..]) => {
+    match (dns_source(pod), options.cluster_dns.as_slice()) {
+        (DnsSource::None, _) => file = ResolvConf::default(),
+        (DnsSource::Cluster, resolvers @ [_, ..]) => {
             let domain = &options.cluster_domain;
             file.servers = resolvers.iter().map(ToString::to_string).collect();
             let own = [
@@ -144,8 +160,8 @@ mod tests {
 
     #[test]
     fn fqdn_longer_than_64_characters_is_rejected() {
-        assert_eq!(short_enough("a".repeat(64)), Ok("a".repeat(64)));
-        let refused = short_enough("a".repeat(65)).unwrap_err();
+        assert_eq!(short_enough("a".repeat(64)).unwrap(), "a".repeat(64));
+        let refused = short_enough("a".repeat(65)).unwrap_err().to_string();
         assert!(
             refused.ends_with("is too long (64 characters is the max, 65 characters requested)"),
             "{refused}"

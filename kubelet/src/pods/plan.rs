@@ -13,7 +13,8 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 pub use self::stops::Stop;
 use super::{
     back_off, config, crash_loop,
-    model::{self, Observed, WorkerState, is_sidecar},
+    enums::WaitingReason,
+    model::{self, Observed, Waiting, WorkerState, is_sidecar},
     resize,
     restart::{Round, may_restart, restarts, survives_probes, triggers_restart_all},
 };
@@ -50,10 +51,16 @@ pub enum Action {
     /// Release the pod's devices, claims, and CPU and memory assignments.
     ReleaseResources,
     /// Apply the allocated limits to the cgroups of the pod and its running containers.
-    Resize {
-        /// The ID and name of each container.
-        containers: Vec<(String, String)>,
-    },
+    Resize { containers: Vec<ContainerRef> },
+}
+
+/// A running container.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ContainerRef {
+    /// The runtime's ID.
+    pub id: String,
+    /// The name in the pod spec.
+    pub name: String,
 }
 
 /// The actions to execute, and the deadline for the next sync.
@@ -64,11 +71,11 @@ pub struct Plan {
     /// When the next backoff or deadline expires.
     pub wake: Option<Timestamp>,
     /// The waiting reason and message, by container name.
-    pub waiting: BTreeMap<String, (String, String)>,
+    pub waiting: BTreeMap<String, Waiting>,
     /// Nothing of the pod is left on the node.
     pub gone: bool,
     /// Containers whose cgroup limits must be updated.
-    resized: Vec<(String, String)>,
+    resized: Vec<ContainerRef>,
 }
 
 impl Plan {
@@ -429,7 +436,7 @@ fn fit(pod: &Pod, spec: &ContainerSpec, newest: &Container, memory: &WorkerState
         let message = format!("Container {} resize requires restart", spec.name);
         plan.actions.push(stop(newest, grace(pod), message, true));
     } else {
-        plan.resized.push((newest.id.clone(), spec.name.clone()));
+        plan.resized.push(ContainerRef { id: newest.id.clone(), name: spec.name.clone() });
     }
 }
 
@@ -468,7 +475,8 @@ fn begin(
                 back_off::format_duration(wait),
                 model::describe(pod)
             );
-            plan.waiting.insert(name.clone(), ("CrashLoopBackOff".to_owned(), message));
+            plan.waiting
+                .insert(name.clone(), Waiting::new(WaitingReason::CrashLoopBackOff, message));
             plan.wake_at(due);
             return;
         }

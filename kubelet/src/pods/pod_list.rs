@@ -10,7 +10,7 @@ use kontiki_client::reflector::Reflector;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{admission::Entered, counters::Started, model};
+use super::{admission::Entered, counters::Started, enums::Phase, model};
 use crate::{
     static_pods::{MIRROR, StaticPods, annotation, mirror::is_mirror_of},
     volumes::ClaimMount,
@@ -72,15 +72,20 @@ impl Pods {
         self.changed.notified().await;
     }
 
-    /// The static pods as defined in their manifests, and the API's pods, including mirror pods.
-    pub fn both(&self) -> (Vec<Arc<Pod>>, Vec<Arc<Pod>>) {
-        let statics = self.statics.borrow().as_ref().map(|pods| pods.to_vec());
-        (statics.unwrap_or_default(), self.api.list())
+    /// The static pods as defined in their manifests.
+    pub fn static_pods(&self) -> Vec<Arc<Pod>> {
+        self.statics.borrow().as_ref().map(|pods| pods.to_vec()).unwrap_or_default()
+    }
+
+    /// The API's pods, including mirror pods.
+    pub fn api_pods(&self) -> Vec<Arc<Pod>> {
+        self.api.list()
     }
 
     /// All pods except mirror pods.
     pub fn list(&self) -> Vec<Arc<Pod>> {
-        let (statics, api) = self.both();
+        let statics = self.static_pods();
+        let api = self.api_pods();
         let mut shown = self.shown.lock();
         shown.retain(|uid, _| statics.iter().any(|own| model::uid(own) == uid));
         let own = statics.iter().map(|own| show(&mut shown, own, mirror_of(&api, own)));
@@ -161,7 +166,7 @@ fn show(shown: &mut HashMap<String, Shown>, own: &Arc<Pod>, mirror: Option<Arc<P
     let mut status =
         mirror.as_ref().map_or_else(|| own.status.clone(), |mirror| mirror.status.clone());
     if let Some(status) = &mut status
-        && matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))
+        && status.phase.as_deref().map(Phase::parse).is_some_and(Phase::is_terminal)
     {
         // Ignore the mirror pod's terminal phase: a static pod's phase comes from its containers,
         // so that it runs again after a reboot.
@@ -199,13 +204,17 @@ mod tests {
         let mut shown = HashMap::new();
         let found = mirror_of(&[Arc::clone(&mirror)], &own);
         let first = show(&mut shown, &own, found.clone());
-        assert_eq!((model::uid(&first), model::phase(&first)), ("1", "Running"));
+        assert_eq!((model::uid(&first), model::phase(&first)), ("1", Phase::Running));
         assert!(
             Arc::ptr_eq(&first, &show(&mut shown, &own, found)),
             "an unchanged pod keeps the same Arc"
         );
-        assert_eq!(model::phase(&show(&mut shown, &own, None)), "Pending");
+        assert_eq!(model::phase(&show(&mut shown, &own, None)), Phase::Pending);
         let over = show(&mut shown, &own, Some(pod(MIRROR, "u", "Failed")));
-        assert_eq!(model::phase(&over), "Pending", "the mirror pod's terminal phase is ignored");
+        assert_eq!(
+            model::phase(&over),
+            Phase::Pending,
+            "the mirror pod's terminal phase is ignored"
+        );
     }
 }

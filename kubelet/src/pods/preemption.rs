@@ -12,6 +12,7 @@ use tokio::sync::watch;
 
 use super::{
     admission, config,
+    enums::QosClass,
     model::{self, Termination},
     resize::{self, NodeResources},
     worker::{Desired, Worker},
@@ -113,13 +114,13 @@ fn can_preempt(pod: &Pod, other: &Pod) -> bool {
 /// Selects the victims. If all eligible pods are not enough, returns the remaining shortfall as the
 /// error.
 fn victims(pod: &Pod, others: &[Arc<Pod>], lack: Shortfall) -> Result<Vec<Arc<Pod>>, Shortfall> {
-    let of = |class: &str| -> Vec<Arc<Pod>> {
+    let of = |class: QosClass| -> Vec<Arc<Pod>> {
         let less = others.iter().filter(|other| can_preempt(pod, other));
         less.filter(|other| config::qos_class(other) == class).cloned().collect()
     };
-    let best_effort = of("BestEffort");
-    let burstable = of("Burstable");
-    let guaranteed = of("Guaranteed");
+    let best_effort = of(QosClass::BestEffort);
+    let burstable = of(QosClass::Burstable);
+    let guaranteed = of(QosClass::Guaranteed);
     let missing = lack.without(best_effort.iter().chain(&burstable).chain(&guaranteed));
     if !missing.is_none() {
         return Err(missing);

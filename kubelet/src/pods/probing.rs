@@ -36,6 +36,13 @@ impl Drop for Prober {
     }
 }
 
+/// A change in the result of a container's probe.
+pub(super) struct ProbeUpdate {
+    container_id: String,
+    kind: Kind,
+    is_success: bool,
+}
+
 impl Worker {
     /// Starts and stops probers so that each running container has one.
     pub(super) fn keep_probing(&self, pod: &Pod, observed: &Observed) {
@@ -135,11 +142,11 @@ impl Worker {
         let id = id.to_owned();
         let found = self.probe_results.clone();
         Arc::new(move |kind, new_event| match new_event {
-            ProbeEvent::Attempt(is_good, took) => {
-                let result = if is_good { "successful" } else { "failed" };
+            ProbeEvent::Attempt { is_success, duration } => {
+                let result = if is_success { "successful" } else { "failed" };
                 metrics::probed(
                     &Probed { probe_type: kind.title(), result, ..labels.clone() },
-                    took,
+                    duration,
                 );
             }
             ProbeEvent::Failure(message) => {
@@ -165,8 +172,8 @@ impl Worker {
                 );
                 recorder.event(&object, EventType::Warning, "Unhealthy", text);
             }
-            ProbeEvent::Verdict(verdict) => {
-                found.lock().push((id.clone(), kind, verdict));
+            ProbeEvent::Verdict(is_success) => {
+                found.lock().push(ProbeUpdate { container_id: id.clone(), kind, is_success });
                 wake.notify_one();
             }
         })
@@ -176,15 +183,15 @@ impl Worker {
     pub(super) fn collect_probe_results(&self) {
         let results = std::mem::take(&mut *self.probe_results.lock());
         let mut memory = self.memory.lock();
-        for (id, kind, verdict) in results {
+        for ProbeUpdate { container_id: id, kind, is_success } in results {
             let verdicts: &mut Verdicts = memory.verdicts.entry(id.clone()).or_default();
             match kind {
-                Kind::Liveness => verdicts.live = Some(verdict),
-                Kind::Readiness => verdicts.ready = Some(verdict),
+                Kind::Liveness => verdicts.live = Some(is_success),
+                Kind::Readiness => verdicts.ready = Some(is_success),
                 Kind::Startup => {
-                    verdicts.started = Some(verdict);
+                    verdicts.started = Some(is_success);
                     if let Some(prober) = self.probers.lock().get(&id) {
-                        prober.started.send_replace(verdict);
+                        prober.started.send_replace(is_success);
                     }
                 }
             }

@@ -15,7 +15,9 @@ use kontiki_client::events::EventType;
 use serde_json::Value;
 
 use super::{
-    config, model,
+    config,
+    enums::WaitingReason,
+    model::{self, Waiting},
     worker::{Worker, retry_runtime},
 };
 use crate::{
@@ -30,11 +32,10 @@ use crate::{
 
 /// A failure to obtain an image.
 pub struct NoImage {
-    /// The Kubernetes reason, such as `ErrImagePull`.
-    pub reason: &'static str,
+    pub reason: WaitingReason,
     pub message: String,
     /// The reason and message to report during the backoff.
-    pub waiting: (String, String),
+    pub waiting: Waiting,
 }
 
 /// Strips the pull error from a waiting message, leaving the part that names the container's or
@@ -52,10 +53,24 @@ pub fn format_duration(duration: Duration) -> String {
     format!("{}s", text.trim_end_matches('0').trim_end_matches('.'))
 }
 
-fn policy<'a>(image: &str, own: Option<&'a str>) -> &'a str {
-    let latest = image.ends_with(":latest")
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PullPolicy {
+    Always,
+    IfNotPresent,
+    Never,
+}
+
+/// The declared pull policy, or the default for the image's tag. An unknown policy is treated as
+/// `IfNotPresent`.
+fn effective_pull_policy(image: &str, declared: Option<&str>) -> PullPolicy {
+    let is_latest = image.ends_with(":latest")
         || !image.rsplit('/').next().unwrap_or_default().contains([':', '@']);
-    own.unwrap_or(if latest { "Always" } else { "IfNotPresent" })
+    match declared {
+        Some("Always") => PullPolicy::Always,
+        Some("Never") => PullPolicy::Never,
+        None if is_latest => PullPolicy::Always,
+        _ => PullPolicy::IfNotPresent,
+    }
 }
 
 impl Worker {
@@ -85,15 +100,15 @@ impl Worker {
                 tell(EventType::Warning, "InspectFailed", &message);
                 tell(EventType::Warning, "Failed", "Error: InvalidImageName");
                 return Err(NoImage {
-                    reason: "InvalidImageName",
-                    waiting: ("InvalidImageName".into(), message.clone()),
+                    reason: WaitingReason::InvalidImageName,
+                    waiting: Waiting::new(WaitingReason::InvalidImageName, message.clone()),
                     message,
                 });
             }
         };
         let here = retry_runtime(|| self.options.images.image_status(image)).await;
-        let policy = policy(image, pull_policy);
-        if let Some(here) = here.filter(|_| policy != "Always")
+        let policy = effective_pull_policy(image, pull_policy);
+        if let Some(here) = here.filter(|_| policy != PullPolicy::Always)
             && self.may_use(pod, image, &name, &here.id).await
         {
             let message = format!(
@@ -103,14 +118,14 @@ impl Worker {
             tell(EventType::Normal, "Pulled", &message);
             return Ok(here.id);
         }
-        if policy == "Never" {
+        if policy == PullPolicy::Never {
             let message =
                 format!("Container image \"{image}\" is not present with pull policy of Never");
             tell(EventType::Warning, "ErrImageNeverPull", &message);
             tell(EventType::Warning, "Failed", "Error: ErrImageNeverPull");
             return Err(NoImage {
-                reason: "ErrImageNeverPull",
-                waiting: ("ErrImageNeverPull".into(), message.clone()),
+                reason: WaitingReason::ErrImageNeverPull,
+                waiting: Waiting::new(WaitingReason::ErrImageNeverPull, message.clone()),
                 message,
             });
         }
@@ -147,11 +162,15 @@ impl Worker {
                 let waiting =
                     format!("Back-off pulling image \"{image}\": ErrImagePull: {message}");
                 let reason = if matches!(error, RuntimeError::InvalidImageName(_)) {
-                    "InvalidImageName"
+                    WaitingReason::InvalidImageName
                 } else {
-                    "ErrImagePull"
+                    WaitingReason::ErrImagePull
                 };
-                Err(NoImage { reason, message, waiting: ("ImagePullBackOff".to_owned(), waiting) })
+                Err(NoImage {
+                    reason,
+                    message,
+                    waiting: Waiting::new(WaitingReason::ImagePullBackOff, waiting),
+                })
             }
         }
     }
@@ -179,7 +198,7 @@ impl Worker {
     async fn pull(&self, pod: &Pod, image: &str, name: &str) -> Result<String, RuntimeError> {
         let unwritten = |error: io::Error| format!("cannot save the image access records: {error}");
         let sandbox = config::sandbox(&self.options, pod, 0, String::new())
-            .map_err(RuntimeError::ImagePull)?;
+            .map_err(|error| RuntimeError::ImagePull(format!("{error:#}")))?;
         let mut first = None;
         for (auth, credential) in self.credentials(pod, image).await {
             let found = |id: &str| {
@@ -360,12 +379,12 @@ mod tests {
     #[test]
     fn default_pull_policy_depends_on_the_tag() {
         for (image, wanted) in [
-            ("nginx", "Always"),
-            ("nginx:latest", "Always"),
-            ("nginx:1.21", "IfNotPresent"),
-            ("r:5000/nginx", "Always"),
+            ("nginx", PullPolicy::Always),
+            ("nginx:latest", PullPolicy::Always),
+            ("nginx:1.21", PullPolicy::IfNotPresent),
+            ("r:5000/nginx", PullPolicy::Always),
         ] {
-            assert_eq!(policy(image, None), wanted, "{image}");
+            assert_eq!(effective_pull_policy(image, None), wanted, "{image}");
         }
     }
 

@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 
 use super::{
     config::{self, GROUPS},
+    enums::QosClass,
     model,
     pod_list::Pods,
     resize,
@@ -26,7 +27,7 @@ const RETRY: Duration = Duration::from_secs(60);
 
 /// The settings for each of [`GROUPS`]. `room` is the node's capacity for pods.
 fn resources<'a>(room: &Capacity, pods: impl Iterator<Item = &'a Arc<Pod>>) -> [Resources; 3] {
-    let burstable = pods.filter(|pod| config::qos_class(pod) == "Burstable");
+    let burstable = pods.filter(|pod| config::qos_class(pod) == QosClass::Burstable);
     let wanted = burstable.map(|pod| resize::requested(pod).cpu).fold(0, i64::saturating_add);
     let weight =
         |millis| Resources { cpu_shares: Some(config::weight(millis)), ..Resources::default() };

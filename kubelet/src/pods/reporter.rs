@@ -9,6 +9,7 @@ use std::{
 };
 
 use kontiki_api::resources::PODS;
+use kontiki_backoff::Exponential;
 use kontiki_client::{Client, Patch};
 use rand::Rng;
 use serde_json::{Value, json};
@@ -16,8 +17,8 @@ use tokio::sync::watch;
 
 use super::{Pods, status::owned};
 
-/// Initial and maximum backoff after an error.
-const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(10));
+/// The backoff after an error.
+const BACKOFF: Exponential = Exponential::new(Duration::from_millis(50), Duration::from_secs(10));
 
 /// The pod whose status is reported.
 #[derive(Clone)]
@@ -99,7 +100,7 @@ fn patch(uid: &str, is_static: bool, mut status: Value) -> Value {
 
 /// Sends each new status until the sender is dropped. `sent` tracks the last status handled.
 pub async fn run(target: Target, mut statuses: watch::Receiver<Value>, sent: watch::Sender<Value>) {
-    let mut pause = RETRY.0;
+    let mut backoff = BACKOFF.start();
     loop {
         let status = statuses.borrow_and_update().clone();
         let again = target.again.swap(false, Ordering::AcqRel);
@@ -122,7 +123,7 @@ pub async fn run(target: Target, mut statuses: watch::Receiver<Value>, sent: wat
             {
                 Ok(_) => {
                     sent.send_replace(status);
-                    pause = RETRY.0;
+                    backoff.reset();
                 }
                 // The pod was deleted or replaced, so there is nothing to update.
                 Err(error)
@@ -137,8 +138,8 @@ pub async fn run(target: Target, mut statuses: watch::Receiver<Value>, sent: wat
                         "cannot report a pod's status; retrying",
                     );
                     let jitter = rand::rng().random_range(0.75..1.25);
-                    tokio::time::sleep(pause.mul_f64(jitter)).await;
-                    pause = (pause * 2).min(RETRY.1);
+                    tokio::time::sleep(backoff.next_delay().mul_f64(jitter)).await;
+
                     continue;
                 }
             }

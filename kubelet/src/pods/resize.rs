@@ -37,9 +37,26 @@ const POD_LEVEL: &str = "";
 /// The reason and message of a pending resize.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pending {
-    /// `Infeasible` or `Deferred`.
-    pub reason: &'static str,
+    pub reason: PendingReason,
     pub message: String,
+}
+
+/// The reason of the `PodResizePending` condition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PendingReason {
+    /// The resize can never fit on this node.
+    Infeasible,
+    /// The resize may fit once other pods free resources.
+    Deferred,
+}
+
+impl PendingReason {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Infeasible => "Infeasible",
+            Self::Deferred => "Deferred",
+        }
+    }
 }
 
 /// An amount of CPU and memory.
@@ -173,7 +190,7 @@ impl Allocation {
         if room.cpu_is_fixed && wanted.cpu != before.cpu {
             let message =
                 "Resize is infeasible for Guaranteed Pods alongside CPU Manager policy \"static\"";
-            return refused("Infeasible", message.to_owned());
+            return refused(PendingReason::Infeasible, message.to_owned());
         }
         if let Some((name, wanted, .., all)) =
             list.iter().find(|(_, wanted, _, _, all)| wanted > all)
@@ -181,7 +198,7 @@ impl Allocation {
             let message = format!(
                 "Node didn't have enough capacity: {name}, requested: {wanted}, capacity: {all}"
             );
-            return refused("Infeasible", message);
+            return refused(PendingReason::Infeasible, message);
         }
         // An increase must fit alongside the other pods. A decrease always fits.
         let short = list
@@ -192,7 +209,7 @@ impl Allocation {
                 "Node didn't have enough resource: {name}, requested: {wanted}, used: {used}, \
                  capacity: {all}"
             );
-            return refused("Deferred", message);
+            return refused(PendingReason::Deferred, message);
         }
         Self { containers: desired, pending: None }
     }
@@ -368,8 +385,8 @@ mod tests {
         assert!(first.containers.contains_key("a"));
         let cases = [
             ("800m", 1000, 100, None),
-            ("1200m", 1000, 0, Some("Infeasible")),
-            ("900m", 1000, 200, Some("Deferred")),
+            ("1200m", 1000, 0, Some(PendingReason::Infeasible)),
+            ("900m", 1000, 200, Some(PendingReason::Deferred)),
         ];
         for (cpu, all, used, reason) in cases {
             let next = first.grant(&pod(cpu, "NotRequired"), || room(all, used));
@@ -382,7 +399,7 @@ mod tests {
         });
         assert_eq!(
             fixed.pending.map(|pending| pending.reason),
-            Some("Infeasible"),
+            Some(PendingReason::Infeasible),
             "the container has exclusive CPUs"
         );
         let less = first.grant(&pod("100m", "NotRequired"), || room(1000, 5000));
@@ -420,7 +437,10 @@ mod tests {
         };
         let first = Allocation::default().grant(&with("500m"), || room(1000, 0));
         let refused = first.grant(&with("1500m"), || room(1000, 0));
-        assert_eq!(refused.pending.as_ref().map(|pending| pending.reason), Some("Infeasible"));
+        assert_eq!(
+            refused.pending.as_ref().map(|pending| pending.reason),
+            Some(PendingReason::Infeasible)
+        );
         let mut given = refused.apply(&with("1500m"));
         assert_eq!(requested(&given).cpu, 500);
         let own = own(&model::containers(&given)[0]);

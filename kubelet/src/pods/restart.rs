@@ -7,32 +7,47 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, ContainerStatus, Pod};
 
 use super::{
+    enums::{RestartPolicy, WaitingReason},
     lost_containers::runtime_id,
     model::{self, Observed, WorkerState},
 };
 use crate::runtime::{Container, ContainerState};
 
-/// The restart rule action that restarts all containers of a pod.
-const ALL: &str = "RestartAllContainers";
+/// The `action` of a container restart rule.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RuleAction {
+    Restart,
+    RestartAllContainers,
+}
+
+impl RuleAction {
+    /// An unknown action restarts only its container.
+    fn parse(text: &str) -> Self {
+        match text {
+            "RestartAllContainers" => Self::RestartAllContainers,
+            _ => Self::Restart,
+        }
+    }
+}
 
 /// The action of the first restart rule that matches an exited container's exit code.
-fn action<'a>(spec: &'a ContainerSpec, container: &Container) -> Option<&'a str> {
+fn action(spec: &ContainerSpec, container: &Container) -> Option<RuleAction> {
     let rules = spec.restart_policy_rules.as_deref().unwrap_or_default();
     let speaks = |codes: &k8s_openapi::api::core::v1::ContainerRestartRuleOnExitCodes| {
         let listed = codes.values.as_deref().unwrap_or_default().contains(&container.exit_code);
         if codes.operator == "NotIn" { !listed } else { listed }
     };
     let rule = rules.iter().find(|rule| rule.exit_codes.as_ref().is_some_and(speaks))?;
-    (container.state == ContainerState::Exited).then_some(rule.action.as_str())
+    (container.state == ContainerState::Exited).then(|| RuleAction::parse(&rule.action))
 }
 
-fn policy<'a>(pod: &'a Pod, spec: &'a ContainerSpec) -> &'a str {
-    spec.restart_policy.as_deref().unwrap_or_else(|| model::restart_policy(pod))
+fn policy(pod: &Pod, spec: &ContainerSpec) -> RestartPolicy {
+    model::container_restart_policy(spec).unwrap_or_else(|| model::restart_policy(pod))
 }
 
 /// Whether a container whose probe has failed is started again.
 pub fn survives_probes(pod: &Pod, spec: &ContainerSpec) -> bool {
-    policy(pod, spec) != "Never"
+    policy(pod, spec) != RestartPolicy::Never
 }
 
 /// Whether an exited container restarts. Checks, in order: whether it was stopped for a restart,
@@ -47,9 +62,11 @@ pub fn restarts(
         return true;
     }
     match policy(pod, spec) {
-        "Always" => true,
-        "OnFailure" => container.exit_code != 0 || container.state == ContainerState::Unknown,
-        _ => false,
+        RestartPolicy::Always => true,
+        RestartPolicy::OnFailure => {
+            container.exit_code != 0 || container.state == ContainerState::Unknown
+        }
+        RestartPolicy::Never | RestartPolicy::Unknown => false,
     }
 }
 
@@ -57,13 +74,13 @@ pub fn restarts(
 /// only support the other containers.
 pub fn may_restart(pod: &Pod) -> bool {
     let own = |spec: &ContainerSpec| {
-        spec.restart_policy.as_deref().is_some_and(|policy| policy != "Never")
+        model::container_restart_policy(spec).is_some_and(|policy| policy != RestartPolicy::Never)
     };
     let mut working = model::init_containers(pod)
         .iter()
         .filter(|spec| !model::is_sidecar(spec))
         .chain(model::containers(pod));
-    model::restart_policy(pod) != "Never"
+    model::restart_policy(pod) != RestartPolicy::Never
         || working.any(own)
         || all(pod).any(|spec| spec.restart_policy_rules.is_some())
 }
@@ -76,12 +93,12 @@ fn all(pod: &Pod) -> impl Iterator<Item = &ContainerSpec> {
 pub fn has_restart_all_rule(pod: &Pod) -> bool {
     all(pod)
         .flat_map(|spec| spec.restart_policy_rules.iter().flatten())
-        .any(|rule| rule.action == ALL)
+        .any(|rule| RuleAction::parse(&rule.action) == RuleAction::RestartAllContainers)
 }
 
 /// Whether the container's exit triggers `RestartAllContainers`.
 pub fn triggers_restart_all(spec: &ContainerSpec, container: &Container) -> bool {
-    action(spec, container) == Some(ALL)
+    action(spec, container) == Some(RuleAction::RestartAllContainers)
 }
 
 /// The exited containers that trigger `RestartAllContainers`.
@@ -118,7 +135,9 @@ impl WorkerState {
         let Some(status) = &pod.status else { return };
         let is_waiting = |status: &&ContainerStatus| {
             let waiting = status.state.as_ref().and_then(|state| state.waiting.as_ref());
-            waiting.is_some_and(|waiting| waiting.reason.as_deref() == Some("CrashLoopBackOff"))
+            waiting.is_some_and(|waiting| {
+                waiting.reason.as_deref() == Some(WaitingReason::CrashLoopBackOff.as_str())
+            })
         };
         let all = [&status.container_statuses, &status.init_container_statuses]
             .into_iter()

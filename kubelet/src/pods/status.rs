@@ -15,8 +15,10 @@ use serde_json::{Value, json};
 
 pub use self::conditions::owned;
 use super::{
-    config, lost_containers,
-    model::{self, Observed, WorkerState, is_sidecar},
+    config,
+    enums::{ContainerType, Phase, WaitingReason},
+    lost_containers,
+    model::{self, Observed, Waiting, WorkerState, is_sidecar},
     mounts, plan, resize,
 };
 use crate::runtime::{Container, ContainerState};
@@ -28,7 +30,7 @@ pub struct Input<'a> {
     pub observed: &'a Observed,
     pub memory: &'a WorkerState,
     /// Waiting reason and message, by container name.
-    pub waiting: &'a BTreeMap<String, (String, String)>,
+    pub waiting: &'a BTreeMap<String, Waiting>,
     pub node_ips: &'a [IpAddr],
     /// The scheme of container IDs, such as `containerd`.
     pub runtime_name: &'a str,
@@ -41,10 +43,6 @@ pub struct Input<'a> {
 const LOST: &str = "ContainerStatusUnknown";
 const LOST_MESSAGE: &str = "The container could not be located when the pod was terminated";
 const LOST_CODE: i32 = 137;
-
-pub fn is_terminal(phase: &str) -> bool {
-    matches!(phase, "Succeeded" | "Failed")
-}
 
 fn time(at: Timestamp) -> String {
     at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
@@ -105,12 +103,11 @@ impl Input<'_> {
         is_ended && !model::is_static(self.pod) && !self.is_running()
     }
 
-    /// `Pending`, `Running`, `Succeeded` or `Failed`.
-    pub fn phase(&self) -> &'static str {
-        match model::phase(self.pod) {
-            "Failed" => return "Failed",
-            "Succeeded" => return "Succeeded",
-            _ => {}
+    /// A terminal phase in the API is final.
+    pub fn phase(&self) -> Phase {
+        let reported = model::phase(self.pod);
+        if reported.is_terminal() {
+            return reported;
         }
         let is_over =
             || self.is_last() || plan::is_over(self.pod, self.observed, self.memory, self.now);
@@ -118,7 +115,7 @@ impl Input<'_> {
             _ if self.is_running() => self.progress(),
             // A pod that exits cleanly on graceful termination has succeeded.
             Some(ended) if ended.may_succeed() && !model::is_static(self.pod) => self.outcome(),
-            Some(_) => "Failed",
+            Some(_) => Phase::Failed,
             None if is_over() => self.outcome(),
             None => self.progress(),
         }
@@ -126,7 +123,7 @@ impl Input<'_> {
 
     /// The phase of a non-terminal pod. It returns to `Pending` while init containers rerun, for
     /// example after a node reboot.
-    fn progress(&self) -> &'static str {
+    fn progress(&self) -> Phase {
         let begun = |spec: &ContainerSpec| {
             self.newest(&spec.name).is_some_and(|newest| newest.state != ContainerState::Created)
         };
@@ -136,14 +133,14 @@ impl Input<'_> {
         let initializes =
             model::init_containers(self.pod).iter().any(|spec| !is_sidecar(spec) && runs(spec));
         if model::containers(self.pod).iter().all(begun) && !initializes {
-            "Running"
+            Phase::Running
         } else {
-            "Pending"
+            Phase::Pending
         }
     }
 
     /// The phase of a terminated pod.
-    fn outcome(&self) -> &'static str {
+    fn outcome(&self) -> Phase {
         let has_not_failed = |spec: &ContainerSpec| {
             self.newest(&spec.name).is_none_or(|newest| newest.exit_code == 0)
         };
@@ -151,18 +148,21 @@ impl Input<'_> {
             .iter()
             .all(|spec| is_sidecar(spec) || has_not_failed(spec));
         let all = model::containers(self.pod).iter().all(|spec| self.has_succeeded(spec));
-        if all && init_ok { "Succeeded" } else { "Failed" }
+        if all && init_ok { Phase::Succeeded } else { Phase::Failed }
     }
 
     /// The state of a container that never started. Once the pod terminates, it is reported as lost
     /// if it was due to start.
-    fn absent(&self, spec: &ContainerSpec, initial: &str) -> Value {
+    fn absent(&self, spec: &ContainerSpec, initial: WaitingReason) -> Value {
         let init = model::init_containers(self.pod);
         let has_turn = match init.iter().position(|init| init.name == spec.name) {
             Some(at) => {
                 at == 0 || init.iter().skip(at).any(|later| self.newest(&later.name).is_some())
             }
-            None => model::list_of(self.pod, &spec.name) == "containers" && self.is_initialized(),
+            None => {
+                model::list_of(self.pod, &spec.name) == ContainerType::Regular
+                    && self.is_initialized()
+            }
         };
         if has_turn && self.is_last() {
             return json!({
@@ -172,14 +172,14 @@ impl Input<'_> {
         json!({ "waiting": { "reason": initial } })
     }
 
-    fn container_status(&self, spec: &ContainerSpec, initial: &str) -> Value {
+    fn container_status(&self, spec: &ContainerSpec, initial: WaitingReason) -> Value {
         let newest =
             self.newest(&spec.name).filter(|newest| newest.state != ContainerState::Created);
         let waiting = self.waiting.get(&spec.name);
         let mut state = self.absent(spec, initial);
         let mut last = json!({});
-        if let Some((reason, message)) = waiting {
-            state = json!({ "waiting": { "reason": reason, "message": message } });
+        if let Some(waiting) = waiting {
+            state = json!({ "waiting": waiting });
             last = newest.map_or(json!({}), |newest| self.terminated(newest));
         } else if let Some(newest) = newest {
             state = match newest.state {
@@ -195,7 +195,7 @@ impl Input<'_> {
         let known =
             self.memory.next_attempts.get(&spec.name).map_or(0, |next| next.saturating_sub(1));
         let started = self.is_started(spec);
-        let ephemeral = model::list_of(self.pod, &spec.name) == "ephemeralContainers";
+        let ephemeral = model::list_of(self.pod, &spec.name) == ContainerType::Ephemeral;
         let finished_init = !is_sidecar(spec)
             && model::init_containers(self.pod).iter().any(|init| init.name == spec.name);
         let mut status = json!({
@@ -322,7 +322,7 @@ impl Input<'_> {
     pub fn build(&self) -> Value {
         if let Some(refused) = self.memory.ended.as_ref().filter(|ended| ended.refused) {
             return json!({
-                "phase": "Failed",
+                "phase": Phase::Failed,
                 "reason": refused.reason,
                 "message": refused.message,
                 "qosClass": config::qos_class(self.pod),
@@ -332,12 +332,15 @@ impl Input<'_> {
         }
         let phase = self.phase();
         let has_init = !model::init_containers(self.pod).is_empty();
-        let initial = if has_init { "PodInitializing" } else { "ContainerCreating" };
-        let statuses = |specs: &[ContainerSpec], initial: &str| -> Vec<Value> {
-            let mut list: Vec<_> =
-                specs.iter().map(|spec| self.container_status(spec, initial)).collect();
-            list.sort_by(|left, right| left["name"].as_str().cmp(&right["name"].as_str()));
-            list
+        let initial = if has_init {
+            WaitingReason::PodInitializing
+        } else {
+            WaitingReason::ContainerCreating
+        };
+        let statuses = |specs: &[ContainerSpec]| -> Vec<Value> {
+            let mut specs: Vec<_> = specs.iter().collect();
+            specs.sort_by(|left, right| left.name.cmp(&right.name));
+            specs.into_iter().map(|spec| self.container_status(spec, initial)).collect()
         };
         let mut status = json!({
             "phase": phase,
@@ -345,7 +348,7 @@ impl Input<'_> {
             "hostIP": self.node_ips.first(),
             "hostIPs": self.node_ips.iter().map(|ip| json!({ "ip": ip })).collect::<Vec<_>>(),
             "qosClass": config::qos_class(self.pod),
-            "containerStatuses": statuses(model::containers(self.pod), initial),
+            "containerStatuses": statuses(model::containers(self.pod)),
         });
         if has_init {
             let specs = model::init_containers(self.pod);
@@ -356,7 +359,7 @@ impl Input<'_> {
         let ephemeral = model::ephemeral_containers(self.pod);
         if !ephemeral.is_empty() {
             let specs: Vec<_> = ephemeral.iter().map(model::as_container).collect();
-            status["ephemeralContainerStatuses"] = statuses(&specs, initial).into();
+            status["ephemeralContainerStatuses"] = statuses(&specs).into();
         }
         self.set_pod_resources(&mut status);
         if let Some(start) = self.memory.start_time {
@@ -366,7 +369,7 @@ impl Input<'_> {
             status["observedGeneration"] = json!(generation);
         }
         // Report the reason only after all containers have stopped.
-        if let Some(ended) = self.memory.ended.as_ref().filter(|_| phase == "Failed") {
+        if let Some(ended) = self.memory.ended.as_ref().filter(|_| phase == Phase::Failed) {
             status["reason"] = json!(ended.reason);
             status["message"] = json!(ended.message);
         } else if model::is_static(self.pod) {

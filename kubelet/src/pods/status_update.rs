@@ -3,14 +3,16 @@
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_client::events::EventType;
+use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::watch;
 
 use super::{
-    model::{self, Observed, WorkerState},
+    enums::{Phase, WaitingReason},
+    model::{self, Observed, Waiting, WorkerState},
     plan::{Action, Plan},
     pull,
-    status::{Input, is_terminal},
+    status::Input,
     worker::Worker,
 };
 use crate::runtime::ContainerState;
@@ -20,20 +22,20 @@ impl Worker {
     pub(super) fn record_waiting_events(&self, pod: &Pod, plan: &Plan) {
         let mut reported = self.reported_waits.lock();
         reported.retain(|name, _| plan.waiting.contains_key(name));
-        for (name, (reason, message)) in &plan.waiting {
+        for (name, Waiting { reason, message }) in &plan.waiting {
             if reported.get(name) == Some(message) {
                 continue;
             }
             reported.insert(name.clone(), message.clone());
             let Some(spec) = model::container(pod, name) else { continue };
             let spec = spec.as_ref();
-            if reason == "CrashLoopBackOff" {
+            if *reason == WaitingReason::CrashLoopBackOff {
                 let text = format!(
                     "Back-off restarting failed container {name} in pod {}",
                     model::describe(pod)
                 );
                 self.container_event(pod, spec, EventType::Warning, "BackOff", &text);
-            } else if reason == "ImagePullBackOff" {
+            } else if *reason == WaitingReason::ImagePullBackOff {
                 self.container_event(
                     pod,
                     spec,
@@ -62,8 +64,8 @@ impl Worker {
         status: &watch::Sender<Value>,
     ) {
         // Keep a reported terminal status: it cannot be recomputed once the containers are removed.
-        let was_reported =
-            model::is_deleted(pod) && status.borrow()["phase"].as_str().is_some_and(is_terminal);
+        let was_reported = model::is_deleted(pod)
+            && status.borrow()["phase"].as_str().map(Phase::parse).is_some_and(Phase::is_terminal);
         if observed.sandboxes.is_empty() && (was_reported || model::is_over(pod)) {
             return;
         }
@@ -75,7 +77,7 @@ impl Worker {
             waits.extend(
                 reported
                     .or_else(|| unstarted(observed, memory, container))
-                    .map(|reason| (container.clone(), reason)),
+                    .map(|waiting| (container.clone(), waiting)),
             );
         }
         for (name, failure) in
@@ -84,7 +86,7 @@ impl Worker {
             let fresh = failure.retry_at > Timestamp::now();
             if fresh && failure.times <= 1 {
                 // After a first failure, report the failure itself instead of the backoff.
-                waits.insert(name.clone(), (failure.reason.clone(), failure.message.clone()));
+                waits.insert(name.clone(), Waiting::new(failure.reason, &failure.message));
             }
         }
         let now = Timestamp::now();
@@ -112,28 +114,24 @@ impl Worker {
 }
 
 /// The waiting reason and message of a container whose start or `postStart` hook failed.
-fn unstarted(
-    observed: &Observed,
-    memory: &WorkerState,
-    container: &str,
-) -> Option<(String, String)> {
+fn unstarted(observed: &Observed, memory: &WorkerState, container: &str) -> Option<Waiting> {
     let newest =
         observed.newest(container).filter(|newest| newest.state == ContainerState::Exited)?;
     if let Some(message) = memory.failed_hooks.get(&newest.id) {
-        return Some(("PostStartHookError".to_owned(), message.clone()));
+        return Some(Waiting::new(WaitingReason::PostStartHookError, message));
     }
     (newest.reason == "StartError")
-        .then(|| ("RunContainerError".to_owned(), newest.message.clone()))
+        .then(|| Waiting::new(WaitingReason::RunContainerError, &newest.message))
 }
 
 /// A container's waiting reason and message in `status`. `None` for the initial reasons, which have
 /// no message.
-fn reported_waiting_reason(status: &Value, container: &str) -> Option<(String, String)> {
+fn reported_waiting_reason(status: &Value, container: &str) -> Option<Waiting> {
     let lists =
         ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"].into_iter();
     let mut all = lists.filter_map(|list| status[list].as_array()).flatten();
     let waiting = &all.find(|status| status["name"] == container)?["state"]["waiting"];
-    Some((waiting["reason"].as_str()?.to_owned(), waiting["message"].as_str()?.to_owned()))
+    Waiting::deserialize(waiting).ok()
 }
 
 /// The status without `lastTransitionTime` fields, for comparison.
@@ -160,13 +158,16 @@ mod tests {
         let mut memory = WorkerState::default();
         let reason = |newest: &crate::runtime::Container, memory: &WorkerState| {
             let observed = Observed { containers: vec![newest.clone()], ..Observed::default() };
-            unstarted(&observed, memory, "a").map(|(reason, _)| reason)
+            unstarted(&observed, memory, "a").map(|waiting| waiting.reason)
         };
         assert_eq!(reason(&newest, &memory), None, "an ordinary exit sets no waiting reason");
         memory.failed_hooks.insert(newest.id.clone(), "no".to_owned());
-        assert_eq!(reason(&newest, &memory).as_deref(), Some("PostStartHookError"));
+        assert_eq!(reason(&newest, &memory), Some(WaitingReason::PostStartHookError));
         newest.reason = "StartError".to_owned();
-        assert_eq!(reason(&newest, &WorkerState::default()).as_deref(), Some("RunContainerError"));
+        assert_eq!(
+            reason(&newest, &WorkerState::default()),
+            Some(WaitingReason::RunContainerError)
+        );
     }
 
     #[test]
@@ -180,7 +181,7 @@ mod tests {
         let message = "secret \"nope\" not found";
         assert_eq!(
             reported(json!({"reason": reason, "message": message})),
-            Some((reason.to_owned(), message.to_owned()))
+            Some(Waiting::new(WaitingReason::CreateContainerConfigError, message))
         );
         assert_eq!(
             reported(json!({"reason": "ContainerCreating"})),

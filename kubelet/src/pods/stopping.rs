@@ -86,7 +86,8 @@ impl Worker {
             return;
         };
         let handler = spec.lifecycle.as_ref().and_then(|lifecycle| lifecycle.pre_stop.as_ref());
-        let (Some(handler), Some(address)) = (handler, self.address(pod, observed)) else { return };
+        let Some(handler) = handler else { return };
+        let Some(address) = self.address(pod, observed) else { return };
         let longest = stop.grace + HOOK_END;
         if self.hook(&spec, &stop.id, address, handler, Some(longest)).await.is_err() {
             self.container_event(

@@ -210,7 +210,8 @@ impl Worker {
             && !model::is_deleted(&now.pod)
             && crate::volumes::changes(&now.pod);
         if volumes.is_due && is_wanted && volumes.refresh.is_empty() {
-            (volumes.is_due, volumes.refreshed) = (false, Instant::now());
+            volumes.is_due = false;
+            volumes.refreshed = Instant::now();
             let worker = Arc::clone(self);
             let pod = Arc::clone(&now.pod);
             volumes.refresh.spawn(async move { worker.refresh_volumes(&pod).await });

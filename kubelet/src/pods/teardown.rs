@@ -8,11 +8,11 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use jiff::Timestamp;
+use kontiki_backoff::Exponential;
 
 use crate::runtime::{Sandbox, SandboxState};
 
-const BACKOFF_MIN: Duration = Duration::from_millis(200);
-const BACKOFF_MAX: Duration = Duration::from_secs(5);
+const BACKOFF: Exponential = Exponential::new(Duration::from_millis(200), Duration::from_secs(5));
 
 /// The teardown state of one pod's sandboxes.
 #[derive(Clone, Debug, Default)]
@@ -39,8 +39,7 @@ impl Teardown {
 
     /// Starts a backoff, scaled by `jitter`, and returns the number of consecutive failures.
     pub fn record_failure(&mut self, now: Timestamp, jitter: f64) -> u32 {
-        let backoff =
-            BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(self.failures)).min(BACKOFF_MAX);
+        let backoff = BACKOFF.delay(self.failures);
         self.retry_at = now.checked_add(backoff.mul_f64(jitter)).ok();
         self.failures = self.failures.saturating_add(1);
         self.failures

@@ -19,8 +19,10 @@ use crate::runtime::{Container, ContainerState};
 
 /// Maximum size of a termination message; longer messages are truncated.
 const BYTES_MAX: u64 = 4096;
-/// Maximum lines and bytes of the log used for `FallbackToLogsOnError`.
-const LOG_FALLBACK_MAX: (usize, usize) = (80, 2048);
+/// Maximum number of log lines used for `FallbackToLogsOnError`.
+const LOG_FALLBACK_LINES_MAX: usize = 80;
+/// Maximum size of those lines together.
+const LOG_FALLBACK_BYTES_MAX: usize = 2048;
 
 impl Worker {
     /// Reads the messages of containers that have exited since the last sync.
@@ -55,8 +57,8 @@ fn message(file: &Path, spec: &ContainerSpec, container: &Container) -> String {
     if left.is_empty() && from_logs && container.exit_code != 0 {
         return crate::server::last_lines(
             &container.log_path,
-            LOG_FALLBACK_MAX.0,
-            LOG_FALLBACK_MAX.1,
+            LOG_FALLBACK_LINES_MAX,
+            LOG_FALLBACK_BYTES_MAX,
         );
     }
     String::from_utf8_lossy(&left).into_owned()

@@ -21,11 +21,12 @@ use tokio_util::task::TaskTracker;
 use super::{
     Handle, Pods,
     drivers::Drivers,
+    enums::Phase,
     environment::Service,
     model::{self, Observed, Termination, WorkerState},
     plan::{self, Action, Plan},
-    probing::Prober,
-    status::{Input, is_terminal},
+    probing::{ProbeUpdate, Prober},
+    status::Input,
 };
 use crate::{
     Options,
@@ -33,7 +34,6 @@ use crate::{
     images::access::ImageAccess,
     metrics,
     node::own::OwnNode,
-    probes::Kind,
     runtime::RuntimeError,
     shutdown::interrupted,
     volumes::{
@@ -122,7 +122,7 @@ pub struct Worker {
     pub(super) wake: Arc<Notify>,
     pub(super) probers: Mutex<HashMap<String, Prober>>,
     /// Probe results that no sync has consumed yet.
-    pub(super) probe_results: Arc<Mutex<Vec<(String, Kind, bool)>>>,
+    pub(super) probe_results: Arc<Mutex<Vec<ProbeUpdate>>>,
     /// In-flight creations in the runtime. They complete even if their sync is cancelled, and
     /// `observe` waits for them.
     pub(super) pending_creates: TaskTracker,
@@ -224,14 +224,14 @@ impl Worker {
             has_recursive_read_only_mounts: self.has_recursive_read_only_mounts(),
             now,
         };
-        if is_terminal(input.phase()) && self.drivers.hold(&pod) {
+        if input.phase().is_terminal() && self.drivers.hold(&pod) {
             // Release devices first: once the terminal phase is visible, they may be allocated to
             // other pods.
             let mut plan = Plan::default();
             plan.actions.push(Action::ReleaseResources);
             return (pod, observed, plan);
         }
-        if input.phase() == "Running" && std::mem::take(&mut self.memory.lock().is_new) {
+        if input.phase() == Phase::Running && std::mem::take(&mut self.memory.lock().is_new) {
             let since = |at: Option<Timestamp>| {
                 Duration::try_from(now.duration_since(at.unwrap_or(now))).unwrap_or_default()
             };

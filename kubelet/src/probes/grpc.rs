@@ -5,6 +5,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use anyhow::{Result, anyhow, bail};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::{HeaderMap, Request};
 use http_body_util::{BodyExt, Full, Limited};
@@ -59,9 +60,9 @@ fn status(mut frame: Bytes) -> Option<u64> {
 }
 
 /// Performs one health check. The error is the message for the event.
-pub async fn check(address: SocketAddr, service: &str, timeout: Duration) -> Result<(), String> {
+pub async fn check(address: SocketAddr, service: &str, timeout: Duration) -> Result<()> {
     let unreachable = |error: &dyn std::fmt::Display| {
-        format!(
+        anyhow!(
             "timeout: failed to connect service {:?} within {}s: {error}",
             address.to_string(),
             timeout.as_secs()
@@ -77,16 +78,15 @@ pub async fn check(address: SocketAddr, service: &str, timeout: Duration) -> Res
             .header("content-type", "application/grpc")
             .header("te", "trailers")
             .header("user-agent", "kube-probe/1.36")
-            .body(Full::new(request(service)))
-            .map_err(|error| error.to_string())?;
+            .body(Full::new(request(service)))?;
         let response = sender
             .send_request(request)
             .await
-            .map_err(|error| format!("error: health rpc probe failed: {error}"))?;
+            .map_err(|error| anyhow!("error: health rpc probe failed: {error}"))?;
         let (head, body) = response.into_parts();
         let collected = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
         let collected =
-            collected.map_err(|error| format!("error: health rpc probe failed: {error}"))?;
+            collected.map_err(|error| anyhow!("error: health rpc probe failed: {error}"))?;
         let trailers = collected.trailers().cloned().unwrap_or_default();
         verdict(&head.headers, &trailers, collected.to_bytes(), service)
     };
@@ -95,12 +95,7 @@ pub async fn check(address: SocketAddr, service: &str, timeout: Duration) -> Res
     verdict
 }
 
-fn verdict(
-    headers: &HeaderMap,
-    trailers: &HeaderMap,
-    body: Bytes,
-    service: &str,
-) -> Result<(), String> {
+fn verdict(headers: &HeaderMap, trailers: &HeaderMap, body: Bytes, service: &str) -> Result<()> {
     let of = |name: &str| {
         trailers
             .get(name)
@@ -111,15 +106,14 @@ fn verdict(
     match of("grpc-status") {
         "0" => {}
         "12" => {
-            return Err("error: this server does not implement the grpc health protocol \
+            bail!(
+                "error: this server does not implement the grpc health protocol \
                         (grpc.health.v1.Health)"
-                .to_owned());
+            );
         }
         code => {
             let message = of("grpc-message");
-            return Err(format!(
-                "error: health rpc probe failed: rpc error: code = {code} desc = {message}"
-            ));
+            bail!("error: health rpc probe failed: rpc error: code = {code} desc = {message}");
         }
     }
     match status(body) {
@@ -130,9 +124,9 @@ fn verdict(
                 .and_then(|other| STATUSES.get(other))
                 .copied()
                 .unwrap_or("UNKNOWN");
-            Err(format!("service unhealthy (responded with {name:?})"))
+            Err(anyhow!("service unhealthy (responded with {name:?})"))
         }
-        None => Err(format!("error: health rpc probe failed: malformed response for {service:?}")),
+        None => Err(anyhow!("error: health rpc probe failed: malformed response for {service:?}")),
     }
 }
 
@@ -160,14 +154,22 @@ mod tests {
         };
         let none = HeaderMap::new();
         let body = |status: &'static [u8]| Bytes::from_static(status);
-        assert_eq!(verdict(&none, &headers("0"), body(b"\0\0\0\0\x02\x08\x01"), ""), Ok(()));
-        let sick = verdict(&none, &headers("0"), body(b"\0\0\0\0\x02\x08\x02"), "").unwrap_err();
+        assert!(verdict(&none, &headers("0"), body(b"\0\0\0\0\x02\x08\x01"), "").is_ok());
+        let sick = verdict(&none, &headers("0"), body(b"\0\0\0\0\x02\x08\x02"), "")
+            .unwrap_err()
+            .to_string();
         assert_eq!(sick, "service unhealthy (responded with \"NOT_SERVING\")");
         assert!(
             verdict(&headers("12"), &none, Bytes::new(), "")
                 .unwrap_err()
+                .to_string()
                 .contains("does not implement")
         );
-        assert!(verdict(&headers("5"), &none, Bytes::new(), "x").unwrap_err().contains("code = 5"));
+        assert!(
+            verdict(&headers("5"), &none, Bytes::new(), "x")
+                .unwrap_err()
+                .to_string()
+                .contains("code = 5")
+        );
     }
 }

@@ -25,8 +25,52 @@ use url::Url;
 const BODY_BYTES_MAX: usize = 10 * 1024;
 const REDIRECTS_MAX: usize = 10;
 
-/// Suffix of the error returned when an HTTPS request gets a plain HTTP response.
-pub const NO_TLS: &str = "http: server gave HTTP response to HTTPS client";
+/// A failed GET. The text matches that of Kubernetes' client.
+#[derive(Debug, thiserror::Error)]
+#[error("Get \"{url}\": {cause}")]
+pub struct GetError {
+    url: String,
+    pub cause: RequestError,
+}
+
+/// Why a request got no final response.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    #[error(transparent)]
+    InvalidUrl(#[from] url::ParseError),
+    #[error(transparent)]
+    InvalidRequest(#[from] http::Error),
+    #[error(transparent)]
+    InvalidServerName(#[from] rustls::pki_types::InvalidDnsNameError),
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    #[error("http: server gave HTTP response to HTTPS client")]
+    ServerLacksTls,
+    #[error(transparent)]
+    TlsHandshake(std::io::Error),
+    #[error(transparent)]
+    Http(#[from] hyper::Error),
+    #[error("stopped after {REDIRECTS_MAX} redirects")]
+    TooManyRedirects,
+}
+
+/// A failed TCP connection, in the wording of Go's dialer.
+#[derive(Debug, thiserror::Error)]
+pub enum DialError {
+    #[error("dial tcp {address}: connect: connection refused")]
+    Refused { address: String },
+    #[error("dial tcp {address}: {error}")]
+    Other { address: String, error: std::io::Error },
+}
+
+impl DialError {
+    pub fn new(address: String, error: std::io::Error) -> Self {
+        match error.kind() {
+            std::io::ErrorKind::ConnectionRefused => Self::Refused { address },
+            _ => Self::Other { address, error },
+        }
+    }
+}
 
 pub struct Response {
     pub status: u16,
@@ -35,18 +79,20 @@ pub struct Response {
     location: Option<String>,
 }
 
-/// Sends a GET and follows redirects. Error messages match those of Kubernetes' client.
-pub async fn get(url: &str, headers: &[HTTPHeader]) -> Result<Response, String> {
-    let mut at = Url::parse(url).map_err(|error| format!("Get \"{url}\": {error}"))?;
+/// Sends a GET and follows redirects.
+pub async fn get(url: &str, headers: &[HTTPHeader]) -> Result<Response, GetError> {
+    let mut url =
+        Url::parse(url).map_err(|error| GetError { url: url.to_owned(), cause: error.into() })?;
     for _ in 0..=REDIRECTS_MAX {
-        let answer =
-            get_once(&at, headers).await.map_err(|error| format!("Get \"{at}\": {error}"))?;
-        match next(&at, &answer) {
-            Some(next) => at = next,
-            None => return Ok(answer),
+        let response = get_once(&url, headers)
+            .await
+            .map_err(|cause| GetError { url: url.to_string(), cause })?;
+        match next(&url, &response) {
+            Some(target) => url = target,
+            None => return Ok(response),
         }
     }
-    Err(format!("Get \"{at}\": stopped after {REDIRECTS_MAX} redirects"))
+    Err(GetError { url: url.into(), cause: RequestError::TooManyRedirects })
 }
 
 /// The redirect target, if it is on the same host.
@@ -56,16 +102,13 @@ fn next(at: &Url, answer: &Response) -> Option<Url> {
     (next.host_str() == at.host_str()).then_some(next)
 }
 
-async fn get_once(url: &Url, headers: &[HTTPHeader]) -> Result<Response, String> {
+async fn get_once(url: &Url, headers: &[HTTPHeader]) -> Result<Response, RequestError> {
     let host = url.host_str().unwrap_or_default();
     let port = url.port_or_known_default().unwrap_or(80);
     let address = host.trim_matches(['[', ']']);
-    let stream = TcpStream::connect((address, port)).await.map_err(|error| {
-        let refused = error.kind() == std::io::ErrorKind::ConnectionRefused;
-        let words =
-            if refused { "connect: connection refused".to_owned() } else { error.to_string() };
-        format!("dial tcp {host}:{port}: {words}")
-    })?;
+    let stream = TcpStream::connect((address, port))
+        .await
+        .map_err(|error| DialError::new(format!("{host}:{port}"), error))?;
     let path = url
         .query()
         .map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
@@ -82,30 +125,29 @@ async fn get_once(url: &Url, headers: &[HTTPHeader]) -> Result<Response, String>
     for header in headers {
         request = request.header(&header.name, &header.value);
     }
-    let request = request.body(Empty::<Bytes>::new()).map_err(|error| error.to_string())?;
+    let request = request.body(Empty::<Bytes>::new())?;
     if url.scheme() != "https" {
         return send(stream, request).await;
     }
-    let name = ServerName::try_from(address.to_owned()).map_err(|error| error.to_string())?;
+    let name = ServerName::try_from(address.to_owned())?;
     let stream = connector().connect(name, stream).await.map_err(|error| {
         let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
         let is_http = matches!(
             cause,
             Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType))
         );
-        if is_http { NO_TLS.to_owned() } else { error.to_string() }
+        if is_http { RequestError::ServerLacksTls } else { RequestError::TlsHandshake(error) }
     })?;
     send(stream, request).await
 }
 
-async fn send<S>(stream: S, request: Request<Empty<Bytes>>) -> Result<Response, String>
+async fn send<S>(stream: S, request: Request<Empty<Bytes>>) -> Result<Response, RequestError>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
 {
-    let (mut sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let connection = tokio::spawn(connection);
-    let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
+    let response = sender.send_request(request).await?;
     let status = response.status().as_u16();
     let location =
         response.headers().get(LOCATION).and_then(|value| value.to_str().ok()).map(str::to_owned);

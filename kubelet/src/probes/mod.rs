@@ -85,8 +85,8 @@ pub type Callback = Arc<dyn Fn(Kind, ProbeEvent) + Send + Sync>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProbeEvent {
-    /// An attempt completed: whether it succeeded, and its duration.
-    Attempt(bool, Duration),
+    /// An attempt completed.
+    Attempt { is_success: bool, duration: Duration },
     /// The probe's result changed.
     Verdict(bool),
     /// An attempt failed; holds the event message.
@@ -161,11 +161,11 @@ pub async fn run(
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let (outcome, took) = match first.take() {
+            let (outcome, duration) = match first.take() {
                 Some(answer) => answer,
                 None => ask().await,
             };
-            let (is_good, event) = match outcome {
+            let (is_success, event) = match outcome {
                 Outcome::Success => (true, None),
                 Outcome::Warning(message) => (true, Some(ProbeEvent::Warning(message))),
                 Outcome::Failure(message) => (false, Some(ProbeEvent::Failure(message))),
@@ -174,11 +174,11 @@ pub async fn run(
                     continue;
                 }
             };
-            tell(kind, ProbeEvent::Attempt(is_good, took));
+            tell(kind, ProbeEvent::Attempt { is_success, duration });
             if let Some(event) = event {
                 tell(kind, event);
             }
-            let verdict = count.take(is_good, &probe);
+            let verdict = count.take(is_success, &probe);
             if verdict.is_some() && verdict != last_reported {
                 last_reported = verdict;
                 tell(kind, ProbeEvent::Verdict(verdict == Some(true)));

@@ -2,6 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
+use anyhow::{Result, anyhow};
 use k8s_openapi::{
     api::core::v1::{
         Container as ContainerSpec, ExecAction, GRPCAction, HTTPGetAction, HTTPHeader, Probe,
@@ -28,6 +29,15 @@ pub enum Outcome {
     /// The probe could not be run, which counts as neither success nor failure; holds the event
     /// message.
     Errored(String),
+}
+
+/// Why a probe's or hook's port cannot be resolved. The text is Kubernetes'.
+#[derive(Debug, thiserror::Error)]
+enum PortError {
+    #[error("strconv.Atoi: parsing {0:?}: invalid syntax")]
+    UnknownName(String),
+    #[error("invalid port number: {0}")]
+    OutOfRange(i32),
 }
 
 /// Maximum attempts for a probe that cannot be run.
@@ -69,7 +79,7 @@ impl ProbeRunner {
             .map(|action| &action.port)
             .or(probe.tcp_socket.as_ref().map(|action| &action.port));
         if let Some(Err(error)) = port.map(|port| number(&self.spec, port)) {
-            return Outcome::Errored(error);
+            return Outcome::Errored(error.to_string());
         }
         let probe_results = async {
             if let Some(action) = &probe.http_get {
@@ -85,7 +95,7 @@ impl ProbeRunner {
         match tokio::time::timeout(timeout, probe_results).await {
             Ok(Ok(None)) => Outcome::Success,
             Ok(Ok(Some(warning))) => Outcome::Warning(warning),
-            Ok(Err(message)) => Outcome::Failure(message),
+            Ok(Err(error)) => Outcome::Failure(format!("{error:#}")),
             Err(_) => Outcome::Failure(self.timed_out(probe, timeout)),
         }
     }
@@ -114,20 +124,20 @@ impl ProbeRunner {
         exec_outcome(&words, self.runtime.exec_sync(&self.container_id, command, timeout).await)
     }
 
-    fn address(&self, host: Option<&String>, port: &IntOrString) -> Result<String, String> {
+    fn address(&self, host: Option<&String>, port: &IntOrString) -> Result<String, PortError> {
         Ok(address(host, self.address, number(&self.spec, port)?))
     }
 
-    fn tcp_address(&self, action: &TCPSocketAction) -> Result<String, String> {
+    fn tcp_address(&self, action: &TCPSocketAction) -> Result<String, PortError> {
         self.address(action.host.as_ref(), &action.port)
     }
 
-    fn url(&self, action: &HTTPGetAction) -> Result<String, String> {
+    fn url(&self, action: &HTTPGetAction) -> Result<String, PortError> {
         url(&self.spec, self.address, action)
     }
 
     /// Returns a warning for a 3xx response, which still counts as a success.
-    async fn http(&self, action: &HTTPGetAction) -> Result<Option<String>, String> {
+    async fn http(&self, action: &HTTPGetAction) -> Result<Option<String>> {
         let answer =
             http::get(&self.url(action)?, action.http_headers.as_deref().unwrap_or_default())
                 .await?;
@@ -137,25 +147,20 @@ impl ProbeRunner {
                 let body = String::from_utf8_lossy(&answer.body);
                 Ok(Some(format!("Probe terminated redirects, Response body: {body}")))
             }
-            status => Err(format!("HTTP probe failed with statuscode: {status}")),
+            status => Err(anyhow!("HTTP probe failed with statuscode: {status}")),
         }
     }
 
-    async fn connect(&self, action: &TCPSocketAction) -> Result<(), String> {
-        let place = self.tcp_address(action)?;
-        let connected = TcpStream::connect(&place).await;
-        connected.map(drop).map_err(|error| {
-            let refused = error.kind() == std::io::ErrorKind::ConnectionRefused;
-            let words =
-                if refused { "connect: connection refused".to_owned() } else { error.to_string() };
-            format!("dial tcp {place}: {words}")
-        })
+    async fn connect(&self, action: &TCPSocketAction) -> Result<()> {
+        let address = self.tcp_address(action)?;
+        let connected = TcpStream::connect(&address).await;
+        connected.map_err(|error| http::DialError::new(address, error))?;
+        Ok(())
     }
 
     /// Calls the gRPC health service.
-    async fn grpc(&self, action: &GRPCAction, timeout: Duration) -> Result<(), String> {
-        let address =
-            (self.address, u16::try_from(action.port).map_err(|error| error.to_string())?);
+    async fn grpc(&self, action: &GRPCAction, timeout: Duration) -> Result<()> {
+        let address = (self.address, u16::try_from(action.port)?);
         super::grpc::check(address.into(), action.service.as_deref().unwrap_or_default(), timeout)
             .await
     }
@@ -189,7 +194,7 @@ fn exec_outcome(command: &str, result: Result<ExecResult, RuntimeError>) -> Outc
 }
 
 /// Resolves a numeric or named port.
-fn number(spec: &ContainerSpec, port: &IntOrString) -> Result<u16, String> {
+fn number(spec: &ContainerSpec, port: &IntOrString) -> Result<u16, PortError> {
     let number = match port {
         IntOrString::Int(number) => *number,
         IntOrString::String(name) => {
@@ -199,11 +204,11 @@ fn number(spec: &ContainerSpec, port: &IntOrString) -> Result<u16, String> {
                 .find(|port| port.name.as_ref() == Some(name))
                 .map(|port| port.container_port);
             let number = named.map_or_else(|| name.parse(), Ok);
-            number.map_err(|_| format!("strconv.Atoi: parsing {name:?}: invalid syntax"))?
+            number.map_err(|_| PortError::UnknownName(name.clone()))?
         }
     };
     let known = u16::try_from(number).ok().filter(|number| *number > 0);
-    known.ok_or_else(|| format!("invalid port number: {number}"))
+    known.ok_or(PortError::OutOfRange(number))
 }
 
 /// Formats `host:port`. The host defaults to the pod's IP.
@@ -212,7 +217,7 @@ fn address(host: Option<&String>, pod: IpAddr, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-fn url(spec: &ContainerSpec, pod: IpAddr, action: &HTTPGetAction) -> Result<String, String> {
+fn url(spec: &ContainerSpec, pod: IpAddr, action: &HTTPGetAction) -> Result<String, PortError> {
     let scheme = action.scheme.as_deref().unwrap_or("HTTP").to_lowercase();
     let path = action.path.as_deref().unwrap_or("/");
     let slash = if path.starts_with('/') { "" } else { "/" };
@@ -223,19 +228,18 @@ fn url(spec: &ContainerSpec, pod: IpAddr, action: &HTTPGetAction) -> Result<Stri
 }
 
 /// Sends a GET for a lifecycle hook; any response counts as a success.
-pub async fn get(spec: &ContainerSpec, pod: IpAddr, action: &HTTPGetAction) -> Result<(), String> {
-    get_with_http_fallback(
-        &url(spec, pod, action)?,
-        action.http_headers.as_deref().unwrap_or_default(),
-    )
-    .await
+pub async fn get(spec: &ContainerSpec, pod: IpAddr, action: &HTTPGetAction) -> Result<()> {
+    let headers = action.http_headers.as_deref().unwrap_or_default();
+    Ok(get_with_http_fallback(&url(spec, pod, action)?, headers).await?)
 }
 
 /// Sends a GET and ignores the status. If the server lacks TLS, retries over plain HTTP without the
 /// `Authorization` header.
-async fn get_with_http_fallback(url: &str, headers: &[HTTPHeader]) -> Result<(), String> {
+async fn get_with_http_fallback(url: &str, headers: &[HTTPHeader]) -> Result<(), http::GetError> {
     let result = http::get(url, headers).await.map(drop);
-    let has_no_tls = result.as_ref().is_err_and(|error| error.ends_with(http::NO_TLS));
+    let has_no_tls = result
+        .as_ref()
+        .is_err_and(|error| matches!(error.cause, http::RequestError::ServerLacksTls));
     let Some(rest) = url.strip_prefix("https:").filter(|_| has_no_tls) else { return result };
     let is_open = |header: &&HTTPHeader| !header.name.eq_ignore_ascii_case("authorization");
     let headers: Vec<_> = headers.iter().filter(is_open).cloned().collect();
@@ -303,10 +307,11 @@ mod tests {
             json!({"name": "a", "ports": [{"name": "web", "containerPort": 80}]}),
         )
         .unwrap();
-        let port = |name: &str| number(&spec, &IntOrString::String(name.to_owned()));
+        let resolve = |port: IntOrString| number(&spec, &port).map_err(|error| error.to_string());
+        let port = |name: &str| resolve(IntOrString::String(name.to_owned()));
         assert_eq!((port("web"), port("81")), (Ok(80), Ok(81)));
         assert_eq!(port("none"), Err("strconv.Atoi: parsing \"none\": invalid syntax".to_owned()));
-        assert_eq!(number(&spec, &IntOrString::Int(0)), Err("invalid port number: 0".to_owned()));
+        assert_eq!(resolve(IntOrString::Int(0)), Err("invalid port number: 0".to_owned()));
         let pod = "::1".parse().unwrap();
         assert_eq!(address(None, pod, 80), "[::1]:80");
         assert_eq!(address(Some(&"web".to_owned()), pod, 80), "web:80");
@@ -317,7 +322,9 @@ mod tests {
         let port = refusing().await;
         for scheme in ["http", "https"] {
             assert_eq!(
-                get_with_http_fallback(&format!("{scheme}://127.0.0.1:{port}/"), &[]).await,
+                get_with_http_fallback(&format!("{scheme}://127.0.0.1:{port}/"), &[])
+                    .await
+                    .map_err(|error| error.to_string()),
                 Ok(()),
                 "{scheme}"
             );

@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::checkpoint::pod_directory;
 use crate::{
     disk,
+    pods::enums::{ContainerType, RestartPolicy},
     pods::model::{self, Observed},
     runtime::{Container, ContainerState},
 };
@@ -32,11 +33,13 @@ fn file(kubelet_root: &Path, pod: &Pod, container: &Container) -> PathBuf {
 
 /// Whether exit code 0 means that the container's work is done.
 fn runs_to_completion(pod: &Pod, name: &str) -> bool {
-    let own_policy = model::container(pod, name).and_then(|spec| spec.restart_policy.clone());
+    let own_policy =
+        model::container(pod, name).and_then(|spec| model::container_restart_policy(&spec));
     match own_policy {
-        Some(policy) => policy != "Always",
+        Some(policy) => policy != RestartPolicy::Always,
         None => {
-            model::restart_policy(pod) != "Always" || model::list_of(pod, name) == "initContainers"
+            model::restart_policy(pod) != RestartPolicy::Always
+                || model::list_of(pod, name) == ContainerType::Init
         }
     }
 }

@@ -202,7 +202,7 @@ impl Termination<'_> {
             // The error contains the hook's output, which must not control the terminal.
             (self.progress)(&format!(
                 "warning: the preStop hook of {container} failed: {}",
-                error.trim().escape_debug()
+                format!("{error:#}").trim().escape_debug()
             ));
         }
     }

@@ -5,7 +5,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_api::resources::{ENDPOINT_SLICES, PODS};
 use kontiki_client::{Client, ListParams, Patch};
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::json;
 
 use crate::pods::{Handle, model};
 
@@ -16,6 +17,40 @@ const SLICES_TIMEOUT: Duration = Duration::from_secs(7);
 const SETTLE: Duration = Duration::from_secs(2);
 /// The maximum time needed to remove one group of pods from their Services.
 pub const WITHDRAWAL_MAX: Duration = SLICES_TIMEOUT.saturating_add(SETTLE);
+
+/// The fields of an EndpointSlice that show whether a pod receives requests.
+#[derive(Deserialize)]
+struct EndpointSlice {
+    endpoints: Option<Vec<Endpoint>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Endpoint {
+    target_ref: Option<TargetRef>,
+    conditions: Option<EndpointConditions>,
+}
+
+#[derive(Deserialize)]
+struct TargetRef {
+    name: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct EndpointConditions {
+    serving: Option<bool>,
+}
+
+impl Endpoint {
+    fn pod_name(&self) -> Option<&str> {
+        self.target_ref.as_ref()?.name.as_deref()
+    }
+
+    /// An unset condition counts as serving.
+    fn is_serving(&self) -> bool {
+        self.conditions.as_ref().and_then(|conditions| conditions.serving).unwrap_or(true)
+    }
+}
 
 pub async fn run(client: &Client, handle: &Handle, pods: Vec<Arc<Pod>>) {
     pods.iter().for_each(|pod| handle.withdraw(model::uid(pod)));
@@ -54,26 +89,25 @@ async fn wait(client: &Client, names: BTreeSet<(&str, &str)>) {
     let mut has_endpoints = false;
     let unlisted = async {
         for namespace in names.iter().map(|(namespace, _)| *namespace).collect::<BTreeSet<_>>() {
-            let is_own = |endpoint: &&Value| {
-                endpoint["targetRef"]["name"]
-                    .as_str()
-                    .is_some_and(|pod| names.contains(&(namespace, pod)))
+            let is_own = |endpoint: &&Endpoint| {
+                endpoint.pod_name().is_some_and(|pod| names.contains(&(namespace, pod)))
             };
             loop {
-                if let Ok(slices) =
-                    client.list::<Value>(ENDPOINT_SLICES, namespace, &ListParams::default()).await
+                if let Ok(slices) = client
+                    .list::<EndpointSlice>(ENDPOINT_SLICES, namespace, &ListParams::default())
+                    .await
                 {
                     let own: Vec<_> = slices
                         .items
                         .iter()
-                        .filter_map(|slice| slice["endpoints"].as_array())
+                        .filter_map(|slice| slice.endpoints.as_ref())
                         .flatten()
                         .filter(is_own)
                         .collect();
                     has_endpoints |= !own.is_empty();
                     // Check `serving`, because `ready` stays true in a Service with
                     // `publishNotReadyAddresses`.
-                    if own.iter().all(|endpoint| endpoint["conditions"]["serving"] == false) {
+                    if own.iter().all(|endpoint| !endpoint.is_serving()) {
                         break;
                     }
                 }

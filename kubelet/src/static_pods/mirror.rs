@@ -56,7 +56,8 @@ pub async fn run(options: &Options, pods: &Pods, cancel: CancellationToken) {
         pods.synced().await;
         let mut period = tokio::time::interval(PERIOD);
         loop {
-            let (statics, api) = pods.both();
+            let statics = pods.static_pods();
+            let api = pods.api_pods();
             let sandboxes = options.runtime.list_sandboxes().await.unwrap_or_default();
             let is_there = |uid: &str| sandboxes.iter().any(|sandbox| sandbox.pod_uid == uid);
             for step in plan(&statics, &api, is_there) {

@@ -145,8 +145,9 @@ fn note(since: &mut FirstSeen, files: &Files, removed: &BTreeSet<OsString>, now:
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Fingerprint {
     inode: u64,
-    /// The ctime, as seconds and nanoseconds since the epoch.
-    changed: (i64, i64),
+    /// Whole seconds since the epoch.
+    ctime: i64,
+    ctime_nsec: i64,
     length: u64,
 }
 
@@ -154,7 +155,7 @@ struct Fingerprint {
 fn is_settled(files: &Files, now: SystemTime) -> bool {
     let since_1970 = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let limit = i64::try_from(since_1970.saturating_sub(SETTLED).as_secs()).unwrap_or(i64::MAX);
-    files.values().all(|seen| seen.changed.0 < limit)
+    files.values().all(|seen| seen.ctime < limit)
 }
 
 /// Lists the manifests: `place` itself, or the files in that directory. Hidden files are skipped,
@@ -173,10 +174,14 @@ fn files(place: &Path) -> io::Result<Files> {
             continue;
         };
         if metadata.len() <= BYTES_MAX {
-            let changed = (metadata.ctime(), metadata.ctime_nsec());
             found.insert(
                 path,
-                Fingerprint { inode: metadata.ino(), changed, length: metadata.len() },
+                Fingerprint {
+                    inode: metadata.ino(),
+                    ctime: metadata.ctime(),
+                    ctime_nsec: metadata.ctime_nsec(),
+                    length: metadata.len(),
+                },
             );
         }
     }
@@ -187,7 +192,7 @@ fn files(place: &Path) -> io::Result<Files> {
 fn pods(paths: &FirstSeen, node_name: &str) -> Vec<Arc<Pod>> {
     let mut pods: Vec<Arc<Pod>> = Vec::new();
     for (path, since) in paths {
-        let text = fs::read(path).map_err(|error| error.to_string());
+        let text = fs::read(path).map_err(anyhow::Error::from);
         match text.and_then(|text| read::read(&text, path, node_name, *since)) {
             Ok(pod) => {
                 let name = |pod: &Pod| (pod.metadata.namespace.clone(), pod.metadata.name.clone());
@@ -196,7 +201,11 @@ fn pods(paths: &FirstSeen, node_name: &str) -> Vec<Arc<Pod>> {
                 }
             }
             Err(error) => {
-                tracing::warn!(path = %path.display(), error, "invalid static pod manifest")
+                tracing::warn!(
+                    path = %path.display(),
+                    error = format!("{error:#}"),
+                    "invalid static pod manifest",
+                )
             }
         }
     }
@@ -285,7 +294,7 @@ mod tests {
 
     #[test]
     fn recently_changed_file_is_not_settled() {
-        let seen = Fingerprint { inode: 1, changed: (1000, 0), length: 1 };
+        let seen = Fingerprint { inode: 1, ctime: 1000, ctime_nsec: 0, length: 1 };
         let files = Files::from([(PathBuf::from("a"), seen)]);
         let at =
             |seconds| is_settled(&files, SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));

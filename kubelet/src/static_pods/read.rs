@@ -4,6 +4,7 @@
 
 use std::{iter, path::Path};
 
+use anyhow::{Context, Result, anyhow, bail};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_api::{kinds, registry, resources::PODS};
@@ -13,10 +14,10 @@ use sha2::{Digest, Sha256};
 use super::{HASH, SEEN, SOURCE};
 
 /// Parses a manifest into a pod of this node. `seen` is when the file was first seen.
-pub fn read(text: &[u8], path: &Path, node_name: &str, seen: Timestamp) -> Result<Pod, String> {
+pub fn read(text: &[u8], path: &Path, node_name: &str, seen: Timestamp) -> Result<Pod> {
     let complete = |pod| complete(pod, path, node_name, seen);
     let pod = kontiki_yaml::from_slice(text)
-        .map_err(|error| format!("couldn't parse as pod({error})"))
+        .map_err(|error| anyhow!("couldn't parse as pod({error})"))
         .and_then(complete);
     // Fall back to YAML 1.2, where `yes` is a string. Earlier Kontiki releases parse manifests that
     // way, and their static pods must survive an upgrade.
@@ -26,21 +27,18 @@ pub fn read(text: &[u8], path: &Path, node_name: &str, seen: Timestamp) -> Resul
 }
 
 /// Defaults and validates a decoded manifest.
-fn complete(mut pod: Value, path: &Path, node_name: &str, seen: Timestamp) -> Result<Pod, String> {
+fn complete(mut pod: Value, path: &Path, node_name: &str, seen: Timestamp) -> Result<Pod> {
     if pod["kind"] != "Pod" || pod["apiVersion"] != "v1" {
-        return Err(format!(
-            "couldn't parse as pod(it is a {} of {})",
-            pod["kind"], pod["apiVersion"]
-        ));
+        bail!("couldn't parse as pod(it is a {} of {})", pod["kind"], pod["apiVersion"]);
     }
     // Type-check the fields, which the code below relies on.
-    let resource = registry::of(&PODS).ok_or("the Pod resource is not registered")?;
+    let resource = registry::of(&PODS).context("the Pod resource is not registered")?;
     resource
         .clean(&mut pod)
-        .map_err(|status| format!("couldn't parse as pod({})", status.message))?;
+        .map_err(|status| anyhow!("couldn't parse as pod({})", status.message))?;
     let name = pod["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     if name.is_empty() {
-        return Err("invalid pod: name is needed for the pod".to_owned());
+        bail!("invalid pod: name is needed for the pod");
     }
     let uid =
         pod["metadata"]["uid"].as_str().map_or_else(|| hash(&pod, path, node_name), str::to_owned);
@@ -63,10 +61,10 @@ fn complete(mut pod: Value, path: &Path, node_name: &str, seen: Timestamp) -> Re
     tolerate_all(&mut pod["spec"]);
     pod["status"] = json!({"phase": "Pending"});
     if let Some(resource) = reference(&pod) {
-        return Err(format!("static pods may not reference {resource}"));
+        bail!("static pods may not reference {resource}");
     }
     check(&mut pod)?;
-    serde_json::from_value(pod).map_err(|error| format!("couldn't parse as pod({error})"))
+    serde_json::from_value(pod).map_err(|error| anyhow!("couldn't parse as pod({error})"))
 }
 
 /// Derives a stable UID from the manifest, its path and the node's name.
@@ -134,14 +132,14 @@ fn variables(container: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// Applies the API server's defaults and validation, so that it will accept the mirror pod.
-fn check(pod: &mut Value) -> Result<(), String> {
+fn check(pod: &mut Value) -> Result<()> {
     let strategy = kinds::strategy(&PODS);
     strategy.set_defaults(pod);
     let errors = strategy.validate(pod);
     if errors.is_empty() {
         return Ok(());
     }
-    Err(format!(
+    Err(anyhow!(
         "invalid pod: {}",
         errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     ))
@@ -157,7 +155,7 @@ mod tests {
                         metadata: {name: web, labels: {a: b}}\n\
                         spec:\n  containers:\n  - {name: c, image: nginx}\n";
 
-    fn of(text: &str) -> Result<Pod, String> {
+    fn of(text: &str) -> Result<Pod> {
         read(text.as_bytes(), Path::new("/manifests/web.yaml"), "node-1", Timestamp::UNIX_EPOCH)
     }
 
@@ -206,10 +204,10 @@ mod tests {
             ),
         ];
         for (text, wanted) in cases {
-            let error = of(text).unwrap_err();
+            let error = of(text).unwrap_err().to_string();
             assert!(error.contains(wanted), "{text}: {error}");
         }
-        let with = |more: &str| of(&format!("{TEXT}{more}")).unwrap_err();
+        let with = |more: &str| of(&format!("{TEXT}{more}")).unwrap_err().to_string();
         assert!(with("  serviceAccountName: s\n").ends_with("serviceaccounts"));
         assert!(with("  imagePullSecrets: [{name: s}]\n").ends_with("secrets"));
         assert!(with("  volumes: [{name: v, secret: {secretName: s}}]\n").ends_with("secrets"));
@@ -220,13 +218,13 @@ mod tests {
         let projected = |source: &str| {
             format!("{TEXT}  volumes: [{{name: v, projected: {{sources: [{source}]}}}}]\n")
         };
-        let error = of(&projected("{serviceAccountToken: {path: p}}")).unwrap_err();
+        let error = of(&projected("{serviceAccountToken: {path: p}}")).unwrap_err().to_string();
         assert!(error.ends_with("serviceaccounts (via projected volumes)"), "{error}");
         let own = "{downwardAPI: {items: [{path: p, fieldRef: {fieldPath: metadata.name}}]}}";
         assert!(of(&projected(own)).is_ok(), "downward API volumes are allowed");
         let environment =
             TEXT.replace("image: nginx", "image: nginx, envFrom: [{configMapRef: {name: m}}]");
-        assert!(of(&environment).unwrap_err().ends_with("configmaps"));
+        assert!(of(&environment).unwrap_err().to_string().ends_with("configmaps"));
     }
 
     #[test]

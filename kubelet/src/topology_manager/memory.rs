@@ -26,7 +26,11 @@ use super::{
 use crate::{
     cpu_manager::topology,
     disk,
-    pods::{config::qos_class, model},
+    pods::{
+        config::qos_class,
+        enums::{ContainerType, QosClass},
+        model,
+    },
 };
 
 const FILE: &str = "memory.json";
@@ -92,13 +96,13 @@ impl MemoryManager {
         containers: impl Iterator<Item = &'a ContainerSpec>,
     ) -> Amounts {
         let mut wanted = Amounts::new();
-        if self.nodes.is_empty() || qos_class(pod) != "Guaranteed" {
+        if self.nodes.is_empty() || qos_class(pod) != QosClass::Guaranteed {
             return wanted;
         }
         // Regular init containers are not counted, because they exit before the app containers
         // start.
         for spec in containers.filter(|spec| {
-            model::list_of(pod, &spec.name) == "containers" || model::is_sidecar(spec)
+            model::list_of(pod, &spec.name) == ContainerType::Regular || model::is_sidecar(spec)
         }) {
             let resources = spec.resources.as_ref();
             let all = [

@@ -138,13 +138,14 @@ fn downward(
     let mut entries = Entries::new();
     for item in items {
         let text = if let Some(field) = &item.field_ref {
-            field_value(pod, &field.field_path)?
+            field_value(pod, &field.field_path).map_err(|error| format!("{error:#}"))?
         } else if let Some(resource) = &item.resource_field_ref {
             let name = resource.container_name.as_deref().unwrap_or_default();
             let container =
                 model::container(pod, name).ok_or_else(|| format!("container {name} not found"))?;
             let divisor = resource.divisor.as_ref().map(|divisor| divisor.0.as_str());
-            amount(&container, &resource.resource, divisor, &sources.allocatable)?
+            amount(&container, &resource.resource, divisor, &sources.allocatable)
+                .map_err(|error| format!("{error:#}"))?
         } else {
             String::new()
         };

@@ -214,7 +214,7 @@ pub fn references(pod: &Pod) -> BTreeSet<Reference> {
         }
     }
     for container in model::containers(pod).iter().chain(model::init_containers(pod)) {
-        let (config_maps, secrets) = environment::references(container);
+        let environment::References { config_maps, secrets } = environment::references(container);
         config_maps.iter().for_each(|name| add(CONFIG_MAPS, name));
         secrets.iter().for_each(|name| add(SECRETS, name));
     }

@@ -6,7 +6,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::json;
 
 use super::Mode;
-use crate::{network::addresses::PodRange, node::own::Condition};
+use crate::{
+    network::addresses::PodRange,
+    node::own::{Condition, ConditionStatus},
+};
 
 /// The Node annotation that holds an [`Announcement`] as JSON.
 pub const ANNOTATION: &str = "kontiki.io/pod-network";
@@ -93,7 +96,7 @@ fn parse_announcement<'de, D: Deserializer<'de>>(
 fn parse_readiness<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
     Ok(Vec::<Condition>::deserialize(deserializer)?
         .iter()
-        .any(|one| one.kind == "Ready" && one.status == "True"))
+        .any(|condition| condition.kind == "Ready" && condition.status == ConditionStatus::True))
 }
 
 fn write_announcement<S: Serializer>(

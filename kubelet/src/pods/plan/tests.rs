@@ -147,7 +147,7 @@ fn no_actions_are_planned_during_sandbox_backoff() {
         Observed { sandboxes: vec![sandbox(SandboxState::NotReady)], containers: vec![] };
     let failure = Failure {
         image: String::new(),
-        reason: "FailedCreatePodSandBox".into(),
+        reason: WaitingReason::FailedCreatePodSandBox,
         message: String::new(),
         retry_at: at(7),
         times: 1,
@@ -202,7 +202,7 @@ fn repeated_failures_cause_crash_loop_backoff() {
     assert_eq!(plan.actions, []);
     assert_eq!(plan.wake, Some(at(21)), "exit at second 1 plus a 20 s backoff");
     let message = "back-off 20s restarting failed container=a pod=p_n(u)".to_owned();
-    assert_eq!(plan.waiting["a"], ("CrashLoopBackOff".to_owned(), message));
+    assert_eq!(plan.waiting["a"], Waiting::new(WaitingReason::CrashLoopBackOff, message));
 }
 
 #[test]
@@ -346,7 +346,7 @@ fn image_change_restarts_the_container_without_backoff() {
     );
     let failure = Failure {
         image: "b:1".into(),
-        reason: "ErrImagePull".into(),
+        reason: WaitingReason::ErrImagePull,
         message: String::new(),
         retry_at: at(60),
         times: 1,

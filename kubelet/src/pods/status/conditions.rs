@@ -5,10 +5,11 @@
 use k8s_openapi::api::core::v1::Container as ContainerSpec;
 use serde_json::{Value, json};
 
-use super::{Input, is_terminal, time};
+use super::{Input, time};
 use crate::{
     anonymous_volumes::IMAGE_VOLUMES_CONDITION,
     pods::{
+        enums::{Phase, WaitingReason},
         model::{self, is_sidecar},
         preemption, resize, restart,
     },
@@ -39,9 +40,40 @@ pub fn owned(is_static: bool) -> impl Iterator<Item = &'static str> {
     CONDITIONS.into_iter().chain(is_static.then_some(DISRUPTION))
 }
 
+/// A pod condition without its type, times and generation.
+#[derive(Clone, Default)]
+struct ConditionState {
+    is_true: bool,
+    reason: Option<&'static str>,
+    message: Option<String>,
+}
+
+impl ConditionState {
+    fn new(is_true: bool) -> Self {
+        Self { is_true, ..Self::default() }
+    }
+
+    fn with_reason(self, reason: &'static str) -> Self {
+        Self { reason: Some(reason), ..self }
+    }
+
+    fn with_message(self, message: impl Into<String>) -> Self {
+        Self { message: Some(message.into()), ..self }
+    }
+
+    /// The state of most conditions of a pod in a terminal phase; `None` for other phases.
+    fn for_terminal_phase(phase: Phase) -> Option<Self> {
+        match phase {
+            Phase::Succeeded => Some(Self::new(false).with_reason("PodCompleted")),
+            Phase::Failed => Some(Self::new(false).with_reason("PodFailed")),
+            _ => None,
+        }
+    }
+}
+
 impl Input<'_> {
-    fn condition(&self, kind: &str, wanted: Result<(), (&str, String)>) -> Value {
-        let status = if wanted.is_ok() { "True" } else { "False" };
+    fn condition(&self, kind: &str, state: ConditionState) -> Value {
+        let status = if state.is_true { "True" } else { "False" };
         let conditions = self
             .pod
             .status
@@ -62,17 +94,17 @@ impl Input<'_> {
         if let Some(generation) = self.pod.metadata.generation {
             condition["observedGeneration"] = json!(generation);
         }
-        if let Err((reason, message)) = wanted {
+        if let Some(reason) = state.reason {
             condition["reason"] = json!(reason);
-            if !message.is_empty() {
-                condition["message"] = json!(message);
-            }
+        }
+        if let Some(message) = state.message {
+            condition["message"] = json!(message);
         }
         condition
     }
 
     /// The kubelet's own conditions. Others are omitted because the cached copies may be stale.
-    pub(super) fn conditions(&self, phase: &str) -> Vec<Value> {
+    pub(super) fn conditions(&self, phase: Phase) -> Vec<Value> {
         let names = |list: Vec<&ContainerSpec>| {
             let names: Vec<_> = list.iter().map(|spec| spec.name.as_str()).collect();
             format!("[{}]", names.join(" "))
@@ -82,63 +114,51 @@ impl Input<'_> {
             .chain(model::containers(self.pod))
             .filter(|spec| !self.is_ready(spec))
             .collect();
-        let ready = match phase {
-            "Succeeded" => Err(("PodCompleted", String::new())),
-            "Failed" => Err(("PodFailed", String::new())),
-            _ if self.memory.is_withdrawn => {
-                Err(("NodeShutdown", "the node is shutting down".to_owned()))
-            }
-            _ if unready.is_empty() => Ok(()),
-            _ => Err((
-                "ContainersNotReady",
-                format!("containers with unready status: {}", names(unready)),
-            )),
+        let ready = match ConditionState::for_terminal_phase(phase) {
+            Some(state) => state,
+            None if self.memory.is_withdrawn => ConditionState::new(false)
+                .with_reason("NodeShutdown")
+                .with_message("the node is shutting down"),
+            None if unready.is_empty() => ConditionState::new(true),
+            None => ConditionState::new(false)
+                .with_reason("ContainersNotReady")
+                .with_message(format!("containers with unready status: {}", names(unready))),
         };
-        let initialized = if phase == "Succeeded" {
-            Err(("PodCompleted", String::new()))
+        let initialized = if phase == Phase::Succeeded {
+            ConditionState::new(false).with_reason("PodCompleted")
         } else if self.is_initialized() {
-            Ok(())
+            ConditionState::new(true)
         } else {
-            let left = model::init_containers(self.pod)
+            let incomplete = model::init_containers(self.pod)
                 .iter()
                 .filter(|spec| !self.is_init_complete(spec))
                 .collect();
-            Err((
-                "ContainersNotInitialized",
-                format!("containers with incomplete status: {}", names(left)),
-            ))
+            ConditionState::new(false)
+                .with_reason("ContainersNotInitialized")
+                .with_message(format!("containers with incomplete status: {}", names(incomplete)))
         };
         let mut conditions = vec![
             self.condition(
                 "PodReadyToStartContainers",
-                if self.is_ready_to_start_containers() { Ok(()) } else { Err(("", String::new())) },
+                ConditionState::new(self.is_ready_to_start_containers()),
             ),
-            self.condition("Initialized", initialized.clone()),
+            self.condition("Initialized", initialized),
             self.condition("Ready", self.gates(ready.clone())),
             self.condition("ContainersReady", ready),
-            self.condition("PodScheduled", Ok(())),
+            self.condition("PodScheduled", ConditionState::new(true)),
         ];
         if restart::has_restart_all_rule(self.pod) {
             conditions.push(self.all_containers_restarting(phase));
         }
         if let Some(has_volumes) = self.memory.has_image_volumes {
-            conditions.push(self.condition(
-                IMAGE_VOLUMES_CONDITION,
-                has_volumes.then_some(()).ok_or(("", String::new())),
-            ));
+            conditions
+                .push(self.condition(IMAGE_VOLUMES_CONDITION, ConditionState::new(has_volumes)));
         }
         // A completed pod is always initialized.
-        if phase == "Succeeded" {
+        if phase == Phase::Succeeded {
             conditions[1]["status"] = json!("True");
         }
-        for condition in &mut conditions {
-            if condition["reason"] == ""
-                && let Some(fields) = condition.as_object_mut()
-            {
-                fields.remove("reason");
-            }
-        }
-        let is_terminal = is_terminal(phase);
+        let is_terminal = phase.is_terminal();
         if !is_terminal {
             conditions.extend(self.resize_conditions());
         }
@@ -149,51 +169,49 @@ impl Input<'_> {
 
     /// Whether containers can start: a sandbox is ready and the volumes are mounted.
     fn is_ready_to_start_containers(&self) -> bool {
-        let lacks_volumes =
-            self.memory.failures.values().any(|failure| failure.reason == "ContainerCreating");
+        let lacks_volumes = self
+            .memory
+            .failures
+            .values()
+            .any(|failure| failure.reason == WaitingReason::ContainerCreating);
         let has_sandbox =
             self.observed.sandboxes.iter().any(|sandbox| sandbox.state == SandboxState::Ready);
         has_sandbox && !(lacks_volumes && self.observed.containers.is_empty())
     }
 
     /// The `AllContainersRestarting` condition.
-    fn all_containers_restarting(&self, phase: &str) -> Value {
+    fn all_containers_restarting(&self, phase: Phase) -> Value {
         let is_beginning = restart::Round::of(self.pod, self.observed, self.memory, self.now)
             .is_beginning(self.pod, self.observed);
-        let mut condition = match phase {
-            "Succeeded" => {
-                self.condition(ALL_CONTAINERS_RESTARTING, Err(("PodCompleted", String::new())))
-            }
-            "Failed" => {
-                self.condition(ALL_CONTAINERS_RESTARTING, Err(("PodFailed", String::new())))
-            }
-            _ if !is_beginning => {
-                self.condition(ALL_CONTAINERS_RESTARTING, Err(("", String::new())))
-            }
-            _ => self.condition(ALL_CONTAINERS_RESTARTING, Ok(())),
+        let state = match ConditionState::for_terminal_phase(phase) {
+            Some(state) => state,
+            None if is_beginning => ConditionState::new(true)
+                .with_reason("RestartAllContainersStarted")
+                .with_message("container exited with restart policy rule"),
+            None => ConditionState::new(false),
         };
-        if condition["status"] == "True" {
-            condition["reason"] = json!("RestartAllContainersStarted");
-            condition["message"] = json!("container exited with restart policy rule");
-        }
-        condition
+        self.condition(ALL_CONTAINERS_RESTARTING, state)
     }
 
     /// The `DisruptionTarget` condition, if the kubelet disrupted the pod.
     /// <https://kubernetes.io/docs/concepts/workloads/pods/disruptions/#pod-disruption-conditions>
     fn disruption(&self) -> Option<Value> {
         let ended = self.memory.ended.as_ref().filter(|ended| ended.is_disruption)?;
-        let mut condition = self.condition(DISRUPTION, Ok(()));
-        let is_preempted = ended.reason == preemption::REASON;
-        let preempted = "Pod was preempted by Kubelet to accommodate a critical pod.";
-        condition["reason"] = json!("TerminationByKubelet");
-        condition["message"] = json!(if is_preempted { preempted } else { &ended.message });
-        Some(condition)
+        let message = if ended.reason == preemption::REASON {
+            "Pod was preempted by Kubelet to accommodate a critical pod."
+        } else {
+            &ended.message
+        };
+        let state =
+            ConditionState::new(true).with_reason("TerminationByKubelet").with_message(message);
+        Some(self.condition(DISRUPTION, state))
     }
 
     /// Combines `ready` with the readiness gates, whose conditions are set by other controllers.
-    fn gates<'b>(&self, ready: Result<(), (&'b str, String)>) -> Result<(), (&'b str, String)> {
-        ready?;
+    fn gates(&self, ready: ConditionState) -> ConditionState {
+        if !ready.is_true {
+            return ready;
+        }
         let gates = self
             .pod
             .spec
@@ -223,9 +241,11 @@ impl Input<'_> {
             })
             .collect();
         if missing.is_empty() {
-            Ok(())
+            ready
         } else {
-            Err(("ReadinessGatesNotReady", missing.join(", ")))
+            ConditionState::new(false)
+                .with_reason("ReadinessGatesNotReady")
+                .with_message(missing.join(", "))
         }
     }
 
@@ -233,10 +253,10 @@ impl Input<'_> {
     fn resize_conditions(&self) -> Vec<Value> {
         let mut conditions = Vec::new();
         if let Some(pending) = &self.memory.allocation.pending {
-            let mut condition = self.condition("PodResizePending", Ok(()));
-            condition["reason"] = json!(pending.reason);
-            condition["message"] = json!(pending.message);
-            conditions.push(condition);
+            let state = ConditionState::new(true)
+                .with_reason(pending.reason.as_str())
+                .with_message(&pending.message);
+            conditions.push(self.condition("PodResizePending", state));
         }
         let unfit = |container: &&Container| {
             let given = self.memory.allocation.containers.get(&container.name);
@@ -251,12 +271,11 @@ impl Input<'_> {
             .iter()
             .filter(|container| container.state == ContainerState::Running);
         if running.any(|container| unfit(&container)) || !self.pod_limits_applied() {
-            let mut condition = self.condition("PodResizeInProgress", Ok(()));
-            if let Some(error) = &self.memory.resize_error {
-                condition["reason"] = json!("Error");
-                condition["message"] = json!(error);
-            }
-            conditions.push(condition);
+            let state = match &self.memory.resize_error {
+                Some(error) => ConditionState::new(true).with_reason("Error").with_message(error),
+                None => ConditionState::new(true),
+            };
+            conditions.push(self.condition("PodResizeInProgress", state));
         }
         conditions
     }

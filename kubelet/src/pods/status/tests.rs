@@ -51,7 +51,7 @@ fn build(
     pod: &Pod,
     observed: &Observed,
     memory: &WorkerState,
-    waiting: &BTreeMap<String, (String, String)>,
+    waiting: &BTreeMap<String, Waiting>,
 ) -> Value {
     let node_ips = ["10.0.0.1", "fd00::1"].map(|address| address.parse().unwrap());
     let node_ips = &node_ips;
@@ -148,8 +148,10 @@ fn phase_after_exit_depends_on_restart_policy_and_exit_code() {
 
 #[test]
 fn waiting_container_reports_reason_and_last_state() {
-    let waiting =
-        BTreeMap::from([("a".to_owned(), ("CrashLoopBackOff".to_owned(), "back-off".to_owned()))]);
+    let waiting = BTreeMap::from([(
+        "a".to_owned(),
+        Waiting::new(WaitingReason::CrashLoopBackOff, "back-off"),
+    )]);
     let status = build(
         &pod("Always"),
         &observed(ContainerState::Exited, 1),
@@ -301,7 +303,7 @@ fn ready_to_start_containers_requires_mounted_volumes() {
     assert_eq!(can_start(&observed, &memory), "True");
     let failure = model::Failure {
         image: String::new(),
-        reason: "ContainerCreating".into(),
+        reason: WaitingReason::ContainerCreating,
         message: "MountVolume.SetUp failed".into(),
         retry_at: Timestamp::MAX,
         times: 1,

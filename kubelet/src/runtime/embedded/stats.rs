@@ -6,7 +6,7 @@ use super::{Embedded, blocking};
 use crate::{
     cgroups::CgroupDriver,
     dir_size,
-    disk::{device, file_system},
+    disk::{DiskUsage, device, file_system},
     network::traffic,
     runtime::{CgroupDetails, ContainerStats, NodeStats, RuntimeError, SandboxStats},
 };
@@ -22,7 +22,7 @@ impl Embedded {
             .container(id)
             .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let runtime = self.clone();
-        let (written_bytes, written_inodes) =
+        let DiskUsage { bytes: written_bytes, inodes: written_inodes } =
             dir_size::of(self.shared.options.writable(&record.id).join("upper")).await;
         blocking("read stats", move || {
             let usage = runtime.shared.options.hierarchies.usage(&record.cgroup);

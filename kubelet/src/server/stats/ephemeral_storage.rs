@@ -10,21 +10,25 @@ use futures::{
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
 use super::{CONCURRENCY, PodStats};
-use crate::{Options, dir_size, disk, runtime::FileSystem, volumes};
+use crate::{
+    Options, dir_size,
+    disk::{self, DiskUsage},
+    runtime::FileSystem,
+    volumes,
+};
 
 /// Log and volume usage of one pod.
 #[derive(Default)]
 pub struct EphemeralUsage {
     /// Bytes and inodes of each container's logs, in container order.
-    pub logs: Vec<(u64, u64)>,
+    pub logs: Vec<DiskUsage>,
     pub volumes: Vec<VolumeUsage>,
 }
 
 pub struct VolumeUsage {
     /// The volume's name in the pod spec.
     pub name: String,
-    /// Bytes and inodes.
-    pub size: (u64, u64),
+    pub size: DiskUsage,
     /// Capacity and free space of the volume's file system.
     pub file_system: FileSystem,
     /// Whether the volume is stored on the node's disk and counts as ephemeral storage.

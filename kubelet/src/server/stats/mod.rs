@@ -142,11 +142,11 @@ pub fn configuration(options: &Options) -> Value {
         // An omitted signal would revert to its default if this output were used as a config file.
         hard.entry(name).or_insert_with(|| "0%".to_owned());
     }
-    let soft = eviction.soft.iter().map(|(signal, (least, _))| (*signal, *least)).collect();
+    let soft = eviction.soft.iter().map(|(signal, threshold)| (*signal, threshold.value)).collect();
     let grace_period: BTreeMap<_, _> = eviction
         .soft
         .iter()
-        .map(|(signal, (_, grace_period))| (signal.name(), in_words(*grace_period)))
+        .map(|(signal, threshold)| (signal.name(), in_words(threshold.grace_period)))
         .collect();
     let shutdown = configuration.shutdown.iter().map(|period| {
         json!({

@@ -10,7 +10,9 @@ use super::{
     ClaimStats, PodStats, Rates, Stats, ephemeral_storage, ephemeral_storage::VolumeUsage, gather,
 };
 use crate::{
-    Options, eviction,
+    Options,
+    disk::DiskUsage,
+    eviction,
     network::traffic,
     pods::{Pods, model},
     runtime::{Container, ContainerStats, FileSystem, Network, Pressure, Stall, Usage},
@@ -149,7 +151,7 @@ fn container(
     at: &str,
     room: &FileSystem,
     (container, stats): &(Container, ContainerStats),
-    log: (u64, u64),
+    log: DiskUsage,
 ) -> Value {
     let summary = json!({
         "name": container.name,
@@ -157,7 +159,7 @@ fn container(
         "cpu": cpu(at, &stats.usage),
         "memory": memory(at, &stats.usage, None),
         "rootfs": file_system(at, room, stats.written_bytes, stats.written_inodes),
-        "logs": file_system(at, room, log.0, log.1),
+        "logs": file_system(at, room, log.bytes, log.inodes),
     });
     with_disks(summary, at, &stats.usage)
 }
@@ -165,13 +167,15 @@ fn container(
 fn pod(at: &str, room: &FileSystem, all_stats: &PodStats) -> Value {
     let usage = &all_stats.sandbox.usage;
     let kept = &all_stats.ephemeral_usage;
-    let written =
-        all_stats.containers.iter().map(|(_, stats)| (stats.written_bytes, stats.written_inodes));
+    let written = all_stats
+        .containers
+        .iter()
+        .map(|(_, stats)| DiskUsage { bytes: stats.written_bytes, inodes: stats.written_inodes });
     let volumes = kept.volumes.iter().filter(|volume| volume.is_on_disk).map(|volume| volume.size);
-    let written = written.chain(kept.logs.iter().copied()).chain(volumes);
-    let written: (u64, u64) =
-        written.fold((0, 0), |sum, (bytes, inodes)| (sum.0 + bytes, sum.1 + inodes));
-    let logs = kept.logs.iter().copied().chain(std::iter::repeat((0, 0)));
+    let parts = written.chain(kept.logs.iter().copied()).chain(volumes);
+    let mut written = DiskUsage::default();
+    parts.for_each(|part| written += part);
+    let logs = kept.logs.iter().copied().chain(std::iter::repeat(DiskUsage::default()));
     let mut summary = json!({
         "podRef": {
             "name": model::name(&all_stats.pod),
@@ -185,11 +189,12 @@ fn pod(at: &str, room: &FileSystem, all_stats: &PodStats) -> Value {
             .collect::<Vec<_>>(),
         "cpu": cpu(at, usage),
         "memory": memory(at, usage, None),
-        "ephemeral-storage": file_system(at, room, written.0, written.1),
+        "ephemeral-storage": file_system(at, room, written.bytes, written.inodes),
         "process_stats": { "process_count": usage.processes },
     });
     let own = |volume: &VolumeUsage| {
-        let mut summary = file_system(at, &volume.file_system, volume.size.0, volume.size.1);
+        let mut summary =
+            file_system(at, &volume.file_system, volume.size.bytes, volume.size.inodes);
         summary["name"] = json!(volume.name);
         summary
     };
@@ -279,7 +284,7 @@ mod tests {
         };
         let volume = |name: &str, bytes, takes_room| VolumeUsage {
             name: name.to_owned(),
-            size: (bytes, 1),
+            size: DiskUsage { bytes, inodes: 1 },
             file_system: FileSystem::default(),
             is_on_disk: takes_room,
         };
