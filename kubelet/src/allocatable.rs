@@ -39,13 +39,13 @@ impl Reserved {
             .ok()
             .filter(|amount| !amount.is_negative())
             .ok_or(ReservationError::InvalidQuantity)?;
-        let (sum, more) = match resource {
+        let (total, added) = match resource {
             "cpu" => (&mut self.cpu_millis, amount.milli()),
             "memory" => (&mut self.memory_bytes, amount.whole()),
             "ephemeral-storage" => (&mut self.ephemeral_storage_bytes, amount.whole()),
             _ => return Err(ReservationError::UnsupportedResource),
         };
-        *sum = sum.saturating_add(more.unsigned_abs());
+        *total = total.saturating_add(added.unsigned_abs());
         Ok(())
     }
 
@@ -64,16 +64,21 @@ impl Reserved {
 /// Subtracts the reservations and the `hard` eviction thresholds from the node's capacity.
 #[must_use]
 pub fn allocatable(capacity: &Capacity, reserved: &[Reserved], hard: &Thresholds) -> Capacity {
-    let less = |all: u64, amount: fn(&Reserved) -> u64, signal: Option<Signal>| {
-        let least = signal.and_then(|signal| hard.get(&signal)).map_or(0, |least| least.of(all));
-        reserved.iter().map(amount).fold(all.saturating_sub(least), u64::saturating_sub)
+    let subtract = |total: u64, amount: fn(&Reserved) -> u64, signal: Option<Signal>| {
+        let threshold =
+            signal.and_then(|signal| hard.get(&signal)).map_or(0, |threshold| threshold.of(total));
+        reserved.iter().map(amount).fold(total.saturating_sub(threshold), u64::saturating_sub)
     };
     Capacity {
-        cpu_millis: less(capacity.cpu_millis, |kept| kept.cpu_millis, None),
-        memory_bytes: less(capacity.memory_bytes, |kept| kept.memory_bytes, Some(Signal::Memory)),
-        ephemeral_storage_bytes: less(
+        cpu_millis: subtract(capacity.cpu_millis, |reservation| reservation.cpu_millis, None),
+        memory_bytes: subtract(
+            capacity.memory_bytes,
+            |reservation| reservation.memory_bytes,
+            Some(Signal::Memory),
+        ),
+        ephemeral_storage_bytes: subtract(
             capacity.ephemeral_storage_bytes,
-            |kept| kept.ephemeral_storage_bytes,
+            |reservation| reservation.ephemeral_storage_bytes,
             Some(Signal::NodeFs),
         ),
         pods: capacity.pods,
@@ -104,16 +109,16 @@ mod tests {
         };
         let hard = [
             (Signal::Memory, ThresholdValue::Amount(1000)),
-            (Signal::NodeFs, ThresholdValue::Part(100_000)),
+            (Signal::NodeFs, ThresholdValue::PartsPerMillion(100_000)),
         ]
         .into();
-        let left = Capacity {
+        let expected = Capacity {
             cpu_millis: 500,
             memory_bytes: 2072,
             pods: 10,
             ephemeral_storage_bytes: 900,
         };
-        assert_eq!(allocatable(&capacity, &[reserved, Reserved::default()], &hard), left);
+        assert_eq!(allocatable(&capacity, &[reserved, Reserved::default()], &hard), expected);
         assert_eq!(allocatable(&capacity, &[reserved; 2], &hard).cpu_millis, 0);
     }
 }

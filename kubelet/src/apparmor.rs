@@ -13,7 +13,7 @@ use crate::runtime::ContainerConfig;
 
 /// The name of the `RuntimeDefault` profile.
 pub(crate) const DEFAULT_NAME: &str = "kontiki-default";
-const DEFAULT_TEXT: &str = include_str!("apparmor.profile");
+const DEFAULT_PROFILE_TEXT: &str = include_str!("apparmor.profile");
 /// Lists the loaded profiles, one per line, such as `name (enforce)`.
 const PROFILES: &str = "/sys/kernel/security/apparmor/profiles";
 /// Tried before `PATH`, which may lack these directories.
@@ -22,8 +22,8 @@ const PARSER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether this process has loaded the default profile. A profile that it finds in the kernel may
 /// be another version's.
-static IS_CURRENT: tokio::sync::Mutex<bool> = tokio::sync::Mutex::const_new(false);
-static FAILURE: Mutex<Option<String>> = Mutex::new(None);
+static IS_DEFAULT_CURRENT: tokio::sync::Mutex<bool> = tokio::sync::Mutex::const_new(false);
+static LOAD_FAILURE: Mutex<Option<String>> = Mutex::new(None);
 
 /// Whether AppArmor is enabled in the kernel.
 pub(crate) fn is_enabled() -> bool {
@@ -33,8 +33,9 @@ pub(crate) fn is_enabled() -> bool {
 
 /// Why a container that requested `RuntimeDefault` started unconfined; `None` again once the
 /// profile is loaded.
+#[deprecated(note = "failure=>load_failure")]
 pub fn failure() -> Option<String> {
-    FAILURE.lock().clone()
+    LOAD_FAILURE.lock().clone()
 }
 
 /// As in containerd, the default profile also applies to a container without a profile, and never
@@ -44,11 +45,11 @@ pub(crate) fn uses_default(config: &ContainerConfig) -> bool {
 }
 
 /// Loads the default profile if necessary. With `is_requested`, an error also becomes the
-/// [`failure`].
+/// [`load_failure`].
 pub(crate) async fn load_default(is_requested: bool) -> Result<()> {
     let is_present =
         || fs::read_to_string(PROFILES).is_ok_and(|loaded| is_loaded(&loaded, DEFAULT_NAME));
-    let mut is_current = IS_CURRENT.lock().await;
+    let mut is_current = IS_DEFAULT_CURRENT.lock().await;
     if *is_current && is_present() {
         return Ok(());
     }
@@ -62,13 +63,13 @@ pub(crate) async fn load_default(is_requested: bool) -> Result<()> {
         ),
         Err(error) => {
             if is_requested {
-                *FAILURE.lock() = Some(format!("{error:#}"));
+                *LOAD_FAILURE.lock() = Some(format!("{error:#}"));
             }
             return Err(error);
         }
     }
     *is_current = true;
-    *FAILURE.lock() = None;
+    *LOAD_FAILURE.lock() = None;
     Ok(())
 }
 
@@ -82,7 +83,7 @@ async fn run_parser(mut parser: Command) -> Result<()> {
     let mut input = child.stdin.take().context("apparmor_parser has no standard input")?;
     // The text fits into the pipe. If the parser has exited, its own message explains more than the
     // failed write.
-    let written = input.write_all(DEFAULT_TEXT.as_bytes()).await;
+    let written = input.write_all(DEFAULT_PROFILE_TEXT.as_bytes()).await;
     drop(input);
     let output = tokio::time::timeout(PARSER_TIMEOUT, child.wait_with_output())
         .await

@@ -27,7 +27,7 @@ use crate::{
     },
     images::{PULLS_AT_ONCE, gc, verification::Verification},
     log_rotation::Policy,
-    pods::back_off,
+    pods::backoff,
     runtime::cri::Endpoint,
     shutdown::Period,
     topology_manager::{Rules, numa::Amounts},
@@ -135,7 +135,7 @@ impl Default for Configuration {
             },
             pulls_max: PULLS_AT_ONCE,
             verification: Verification::default(),
-            restart_wait_max: back_off::DEFAULT.max,
+            restart_wait_max: backoff::DEFAULT.max,
             unsafe_sysctls: Vec::new(),
             dns_servers: Vec::new(),
             cluster_domain: None,
@@ -361,7 +361,7 @@ impl Configuration {
             let field = "crashLoopBackOff.maxContainerRestartPeriod";
             match errors.duration(field, period) {
                 Some(longest)
-                    if (Duration::from_secs(1)..=back_off::DEFAULT.max).contains(&longest) =>
+                    if (Duration::from_secs(1)..=backoff::DEFAULT.max).contains(&longest) =>
                 {
                     self.restart_wait_max = longest;
                 }

@@ -28,36 +28,36 @@ const CACHE_TTL_PER_SCAN_TIME: u32 = 10;
 /// A cache entry is dropped after going unrequested for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of concurrent directory scans.
-const AT_ONCE: usize = 4;
+const CONCURRENT_SCANS_MAX: usize = 4;
 
-/// A directory's bytes and inodes, when the next scan is due, and whether a scan is in progress.
+/// The result of a directory's last scan.
 #[derive(Clone, Copy)]
-struct Size {
-    found: DiskUsage,
-    due: Instant,
-    is_counted: bool,
+struct CachedSize {
+    usage: DiskUsage,
+    expires_at: Instant,
+    is_scanning: bool,
 }
 
 /// A directory in the cache.
 struct CacheEntry {
     last_requested: Instant,
-    size: Arc<watch::Sender<Size>>,
+    size: Arc<watch::Sender<CachedSize>>,
 }
 
 static SIZES: LazyLock<Mutex<HashMap<PathBuf, CacheEntry>>> = LazyLock::new(Mutex::default);
-static SCAN_PERMITS: Semaphore = Semaphore::const_new(AT_ONCE);
+static SCAN_PERMITS: Semaphore = Semaphore::const_new(CONCURRENT_SCANS_MAX);
 
 /// The bytes and inodes used under a directory. Zero until the first scan completes.
-pub async fn of(directory: PathBuf) -> DiskUsage {
+pub async fn cached_usage(directory: PathBuf) -> DiskUsage {
     let now = Instant::now();
     let size = {
         let mut sizes = SIZES.lock();
         sizes.retain(|_, entry| now.duration_since(entry.last_requested) < IDLE_TIMEOUT);
         let unknown = || {
-            Arc::new(watch::Sender::new(Size {
-                found: DiskUsage::default(),
-                due: now,
-                is_counted: false,
+            Arc::new(watch::Sender::new(CachedSize {
+                usage: DiskUsage::default(),
+                expires_at: now,
+                is_scanning: false,
             }))
         };
         let entry = sizes
@@ -66,27 +66,28 @@ pub async fn of(directory: PathBuf) -> DiskUsage {
         entry.last_requested = now;
         Arc::clone(&entry.size)
     };
-    let begins = size.send_if_modified(|size| {
-        let begins = !size.is_counted && size.due <= now;
-        size.is_counted |= begins;
-        begins
+    let starts_scan = size.send_if_modified(|size| {
+        let starts_scan = !size.is_scanning && size.expires_at <= now;
+        size.is_scanning |= starts_scan;
+        starts_scan
     });
-    if begins {
-        tokio::spawn(count(directory, Arc::clone(&size)));
+    if starts_scan {
+        tokio::spawn(scan(directory, Arc::clone(&size)));
     }
     let mut receiver = size.subscribe();
     // On timeout, return the stale value.
-    let _ = tokio::time::timeout(REFRESH_TIMEOUT, receiver.wait_for(|size| !size.is_counted)).await;
-    size.borrow().found
+    let _ =
+        tokio::time::timeout(REFRESH_TIMEOUT, receiver.wait_for(|size| !size.is_scanning)).await;
+    size.borrow().usage
 }
 
-async fn count(directory: PathBuf, size: Arc<watch::Sender<Size>>) {
-    let _turn = SCAN_PERMITS.acquire().await;
-    let began = Instant::now();
-    let found =
-        tokio::task::spawn_blocking(move || disk::size(&directory)).await.unwrap_or_default();
-    let rest = CACHE_TTL_MIN.max(began.elapsed().saturating_mul(CACHE_TTL_PER_SCAN_TIME));
-    size.send_replace(Size { found, due: Instant::now() + rest, is_counted: false });
+async fn scan(directory: PathBuf, size: Arc<watch::Sender<CachedSize>>) {
+    let _permit = SCAN_PERMITS.acquire().await;
+    let started_at = Instant::now();
+    let usage =
+        tokio::task::spawn_blocking(move || disk::usage(&directory)).await.unwrap_or_default();
+    let ttl = CACHE_TTL_MIN.max(started_at.elapsed().saturating_mul(CACHE_TTL_PER_SCAN_TIME));
+    size.send_replace(CachedSize { usage, expires_at: Instant::now() + ttl, is_scanning: false });
 }
 
 #[cfg(test)]
@@ -99,7 +100,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn directory_size_is_cached_until_it_expires() {
         let directory = tempfile::tempdir().unwrap();
-        let inodes = async || of(directory.path().to_owned()).await.inodes;
+        let inodes = async || cached_usage(directory.path().to_owned()).await.inodes;
         fs::write(directory.path().join("one"), "1").unwrap();
         assert_eq!(inodes().await, 1);
         fs::write(directory.path().join("two"), "2").unwrap();

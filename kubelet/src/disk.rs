@@ -14,7 +14,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::runtime::FileSystem;
 
 /// Maximum number of bytes read from a file that a container may have written.
-const FOREIGN_BYTES_MAX: u64 = 1 << 20;
+const UNTRUSTED_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The space that files occupy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub fn file_system(directory: &Path) -> FileSystem {
 /// The major and minor device numbers of the file system that contains a directory. Zero if it
 /// cannot be read.
 pub fn device(directory: &Path) -> (u32, u32) {
-    let device = directory.metadata().map_or(0, |found| found.dev());
+    let device = directory.metadata().map_or(0, |metadata| metadata.dev());
     (rustix::fs::major(device), rustix::fs::minor(device))
 }
 
@@ -62,11 +62,11 @@ pub fn device_name((major, minor): (u32, u32)) -> String {
 /// Atomically replaces a file with `value` as JSON. A crash or power loss leaves either the old or
 /// the new contents; the new contents are durable on return.
 pub fn replace(file: &Path, value: &impl Serialize) -> io::Result<()> {
-    let fresh = file.with_extension("new");
-    let mut writer = File::create(&fresh)?;
+    let temporary = file.with_extension("new");
+    let mut writer = File::create(&temporary)?;
     writer.write_all(&serde_json::to_vec(value)?)?;
     writer.sync_all()?;
-    fs::rename(fresh, file)?;
+    fs::rename(temporary, file)?;
     sync_parent(file)
 }
 
@@ -96,29 +96,30 @@ pub fn read_inside(directory: &Path, path: &str) -> Option<Vec<u8>> {
     .ok()?;
     // Check the type before opening for reading: a FIFO would block forever, and opening some
     // devices has side effects.
-    let inside = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-    let held = File::from(
-        openat2(directory, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), inside).ok()?,
+    let resolve_flags = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+    let path_fd = File::from(
+        openat2(directory, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve_flags)
+            .ok()?,
     );
-    if !held.metadata().ok()?.is_file() {
+    if !path_fd.metadata().ok()?.is_file() {
         return None;
     }
-    let file = File::open(format!("/proc/self/fd/{}", held.as_raw_fd())).ok()?;
+    let file = File::open(format!("/proc/self/fd/{}", path_fd.as_raw_fd())).ok()?;
     let mut bytes = Vec::new();
-    file.take(FOREIGN_BYTES_MAX).read_to_end(&mut bytes).ok()?;
+    file.take(UNTRUSTED_FILE_BYTES_MAX).read_to_end(&mut bytes).ok()?;
     Some(bytes)
 }
 
 /// The bytes and inodes used under a directory. Does not follow symlinks.
-pub fn size(directory: &Path) -> DiskUsage {
+pub fn usage(directory: &Path) -> DiskUsage {
     let mut total = DiskUsage::default();
-    let mut left = vec![directory.to_owned()];
-    while let Some(directory) = left.pop() {
+    let mut pending = vec![directory.to_owned()];
+    while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
             let Ok(metadata) = entry.metadata() else { continue };
             total += DiskUsage { bytes: metadata.blocks() * 512, inodes: 1 };
             if metadata.is_dir() {
-                left.push(entry.path());
+                pending.push(entry.path());
             }
         }
     }
@@ -135,9 +136,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("a")).unwrap();
         fs::write(directory.path().join("a/b"), vec![1; 10_000]).unwrap();
-        let DiskUsage { bytes, inodes } = size(directory.path());
+        let DiskUsage { bytes, inodes } = usage(directory.path());
         assert!(bytes >= 10_000, "{bytes}");
         assert_eq!(inodes, 2);
-        assert_eq!(size(&directory.path().join("none")), DiskUsage::default());
+        assert_eq!(usage(&directory.path().join("none")), DiskUsage::default());
     }
 }

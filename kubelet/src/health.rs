@@ -60,10 +60,11 @@ pub struct Health {
 #[derive(Clone, Debug)]
 pub struct NodeHealth {
     /// Whether the kubelet has received its pods from a server.
+    #[deprecated(note = "has_pods=>pods_synced")]
     pub has_pods: watch::Sender<bool>,
     /// Why the list of revoked certificates cannot be saved.
     pub revocations_error: watch::Sender<Option<String>>,
-    now: watch::Sender<Health>,
+    current: watch::Sender<Health>,
     /// The state last reported to the API server.
     reported: watch::Sender<Health>,
 }
@@ -73,7 +74,7 @@ impl Default for NodeHealth {
         Self {
             has_pods: watch::Sender::default(),
             revocations_error: watch::Sender::default(),
-            now: watch::Sender::new(Health::default()),
+            current: watch::Sender::new(Health::default()),
             reported: watch::Sender::new(Health::default()),
         }
     }
@@ -81,23 +82,24 @@ impl Default for NodeHealth {
 
 impl NodeHealth {
     /// Returns the current state.
-    pub fn now(&self) -> Health {
-        self.now.borrow().clone()
+    pub fn current(&self) -> Health {
+        self.current.borrow().clone()
     }
 
     /// Subscribes to changes.
     pub fn subscribe(&self) -> watch::Receiver<Health> {
-        self.now.subscribe()
+        self.current.subscribe()
     }
 
     /// Marks the node as shutting down.
+    #[deprecated(note = "shut_down=>set_shutting_down")]
     pub fn shut_down(&self) {
-        self.now.send_modify(|health| health.shutting_down = true);
+        self.current.send_modify(|health| health.shutting_down = true);
     }
 
     /// Stores the runtime's latest status.
     pub fn set_runtime(&self, status: RuntimeStatus) {
-        self.now.send_if_modified(|health| {
+        self.current.send_if_modified(|health| {
             let changed = health.runtime != status;
             health.runtime = status;
             changed
@@ -106,14 +108,14 @@ impl NodeHealth {
 
     /// Sets [`Health::network_error`].
     pub fn set_network_error(&self, error: Option<String>) {
-        self.now.send_if_modified(|health| {
+        self.current.send_if_modified(|health| {
             std::mem::replace(&mut health.network_error, error) != health.network_error
         });
     }
 
     /// Sets the current pressure conditions.
     pub fn set_pressures(&self, pressures: BTreeSet<Pressure>) {
-        self.now.send_if_modified(|health| {
+        self.current.send_if_modified(|health| {
             let changed = health.pressures != pressures;
             health.pressures = pressures;
             changed
@@ -121,8 +123,9 @@ impl NodeHealth {
     }
 
     /// Adds a volume to the volumes in use, or removes it.
+    #[deprecated(note = "use_volume=>set_volume_in_use")]
     pub fn use_volume(&self, name: &str, is_used: bool) {
-        self.now.send_if_modified(|health| {
+        self.current.send_if_modified(|health| {
             if is_used {
                 health.volumes_in_use.insert(name.to_owned())
             } else {
@@ -133,7 +136,7 @@ impl NodeHealth {
 
     /// Sets the device counts.
     pub fn set_devices(&self, devices: BTreeMap<String, DeviceCounts>) {
-        self.now.send_if_modified(|health| {
+        self.current.send_if_modified(|health| {
             let changed = health.devices != devices;
             health.devices = devices;
             changed
@@ -145,11 +148,12 @@ impl NodeHealth {
         self.reported.send_replace(health);
     }
 
-    /// Waits up to `deadline` for the current state to be reported to the API server.
-    pub async fn until_reported(&self, deadline: Duration) {
+    /// Waits up to `timeout` for the current state to be reported to the API server.
+    #[deprecated(note = "until_reported=>wait_until_reported")]
+    pub async fn until_reported(&self, timeout: Duration) {
         let mut receiver = self.reported.subscribe();
-        let knows = receiver.wait_for(|receiver| *receiver == *self.now.borrow());
+        let is_reported = receiver.wait_for(|receiver| *receiver == *self.current.borrow());
         // Proceed on timeout: the API server may be unreachable.
-        let _ = tokio::time::timeout(deadline, knows).await;
+        let _ = tokio::time::timeout(timeout, is_reported).await;
     }
 }

@@ -11,7 +11,7 @@ use std::{fs, path::Path};
 use anyhow::{Result, ensure};
 
 /// Sysctl names and values, as in Kubernetes.
-const SETTINGS: [(&str, &str); 6] = [
+const SYSCTLS: [(&str, &str); 6] = [
     // Always overcommit: pod limits already bound memory use, and a large process, such as a
     // database taking a snapshot, must be able to fork regardless of free memory.
     ("vm/overcommit_memory", "1"),
@@ -25,39 +25,44 @@ const SETTINGS: [(&str, &str); 6] = [
 ];
 /// ID of the initial PID namespace. A kubelet in any other namespace is assumed not to own the
 /// machine.
-const FIRST_NAMESPACE: &str = "pid:[4026531836]";
+const INITIAL_PID_NAMESPACE: &str = "pid:[4026531836]";
 
 /// Sets the kernel parameters. With `is_protected`, changes nothing and fails if any differ.
 pub fn configure(is_protected: bool) -> Result<()> {
-    let has_machine =
-        || fs::read_link("/proc/self/ns/pid").is_ok_and(|own| own.as_os_str() == FIRST_NAMESPACE);
-    if is_protected || has_machine() { apply("/proc/sys".as_ref(), is_protected) } else { Ok(()) }
+    let is_in_initial_namespace = || {
+        fs::read_link("/proc/self/ns/pid")
+            .is_ok_and(|namespace| namespace.as_os_str() == INITIAL_PID_NAMESPACE)
+    };
+    if is_protected || is_in_initial_namespace() {
+        apply("/proc/sys".as_ref(), is_protected)
+    } else {
+        Ok(())
+    }
 }
 
 fn apply(directory: &Path, is_protected: bool) -> Result<()> {
-    let mut wrong = Vec::new();
-    for (name, wanted) in SETTINGS {
+    let mut mismatches = Vec::new();
+    for (name, expected) in SYSCTLS {
         let file = directory.join(name);
-        let found = match fs::read_to_string(&file) {
-            Ok(found) if found.trim() == wanted => continue,
-            Ok(found) => found.trim().to_owned(),
+        let actual = match fs::read_to_string(&file) {
+            Ok(actual) if actual.trim() == expected => continue,
+            Ok(actual) => actual.trim().to_owned(),
             Err(error) => error.to_string(),
         };
         if is_protected {
-            wrong.push(format!(
-                "invalid kernel flag: {name}, expected value: {wanted}, actual value: {found}"
+            mismatches.push(format!(
+                "invalid kernel flag: {name}, expected value: {expected}, actual value: {actual}"
             ));
-        } else if let Err(error) = fs::write(&file, wanted) {
+        } else if let Err(error) = fs::write(&file, expected) {
             tracing::warn!(
                 name,
-                expected = wanted,
-                actual = found,
+                expected, actual,
                 %error,
                 "cannot set a kernel parameter",
             );
         }
     }
-    ensure!(wrong.is_empty(), "{}", wrong.join(", "));
+    ensure!(mismatches.is_empty(), "{}", mismatches.join(", "));
     Ok(())
 }
 
@@ -70,9 +75,9 @@ mod tests {
     fn sysctls_are_set_or_only_validated_when_protected() {
         let directory = tempfile::tempdir().unwrap();
         let file = |name: &str| directory.path().join(name);
-        for (name, wanted) in SETTINGS {
+        for (name, value) in SYSCTLS {
             fs::create_dir_all(file(name).parent().unwrap()).unwrap();
-            fs::write(file(name), format!("{wanted}\n")).unwrap();
+            fs::write(file(name), format!("{value}\n")).unwrap();
         }
         fs::write(file("vm/overcommit_memory"), "0\n").unwrap();
         let expected =

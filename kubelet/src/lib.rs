@@ -55,54 +55,56 @@ use self::{device_plugins::pod_resources, runtime::instrumented::Instrumented};
 
 /// Runs the kubelet until cancelled, or until its part in a node [`shutdown`] is done.
 pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, Result<(), Error>> {
-    Box::pin(all_parts(options, cancel))
+    Box::pin(run_components(options, cancel))
 }
 
-async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<(), Error> {
+async fn run_components(mut options: Options, cancel: CancellationToken) -> Result<(), Error> {
     kernel::configure(options.configuration.protects_kernel).map_err(Error::Kernel)?;
     options.runtime = Arc::new(Instrumented(options.runtime));
     options.images = Arc::new(Instrumented(options.images));
     options.cgroups = Arc::new(Instrumented(options.cgroups));
-    let make = |path: &std::path::PathBuf| {
-        std::fs::create_dir_all(path).map_err(|source| Error::Folder { path: path.clone(), source })
+    let create_directory = |path: &std::path::PathBuf| {
+        std::fs::create_dir_all(path)
+            .map_err(|source| Error::CreateDirectory { path: path.clone(), source })
     };
     // Pod manifests mount these directories and require them to exist.
     for directory in
-        ["pods", "plugins", plugins::FOLDER, device_plugins::FOLDER, pod_resources::FOLDER]
+        ["pods", "plugins", plugins::DIRECTORY, device_plugins::FOLDER, pod_resources::FOLDER]
     {
-        make(&options.root.join(directory))?;
+        create_directory(&options.root.join(directory))?;
     }
-    make(&options.logs)?;
+    create_directory(&options.logs)?;
     // The root directory holds pods' Secrets.
-    let private = std::fs::set_permissions(&options.root, std::fs::Permissions::from_mode(0o750));
-    private.map_err(|source| Error::Folder { path: options.root.clone(), source })?;
+    let restricted =
+        std::fs::set_permissions(&options.root, std::fs::Permissions::from_mode(0o750));
+    restricted.map_err(|source| Error::CreateDirectory { path: options.root.clone(), source })?;
     volumes::local::sweep_in_background(options.root.clone());
     let cancel = cancel.child_token();
     let health = options.health.clone();
     health.set_runtime(options.runtime.status().await);
     let recorder =
         Recorder::start(options.client.clone(), "kubelet", &options.node_name, cancel.clone());
-    let own = node::own::OwnNode::watch(&options, &cancel);
-    let csi = Arc::new(csi::Csi::new(&options, &health, &own));
+    let node_watcher = node::watcher::NodeWatcher::watch(&options, &cancel);
+    let csi = Arc::new(csi::Csi::new(&options, &health, &node_watcher));
     let devices = device_plugins::DevicePlugins::new(&options, &health, &cancel);
     let claims = dynamic_resources::Claims::new(&options, &cancel);
-    let machine = topology_manager::numa::read(topology_manager::numa::DIRECTORY.as_ref());
+    let numa_nodes = topology_manager::numa::read(topology_manager::numa::DIRECTORY.as_ref());
     let configuration = &options.configuration;
-    let cpu_manager = Arc::new(cpu_manager::CpuManager::new(&options, &machine));
+    let cpu_manager = Arc::new(cpu_manager::CpuManager::new(&options, &numa_nodes));
     let memory = topology_manager::memory::MemoryManager::new(
         &options.root,
-        &machine,
+        &numa_nodes,
         configuration.memory_of_nodes.as_ref(),
     );
-    let placement = topology_manager::TopologyManager::new(configuration.placement, machine)
-        .map_err(Error::Placement)?;
-    let drivers = pods::Drivers {
+    let topology = topology_manager::TopologyManager::new(configuration.placement, numa_nodes)
+        .map_err(Error::TopologyManager)?;
+    let resource_managers = pods::ResourceManagers {
         csi: Arc::clone(&csi),
         devices: Arc::clone(&devices),
         claims: Arc::clone(&claims),
         cpu_manager,
-        memory: Arc::new(memory),
-        placement: Arc::new(placement),
+        memory_manager: Arc::new(memory),
+        topology_manager: Arc::new(topology),
     };
     let access = images::access::ImageAccess::open(
         &options.root,
@@ -112,8 +114,8 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
     let manager = pods::Manager::start(
         options.clone(),
         health.clone(),
-        &own,
-        drivers.clone(),
+        &node_watcher,
+        resource_managers.clone(),
         access,
         recorder.clone(),
         cancel.clone(),
@@ -129,7 +131,7 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
         recorder: &recorder,
         images: &images,
     };
-    let until_the_machine_stops = async {
+    let handle_shutdown = async {
         tokio::select! {
             () = options.machine_stops.cancelled() => shutdown::run(&options, &health, &handle, &recorder).await,
             () = shutdown::control::serve(&options, &health, &handle, &recorder) => {}
@@ -138,7 +140,7 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
         cancel.cancel();
     };
     tokio::join!(
-        node::run(options.clone(), health.clone(), own, &recorder, cancel.clone()),
+        node::run(options.clone(), health.clone(), node_watcher, &recorder, cancel.clone()),
         cancel.run_until_cancelled(runtime::status::poll(&*options.runtime, &health)),
         server.serve(cancel.clone()),
         plugins::run(
@@ -152,7 +154,7 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
         pod_resources::run(
             options.root.join(pod_resources::FOLDER),
             pods.clone(),
-            drivers,
+            resource_managers,
             cancel.clone()
         ),
         manager.run(cancel.clone()),
@@ -160,7 +162,7 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
         eviction.run(cancel.clone()),
         static_pods::mirror::run(&options, &pods, cancel.clone()),
         images.run(&options, &handle, &recorder, cancel.clone()),
-        until_the_machine_stops,
+        handle_shutdown,
     );
     Ok(())
 }

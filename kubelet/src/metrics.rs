@@ -16,32 +16,32 @@ use prometheus_client::{
 };
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Operation {
+struct OperationLabels {
     operation_type: &'static str,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Handler {
+struct HandlerLabels {
     runtime_handler: String,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct ImageSize {
+struct ImageSizeLabels {
     image_size_in_bytes: &'static str,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Signal {
+struct EvictionLabels {
     eviction_signal: String,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Reason {
+struct RejectionLabels {
     reason: String,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct StorageOperation {
+struct StorageOperationLabels {
     migrated: bool,
     operation_name: &'static str,
     status: &'static str,
@@ -49,14 +49,14 @@ struct StorageOperation {
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct StorageError {
+struct StorageErrorLabels {
     operation_name: &'static str,
     volume_plugin: String,
 }
 
 /// The labels of the probe result counter.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-pub struct Probed {
+pub struct ProbeLabels {
     pub container: String,
     pub namespace: String,
     pub pod: String,
@@ -68,79 +68,87 @@ pub struct Probed {
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Timed {
+struct ProbeDurationLabels {
     probe_type: &'static str,
     container: String,
     pod: String,
     namespace: String,
 }
 
-impl Timed {
-    fn of(probed: &Probed) -> Self {
-        let Probed { probe_type, container, pod, namespace, .. } = probed.clone();
+impl ProbeDurationLabels {
+    fn from_result_labels(labels: &ProbeLabels) -> Self {
+        let ProbeLabels { probe_type, container, pod, namespace, .. } = labels.clone();
         Self { probe_type, container, pod, namespace }
     }
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Plugin {
+struct PluginLabels {
     plugin_name: String,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Version {
+struct ApiVersionLabels {
     server_api_version: &'static str,
 }
 
-fn runtime_seconds() -> Histogram {
+fn runtime_histogram() -> Histogram {
     Histogram::new((0..14).map(|power| 0.005 * 2.5_f64.powi(power)))
 }
 
-fn start_seconds() -> Histogram {
+fn start_histogram() -> Histogram {
     Histogram::new([
         0.5, 1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 20.0, 30.0, 45.0, 60.0, 120.0, 180.0, 240.0,
         300.0, 360.0, 480.0, 600.0, 900.0, 1200.0, 1800.0, 2700.0, 3600.0,
     ])
 }
 
-fn pull_seconds() -> Histogram {
+fn pull_histogram() -> Histogram {
     Histogram::new([
         1.0, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 180.0, 240.0, 300.0, 360.0, 480.0, 600.0, 900.0,
         1200.0, 1800.0, 2700.0, 3600.0,
     ])
 }
 
-fn storage_seconds() -> Histogram {
+fn storage_histogram() -> Histogram {
     Histogram::new([0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 15.0, 25.0, 50.0, 120.0, 300.0, 600.0])
 }
 
-static OPERATIONS: LazyLock<Family<Operation, Counter>> = LazyLock::new(Family::default);
-static OPERATION_ERRORS: LazyLock<Family<Operation, Counter>> = LazyLock::new(Family::default);
-static OPERATION_SECONDS: LazyLock<Family<Operation, Histogram>> =
-    LazyLock::new(|| histograms(runtime_seconds));
-static SANDBOX_SECONDS: LazyLock<Family<Handler, Histogram>> = LazyLock::new(|| histograms(usual));
-static SANDBOX_ERRORS: LazyLock<Family<Handler, Counter>> = LazyLock::new(Family::default);
-static WORKER_SECONDS: LazyLock<Family<Operation, Histogram>> = LazyLock::new(|| histograms(usual));
-static START_SECONDS: LazyLock<Histogram> = LazyLock::new(start_seconds);
-static TOTAL_START_SECONDS: LazyLock<Histogram> = LazyLock::new(start_seconds);
-static PULL_SECONDS: LazyLock<Family<ImageSize, Histogram>> =
-    LazyLock::new(|| histograms(pull_seconds));
-static EVICTIONS: LazyLock<Family<Signal, BareCounter>> = LazyLock::new(Family::default);
-static REJECTIONS: LazyLock<Family<Reason, Counter>> = LazyLock::new(Family::default);
-static STORAGE_SECONDS: LazyLock<Family<StorageOperation, Histogram>> =
-    LazyLock::new(|| histograms(storage_seconds));
-static STORAGE_ERRORS: LazyLock<Family<StorageError, Counter>> = LazyLock::new(Family::default);
-static CGROUP_SECONDS: LazyLock<Family<Operation, Histogram>> = LazyLock::new(|| histograms(usual));
+static OPERATIONS: LazyLock<Family<OperationLabels, Counter>> = LazyLock::new(Family::default);
+static OPERATION_ERRORS: LazyLock<Family<OperationLabels, Counter>> =
+    LazyLock::new(Family::default);
+static OPERATION_SECONDS: LazyLock<Family<OperationLabels, Histogram>> =
+    LazyLock::new(|| histograms(runtime_histogram));
+static SANDBOX_SECONDS: LazyLock<Family<HandlerLabels, Histogram>> =
+    LazyLock::new(|| histograms(usual));
+static SANDBOX_ERRORS: LazyLock<Family<HandlerLabels, Counter>> = LazyLock::new(Family::default);
+static WORKER_SECONDS: LazyLock<Family<OperationLabels, Histogram>> =
+    LazyLock::new(|| histograms(usual));
+static START_SECONDS: LazyLock<Histogram> = LazyLock::new(start_histogram);
+static TOTAL_START_SECONDS: LazyLock<Histogram> = LazyLock::new(start_histogram);
+static PULL_SECONDS: LazyLock<Family<ImageSizeLabels, Histogram>> =
+    LazyLock::new(|| histograms(pull_histogram));
+static EVICTIONS: LazyLock<Family<EvictionLabels, BareCounter>> = LazyLock::new(Family::default);
+static REJECTIONS: LazyLock<Family<RejectionLabels, Counter>> = LazyLock::new(Family::default);
+static STORAGE_SECONDS: LazyLock<Family<StorageOperationLabels, Histogram>> =
+    LazyLock::new(|| histograms(storage_histogram));
+static STORAGE_ERRORS: LazyLock<Family<StorageErrorLabels, Counter>> =
+    LazyLock::new(Family::default);
+static CGROUP_SECONDS: LazyLock<Family<OperationLabels, Histogram>> =
+    LazyLock::new(|| histograms(usual));
 static RELIST_SECONDS: LazyLock<Histogram> = LazyLock::new(usual);
 static RELIST_INTERVAL: LazyLock<Histogram> = LazyLock::new(usual);
 static RENEWAL_ERRORS: LazyLock<BareCounter> = LazyLock::new(BareCounter::default);
-static PROVIDER_SECONDS: LazyLock<Family<Plugin, Histogram>> = LazyLock::new(|| histograms(usual));
-static PROVIDER_ERRORS: LazyLock<Family<Plugin, Counter>> = LazyLock::new(Family::default);
-static PROBES: LazyLock<Family<Probed, Counter>> = LazyLock::new(Family::default);
-static PROBE_SECONDS: LazyLock<Family<Timed, Histogram>> = LazyLock::new(|| histograms(usual));
-static POD_RESOURCES_REQUESTS: LazyLock<Family<Version, Counter>> = LazyLock::new(Family::default);
+static PROVIDER_SECONDS: LazyLock<Family<PluginLabels, Histogram>> =
+    LazyLock::new(|| histograms(usual));
+static PROVIDER_ERRORS: LazyLock<Family<PluginLabels, Counter>> = LazyLock::new(Family::default);
+static PROBES: LazyLock<Family<ProbeLabels, Counter>> = LazyLock::new(Family::default);
+static PROBE_SECONDS: LazyLock<Family<ProbeDurationLabels, Histogram>> =
+    LazyLock::new(|| histograms(usual));
+static POD_RESOURCES_REQUESTS: LazyLock<Family<ApiVersionLabels, Counter>> =
+    LazyLock::new(Family::default);
 /// Request and error counters for each PodResources method.
-static EXPORTERS_CALLS: LazyLock<BTreeMap<String, Family<Version, BareCounter>>> =
+static POD_RESOURCES_CALLS: LazyLock<BTreeMap<String, Family<ApiVersionLabels, BareCounter>>> =
     LazyLock::new(|| {
         let calls = ["list", "get", "get_allocatable"].into_iter();
         let names = calls.flat_map(|call| [format!("requests_{call}"), format!("errors_{call}")]);
@@ -240,7 +248,7 @@ pub fn register(registry: &mut Registry) {
     registry.register("evictions", "Number of pod evictions", EVICTIONS.clone());
     let help = "Number of requests to the PodResources API";
     registry.register("pod_resources_endpoint_requests", help, POD_RESOURCES_REQUESTS.clone());
-    for (name, calls) in EXPORTERS_CALLS.iter() {
+    for (name, calls) in POD_RESOURCES_CALLS.iter() {
         registry.register(format!("pod_resources_endpoint_{name}"), help, calls.clone());
     }
 }
@@ -267,7 +275,7 @@ impl Drop for Timer {
 /// Times the `create`, `update` or `destroy` of a cgroup.
 pub fn time_cgroup_operation(operation_type: &'static str) -> Timer {
     Timer(
-        Histogram::clone(&CGROUP_SECONDS.get_or_create(&Operation { operation_type })),
+        Histogram::clone(&CGROUP_SECONDS.get_or_create(&OperationLabels { operation_type })),
         Instant::now(),
     )
 }
@@ -278,23 +286,26 @@ pub fn time_relist() -> (Timer, Timer) {
 }
 
 /// Counts a failed renewal of the node's certificate.
+#[deprecated(note = "renewal_failed=>count_renewal_failure")]
 pub fn renewal_failed() {
     RENEWAL_ERRORS.inc();
 }
 
 /// Records a runtime operation.
-pub fn runtime_operation(operation_type: &'static str, failed: bool, took: Duration) {
-    let labels = Operation { operation_type };
+#[deprecated(note = "runtime_operation=>record_runtime_operation")]
+pub fn runtime_operation(operation_type: &'static str, failed: bool, duration: Duration) {
+    let labels = OperationLabels { operation_type };
     OPERATIONS.get_or_create(&labels).inc();
-    OPERATION_SECONDS.get_or_create(&labels).observe(took.as_secs_f64());
+    OPERATION_SECONDS.get_or_create(&labels).observe(duration.as_secs_f64());
     // The series starts at zero, so that `rate` includes the first error.
     OPERATION_ERRORS.get_or_create(&labels).inc_by(u64::from(failed));
 }
 
 /// Records an attempt to create a sandbox.
-pub fn sandbox_run(runtime_handler: &str, failed: bool, took: Duration) {
-    let labels = Handler { runtime_handler: runtime_handler.to_owned() };
-    SANDBOX_SECONDS.get_or_create(&labels).observe(took.as_secs_f64());
+#[deprecated(note = "sandbox_run=>record_sandbox_run")]
+pub fn sandbox_run(runtime_handler: &str, failed: bool, duration: Duration) {
+    let labels = HandlerLabels { runtime_handler: runtime_handler.to_owned() };
+    SANDBOX_SECONDS.get_or_create(&labels).observe(duration.as_secs_f64());
     if failed {
         SANDBOX_ERRORS.get_or_create(&labels).inc();
     }
@@ -302,18 +313,23 @@ pub fn sandbox_run(runtime_handler: &str, failed: bool, took: Duration) {
 
 /// Records a pod sync. The type is `create` for the first, `update` after a change, and `sync`
 /// otherwise.
-pub fn worked(operation_type: &'static str, took: Duration) {
-    WORKER_SECONDS.get_or_create(&Operation { operation_type }).observe(took.as_secs_f64());
+#[deprecated(note = "worked=>record_pod_sync")]
+pub fn worked(operation_type: &'static str, duration: Duration) {
+    WORKER_SECONDS
+        .get_or_create(&OperationLabels { operation_type })
+        .observe(duration.as_secs_f64());
 }
 
 /// Records a pod's startup latency, both since the kubelet first saw it and since its creation.
+#[deprecated(note = "pod_started=>record_pod_start")]
 pub fn pod_started(since_seen: Duration, since_created: Duration) {
     START_SECONDS.observe(since_seen.as_secs_f64());
     TOTAL_START_SECONDS.observe(since_created.as_secs_f64());
 }
 
 /// Records an image pull.
-pub fn image_pulled(bytes: u64, took: Duration) {
+#[deprecated(note = "image_pulled=>record_image_pull")]
+pub fn image_pulled(bytes: u64, duration: Duration) {
     const MEGABYTE: u64 = 1 << 20;
     let image_size_in_bytes = match bytes / MEGABYTE {
         0..10 => "0-10MB",
@@ -329,68 +345,88 @@ pub fn image_pulled(bytes: u64, took: Duration) {
         61440..102_400 => "60GB-100GB",
         _ => "GT100GB",
     };
-    PULL_SECONDS.get_or_create(&ImageSize { image_size_in_bytes }).observe(took.as_secs_f64());
+    PULL_SECONDS
+        .get_or_create(&ImageSizeLabels { image_size_in_bytes })
+        .observe(duration.as_secs_f64());
 }
 
 /// Records a credential provider call.
-pub fn credential_provider_call(plugin: &str, failed: bool, took: Duration) {
-    let labels = Plugin { plugin_name: plugin.to_owned() };
-    PROVIDER_SECONDS.get_or_create(&labels).observe(took.as_secs_f64());
+#[deprecated(note = "credential_provider_call=>record_credential_provider_call")]
+pub fn credential_provider_call(plugin: &str, failed: bool, duration: Duration) {
+    let labels = PluginLabels { plugin_name: plugin.to_owned() };
+    PROVIDER_SECONDS.get_or_create(&labels).observe(duration.as_secs_f64());
     if failed {
         PROVIDER_ERRORS.get_or_create(&labels).inc();
     }
 }
 
 /// Counts an eviction caused by `signal`.
+#[deprecated(note = "evicted=>count_eviction")]
 pub fn evicted(signal: &str) {
-    EVICTIONS.get_or_create(&Signal { eviction_signal: signal.to_owned() }).inc();
+    EVICTIONS.get_or_create(&EvictionLabels { eviction_signal: signal.to_owned() }).inc();
 }
 
 /// Counts a pod rejected at admission.
+#[deprecated(note = "rejected=>count_admission_rejection")]
 pub fn rejected(reason: &str) {
-    REJECTIONS.get_or_create(&Reason { reason: reason.to_owned() }).inc();
+    REJECTIONS.get_or_create(&RejectionLabels { reason: reason.to_owned() }).inc();
 }
 
 /// Counts a request to the PodResources API.
+#[deprecated(note = "pod_resources_request=>count_pod_resources_request")]
 pub fn pod_resources_request(call: &str, failed: bool) {
-    let labels = Version { server_api_version: "v1" };
+    let labels = ApiVersionLabels { server_api_version: "v1" };
     POD_RESOURCES_REQUESTS.get_or_create(&labels).inc();
     let failure = failed.then(|| format!("errors_{call}"));
     for name in [format!("requests_{call}")].into_iter().chain(failure) {
-        if let Some(calls) = EXPORTERS_CALLS.get(&name) {
+        if let Some(calls) = POD_RESOURCES_CALLS.get(&name) {
             calls.get_or_create(&labels).inc();
         }
     }
 }
 
 /// Records an attempt to mount a volume.
-pub fn mounted(volume_plugin: &str, failed: bool, took: Duration) {
-    let labels =
-        StorageError { operation_name: "volume_mount", volume_plugin: volume_plugin.to_owned() };
+#[deprecated(note = "mounted=>record_volume_mount")]
+pub fn mounted(volume_plugin: &str, failed: bool, duration: Duration) {
+    let labels = StorageErrorLabels {
+        operation_name: "volume_mount",
+        volume_plugin: volume_plugin.to_owned(),
+    };
     STORAGE_ERRORS.get_or_create(&labels).inc_by(u64::from(failed));
     let status = if failed { "fail-unknown" } else { "success" };
     let volume_plugin = volume_plugin.to_owned();
-    let labels =
-        StorageOperation { migrated: false, operation_name: "volume_mount", status, volume_plugin };
-    STORAGE_SECONDS.get_or_create(&labels).observe(took.as_secs_f64());
+    let labels = StorageOperationLabels {
+        migrated: false,
+        operation_name: "volume_mount",
+        status,
+        volume_plugin,
+    };
+    STORAGE_SECONDS.get_or_create(&labels).observe(duration.as_secs_f64());
 }
 
 /// Records a probe result.
-pub fn probed(labels: &Probed, took: Duration) {
+#[deprecated(note = "probed=>record_probe")]
+pub fn probed(labels: &ProbeLabels, duration: Duration) {
     PROBES.get_or_create(labels).inc();
     // Kubernetes does not record the duration of failed probes.
     if labels.result == "successful" {
-        PROBE_SECONDS.get_or_create(&Timed::of(labels)).observe(took.as_secs_f64());
+        PROBE_SECONDS
+            .get_or_create(&ProbeDurationLabels::from_result_labels(labels))
+            .observe(duration.as_secs_f64());
     }
 }
 
 /// Removes the probe metrics of a container that is gone.
-pub fn forget_probes(labels: &Probed) {
+#[deprecated(note = "forget_probes=>remove_probe_metrics")]
+pub fn forget_probes(labels: &ProbeLabels) {
     for probe_type in ["Liveness", "Readiness", "Startup"] {
         for result in ["successful", "failed"] {
-            PROBES.remove(&Probed { probe_type, result, ..labels.clone() });
+            PROBES.remove(&ProbeLabels { probe_type, result, ..labels.clone() });
         }
-        PROBE_SECONDS.remove(&Timed::of(&Probed { probe_type, ..labels.clone() }));
+        PROBE_SECONDS.remove(&ProbeDurationLabels::from_result_labels(&ProbeLabels {
+            probe_type,
+            ..labels.clone()
+        }));
     }
 }
 
@@ -403,7 +439,7 @@ mod tests {
     fn successful_probes_are_timed_and_metrics_are_removed_with_the_container() {
         let mut registry = Registry::default();
         register_probes(&mut registry);
-        let labels = Probed {
+        let labels = ProbeLabels {
             container: "timed".to_owned(),
             namespace: "n".to_owned(),
             pod: "p".to_owned(),
@@ -412,12 +448,12 @@ mod tests {
             result: "successful",
         };
         probed(&labels, Duration::from_secs(1));
-        probed(&Probed { result: "failed", ..labels.clone() }, Duration::from_secs(1));
+        probed(&ProbeLabels { result: "failed", ..labels.clone() }, Duration::from_secs(1));
         let sum = "prober_probe_duration_seconds_sum{probe_type=\"Liveness\",container=\"timed\",\
                    pod=\"p\",namespace=\"n\"} 1.0";
-        let page = || kontiki_metrics::text(&registry).unwrap();
-        assert!(page().contains(sum), "{}", page());
+        let exposition = || kontiki_metrics::text(&registry).unwrap();
+        assert!(exposition().contains(sum), "{}", exposition());
         forget_probes(&labels);
-        assert!(!page().contains("timed"), "{}", page());
+        assert!(!exposition().contains("timed"), "{}", exposition());
     }
 }

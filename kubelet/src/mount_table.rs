@@ -20,11 +20,13 @@ const FIXED_FIELDS: usize = 6;
 pub struct MountInfo {
     pub id: u64,
     /// The ID of the mount that contains the mount point.
+    #[deprecated(note = "parent=>parent_id")]
     pub parent: u64,
     /// `MAJOR:MINOR` of the file system.
     pub device: String,
     /// The directory of the file system that is mounted.
     pub root: PathBuf,
+    #[deprecated(note = "point=>mount_point")]
     pub point: PathBuf,
     /// Comma-separated options of this mount, such as `noexec`.
     pub options: String,
@@ -48,6 +50,7 @@ pub fn is_mount_point(path: &Path) -> io::Result<bool> {
 
 /// Returns the mount points at or below `directory`, outer ones first, with stacked mounts
 /// repeated.
+#[deprecated(note = "points_below=>mount_points_below")]
 pub fn points_below(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut points: Vec<_> = read()?
         .into_iter()

@@ -9,33 +9,36 @@ use std::{io, sync::OnceLock};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
 
 /// The original limit, saved by the first call to `raise`.
-static BEFORE: OnceLock<Rlimit> = OnceLock::new();
+static ORIGINAL_LIMIT: OnceLock<Rlimit> = OnceLock::new();
 
 /// Raises this process's soft limit to its hard limit.
 pub fn raise() -> io::Result<()> {
-    let before = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: before.maximum, maximum: before.maximum })?;
+    let original = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: original.maximum, maximum: original.maximum })?;
     // Only the first call reads the original limit.
-    let _ = BEFORE.set(before);
+    let _ = ORIGINAL_LIMIT.set(original);
     Ok(())
 }
 
 /// The soft limit before [`raise`]. `None` if it was never raised or was unlimited.
 #[must_use]
+#[deprecated(note = "before=>original_soft_limit")]
 pub fn before() -> Option<u64> {
-    BEFORE.get()?.current
+    ORIGINAL_LIMIT.get()?.current
 }
 
 /// Sets this process's soft limit, which child processes inherit.
-pub fn lower(files: u64) -> io::Result<()> {
-    Ok(setrlimit(Resource::Nofile, Rlimit { current: Some(files), ..getrlimit(Resource::Nofile) })?)
+#[deprecated(note = "lower=>set_soft_limit")]
+pub fn lower(limit: u64) -> io::Result<()> {
+    Ok(setrlimit(Resource::Nofile, Rlimit { current: Some(limit), ..getrlimit(Resource::Nofile) })?)
 }
 
 /// Resets a child process to the limit from before [`raise`].
+#[deprecated(note = "give_back=>restore_for_child")]
 pub fn give_back(child: u32) -> io::Result<()> {
-    let Some(before) = BEFORE.get() else { return Ok(()) };
+    let Some(original) = ORIGINAL_LIMIT.get() else { return Ok(()) };
     let Some(child) = i32::try_from(child).ok().and_then(Pid::from_raw) else { return Ok(()) };
-    prlimit(Some(child), Resource::Nofile, *before)?;
+    prlimit(Some(child), Resource::Nofile, *original)?;
     Ok(())
 }
 
@@ -51,10 +54,10 @@ mod tests {
 
     #[test]
     fn child_process_gets_the_original_limit() {
-        let before = getrlimit(Resource::Nofile);
+        let original = getrlimit(Resource::Nofile);
         lower(100).unwrap();
         raise().unwrap();
-        assert_eq!(getrlimit(Resource::Nofile).current, before.maximum);
+        assert_eq!(getrlimit(Resource::Nofile).current, original.maximum);
         let script = "read line; ulimit -n";
         let child = Command::new("sh")
             .args(["-c", script])

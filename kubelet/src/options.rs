@@ -23,13 +23,16 @@ use crate::{
 
 /// Called with a pod and its addresses before its containers start. Waits a bounded time and
 /// returns whether the pod's NetworkPolicies are enforced.
+#[deprecated(note = "Isolate=>NetworkPolicyHook")]
 pub type Isolate = Arc<dyn Fn(&Pod, &[IpAddr]) -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// Called with a pod before its sandbox is created. Waits a bounded time, and fails if one of its
 /// host ports has another owner.
+#[deprecated(note = "AdmitPorts=>HostPortHook")]
 pub type AdmitPorts = Arc<dyn Fn(&Pod) -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync>;
 
 /// Returns the node's current certificate and key, so that rotation needs no restart.
+#[deprecated(note = "Certificate=>CertificateSource")]
 pub type Certificate = Arc<dyn Fn() -> Arc<CertifiedKey> + Send + Sync>;
 
 /// The kubelet's settings and dependencies.
@@ -67,6 +70,7 @@ pub struct Options {
     /// The cluster's DNS domain.
     pub cluster_domain: String,
     /// The hook into the node's NetworkPolicy enforcement.
+    #[deprecated(note = "isolate=>wait_for_network_policies")]
     pub isolate: Isolate,
     /// The hook into the node's record of port owners.
     pub admit_ports: AdmitPorts,
@@ -90,6 +94,7 @@ pub struct Options {
     /// The settings from the configuration file.
     pub configuration: Arc<Configuration>,
     /// Cancelled on node shutdown: pods terminate in order, then the kubelet exits.
+    #[deprecated(note = "machine_stops=>node_shutdown")]
     pub machine_stops: CancellationToken,
     /// Path of the socket of [`crate::shutdown::control`].
     pub shutdown_socket: PathBuf,
@@ -133,14 +138,14 @@ pub enum Error {
     ImageAccess(#[source] std::io::Error),
     /// The topology manager policy cannot be applied on this machine.
     #[error("cannot apply topologyManagerPolicy: {0}")]
-    Placement(String),
+    TopologyManager(String),
     /// Kernel parameters differ from the required values, and `protectKernelDefaults` forbids
     /// changing them.
     #[error("protectKernelDefaults: {0:#}")]
     Kernel(anyhow::Error),
     /// A directory cannot be created.
     #[error("cannot create {path}")]
-    Folder {
+    CreateDirectory {
         path: PathBuf,
         #[source]
         source: std::io::Error,

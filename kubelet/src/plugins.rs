@@ -25,11 +25,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// The directory of registration sockets, relative to the kubelet root.
-pub const FOLDER: &str = "plugins_registry";
+pub const DIRECTORY: &str = "plugins_registry";
 /// Interval between scans of the directory.
-const PERIOD: Duration = Duration::from_secs(1);
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for registration calls to a plugin.
-const DEADLINE: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff after a failed registration.
 const BACKOFF: Exponential = Exponential::new(Duration::from_secs(1), Duration::from_secs(120));
 
@@ -53,8 +53,8 @@ struct SocketId {
 }
 
 /// A registered plugin.
-struct Registered {
-    host: Arc<dyn PluginHandler>,
+struct RegisteredPlugin {
+    handler: Arc<dyn PluginHandler>,
     endpoint: PathBuf,
     name: String,
 }
@@ -62,7 +62,7 @@ struct Registered {
 /// The registration state of a socket.
 struct SocketState {
     id: SocketId,
-    plugin: Option<Registered>,
+    plugin: Option<RegisteredPlugin>,
     backoff: Backoff,
     /// `None` once the plugin has been notified of its registration.
     retry_at: Option<Instant>,
@@ -71,7 +71,7 @@ struct SocketState {
 /// The result of an attempt to register a plugin.
 #[derive(Default)]
 struct RegistrationOutcome {
-    plugin: Option<Registered>,
+    plugin: Option<RegisteredPlugin>,
     /// Whether the plugin was notified of the success, which some plugins wait for.
     was_notified: bool,
 }
@@ -94,10 +94,10 @@ impl SocketState {
 
 /// Discovers and registers plugins under the kubelet root until cancelled.
 pub async fn run(root: &Path, handlers: Vec<Arc<dyn PluginHandler>>, cancel: CancellationToken) {
-    let directory = root.join(FOLDER);
+    let directory = root.join(DIRECTORY);
     let watch = async {
         let mut states: BTreeMap<PathBuf, SocketState> = BTreeMap::new();
-        let mut period = tokio::time::interval(PERIOD);
+        let mut period = tokio::time::interval(SCAN_INTERVAL);
         period.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             period.tick().await;
@@ -106,7 +106,7 @@ pub async fn run(root: &Path, handlers: Vec<Arc<dyn PluginHandler>>, cancel: Can
                 states.keys().filter(|path| !sockets.contains_key(*path)).cloned().collect();
             for path in removed {
                 if let Some(plugin) = states.remove(&path).and_then(|state| state.plugin) {
-                    plugin.host.deregister(&plugin.endpoint, &plugin.name).await;
+                    plugin.handler.deregister(&plugin.endpoint, &plugin.name).await;
                 }
             }
             let due = sockets.into_iter().filter(|(path, id)| {
@@ -135,21 +135,21 @@ fn list_sockets(directory: &Path) -> BTreeMap<PathBuf, SocketId> {
     let entries = |directory: &Path| {
         fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
     };
-    let all = entries(directory)
+    let paths = entries(directory)
         .flat_map(|path| if path.is_dir() { entries(&path).collect() } else { vec![path] });
-    let identity = |path: &Path| {
+    let socket_id = |path: &Path| {
         let metadata =
             fs::metadata(path).ok().filter(|metadata| metadata.file_type().is_socket())?;
         let ctime = metadata.ctime_nsec() + metadata.ctime() * 1_000_000_000;
         Some(SocketId { inode: metadata.ino(), ctime })
     };
-    all.filter_map(|path| identity(&path).map(|identity| (path, identity))).collect()
+    paths.filter_map(|path| socket_id(&path).map(|socket_id| (path, socket_id))).collect()
 }
 
 /// Queries the plugin at `socket` and registers it with the handler for its type.
-async fn register(hosts: &[Arc<dyn PluginHandler>], socket: &Path) -> RegistrationOutcome {
+async fn register(handlers: &[Arc<dyn PluginHandler>], socket: &Path) -> RegistrationOutcome {
     let mut client = RegistrationClient::new(plugin::channel(socket));
-    let info = match plugin::within(DEADLINE, client.get_info(InfoRequest {})).await {
+    let info = match plugin::within(CALL_TIMEOUT, client.get_info(InfoRequest {})).await {
         Ok(info) => info,
         Err(status) => {
             tracing::debug!(
@@ -161,14 +161,16 @@ async fn register(hosts: &[Arc<dyn PluginHandler>], socket: &Path) -> Registrati
         }
     };
     let endpoint = if info.endpoint.is_empty() { socket } else { Path::new(&info.endpoint) };
-    let host = hosts.iter().find(|host| host.plugin_type() == info.r#type);
-    let taken = match host {
-        Some(host) => Arc::clone(host).register(endpoint, &info).await.map(|()| Arc::clone(host)),
+    let handler = handlers.iter().find(|handler| handler.plugin_type() == info.r#type);
+    let registered = match handler {
+        Some(handler) => {
+            Arc::clone(handler).register(endpoint, &info).await.map(|()| Arc::clone(handler))
+        }
         None => Err(anyhow!("no handler registered for plugin type: {}", info.r#type)),
     };
-    let error = taken.as_ref().err().map(|error| format!("{error:#}")).unwrap_or_default();
-    let status = RegistrationStatus { plugin_registered: taken.is_ok(), error: error.clone() };
-    let response = plugin::within(DEADLINE, client.notify_registration_status(status)).await;
+    let error = registered.as_ref().err().map(|error| format!("{error:#}")).unwrap_or_default();
+    let status = RegistrationStatus { plugin_registered: registered.is_ok(), error: error.clone() };
+    let response = plugin::within(CALL_TIMEOUT, client.notify_registration_status(status)).await;
     if let Err(status) = &response {
         tracing::debug!(
             plugin = info.name,
@@ -176,10 +178,11 @@ async fn register(hosts: &[Arc<dyn PluginHandler>], socket: &Path) -> Registrati
             "cannot notify a plugin of its registration status"
         );
     }
-    match taken {
-        Ok(host) => {
+    match registered {
+        Ok(handler) => {
             tracing::info!(r#type = info.r#type, plugin = info.name, "a plugin has registered");
-            let plugin = Registered { host, endpoint: endpoint.to_owned(), name: info.name };
+            let plugin =
+                RegisteredPlugin { handler, endpoint: endpoint.to_owned(), name: info.name };
             RegistrationOutcome { plugin: Some(plugin), was_notified: response.is_ok() }
         }
         Err(_) => {
@@ -202,10 +205,10 @@ mod tests {
     use crate::testing;
 
     /// A handler that accepts every plugin.
-    struct Anyone;
+    struct AcceptingHandler;
 
     #[async_trait]
-    impl PluginHandler for Anyone {
+    impl PluginHandler for AcceptingHandler {
         fn plugin_type(&self) -> &'static str {
             "any"
         }
@@ -217,9 +220,9 @@ mod tests {
         async fn deregister(self: Arc<Self>, _: &Path, _: &str) {}
     }
 
-    /// A mock plugin. With `is_deaf`, `NotifyRegistrationStatus` fails.
+    /// A mock plugin. With `fails_notification`, `NotifyRegistrationStatus` fails.
     struct Plugin {
-        is_deaf: bool,
+        fails_notification: bool,
     }
 
     #[async_trait]
@@ -236,7 +239,7 @@ mod tests {
             &self,
             _: Request<RegistrationStatus>,
         ) -> Result<Response<RegistrationStatusResponse>, Status> {
-            if self.is_deaf {
+            if self.fails_notification {
                 Err(Status::internal("not now"))
             } else {
                 Ok(Response::new(RegistrationStatusResponse {}))
@@ -247,15 +250,19 @@ mod tests {
     #[tokio::test]
     async fn failed_registration_notification_is_flagged_for_retry() {
         let directory = tempfile::tempdir().unwrap();
-        let hosts: Vec<Arc<dyn PluginHandler>> = vec![Arc::new(Anyone)];
-        for is_deaf in [false, true] {
-            let socket = directory.path().join(is_deaf.to_string());
+        let handlers: Vec<Arc<dyn PluginHandler>> = vec![Arc::new(AcceptingHandler)];
+        for fails_notification in [false, true] {
+            let socket = directory.path().join(fails_notification.to_string());
             testing::serve(
                 &socket,
-                Server::builder().add_service(RegistrationServer::new(Plugin { is_deaf })),
+                Server::builder()
+                    .add_service(RegistrationServer::new(Plugin { fails_notification })),
             );
-            let outcome = register(&hosts, &socket).await;
-            assert_eq!((outcome.plugin.is_some(), outcome.was_notified), (true, !is_deaf));
+            let outcome = register(&handlers, &socket).await;
+            assert_eq!(
+                (outcome.plugin.is_some(), outcome.was_notified),
+                (true, !fails_notification)
+            );
         }
     }
 
@@ -264,12 +271,12 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("file"), "").unwrap();
         fs::create_dir(directory.path().join("below")).unwrap();
-        let at = directory.path().join("below/a.sock");
-        let _first = std::os::unix::net::UnixListener::bind(&at).unwrap();
+        let socket_path = directory.path().join("below/a.sock");
+        let _first = std::os::unix::net::UnixListener::bind(&socket_path).unwrap();
         let before = list_sockets(directory.path());
-        assert_eq!(before.keys().collect::<Vec<_>>(), [&at]);
-        fs::rename(&at, directory.path().join("b.sock")).unwrap();
-        let _second = std::os::unix::net::UnixListener::bind(&at).unwrap();
-        assert_ne!(before[&at], list_sockets(directory.path())[&at]);
+        assert_eq!(before.keys().collect::<Vec<_>>(), [&socket_path]);
+        fs::rename(&socket_path, directory.path().join("b.sock")).unwrap();
+        let _second = std::os::unix::net::UnixListener::bind(&socket_path).unwrap();
+        assert_ne!(before[&socket_path], list_sockets(directory.path())[&socket_path]);
     }
 }

@@ -33,23 +33,23 @@ pub fn mount_at_default_path(dir: &Path) -> PathBuf {
     }
 }
 
-fn bind(directory: &Path, place: &Path) -> io::Result<()> {
+fn bind(directory: &Path, mount_point: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)?;
-    fs::create_dir_all(place)?;
+    fs::create_dir_all(mount_point)?;
     let identity =
         |path: &Path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()));
-    let nothing = None::<&str>;
-    if identity(directory)? != identity(place)? {
-        if fs::read_dir(place)?.next().is_some() {
+    let none = None::<&str>;
+    if identity(directory)? != identity(mount_point)? {
+        if fs::read_dir(mount_point)?.next().is_some() {
             return Err(io::Error::other("the mount point is not empty"));
         }
-        mount(Some(directory), place, nothing, MsFlags::MS_BIND | MsFlags::MS_REC, nothing)?;
+        mount(Some(directory), mount_point, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?;
         // Keep submounts from propagating back to the source directory. Do this only on the first
         // mount: running drivers share this mount with the node, and their mounts must still
         // propagate after a kubelet restart.
-        mount(nothing, place, nothing, MsFlags::MS_PRIVATE | MsFlags::MS_REC, nothing)?;
+        mount(none, mount_point, none, MsFlags::MS_PRIVATE | MsFlags::MS_REC, none)?;
     }
-    mount(nothing, place, nothing, MsFlags::MS_SHARED | MsFlags::MS_REC, nothing)?;
+    mount(none, mount_point, none, MsFlags::MS_SHARED | MsFlags::MS_REC, none)?;
     Ok(())
 }
 
@@ -64,7 +64,7 @@ mod tests {
     #[ignore = "needs root"]
     fn directory_is_bind_mounted_unless_mount_point_is_in_use() {
         // A per-thread mount namespace, which is destroyed when the thread exits.
-        let tried = std::thread::spawn(|| {
+        let thread = std::thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNS).unwrap();
             mount(
                 None::<&str>,
@@ -75,16 +75,17 @@ mod tests {
             )
             .unwrap();
             let root = tempfile::tempdir().unwrap();
-            let [directory, place] = ["folder", "place"].map(|name| root.path().join(name));
-            bind(&directory, &place).unwrap();
+            let [directory, mount_point] = ["folder", "place"].map(|name| root.path().join(name));
+            bind(&directory, &mount_point).unwrap();
             fs::write(directory.join("file"), "").unwrap();
-            assert!(place.join("file").exists());
+            assert!(mount_point.join("file").exists());
             // A driver's container mounts the directory and keeps running across a kubelet restart.
             let driver = root.path().join("driver");
-            fs::create_dir_all(place.join("volume")).unwrap();
+            fs::create_dir_all(mount_point.join("volume")).unwrap();
             fs::create_dir(&driver).unwrap();
-            mount(Some(&place), &driver, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
-            bind(&directory, &place).unwrap();
+            mount(Some(&mount_point), &driver, None::<&str>, MsFlags::MS_BIND, None::<&str>)
+                .unwrap();
+            bind(&directory, &mount_point).unwrap();
             mount(
                 Some("tmpfs"),
                 &driver.join("volume"),
@@ -95,15 +96,15 @@ mod tests {
             .unwrap();
             fs::write(driver.join("volume/file"), "").unwrap();
             assert!(
-                place.join("volume/file").exists(),
+                mount_point.join("volume/file").exists(),
                 "the driver's mount did not propagate to the node"
             );
             nix::mount::umount(&driver.join("volume")).unwrap();
             nix::mount::umount(&driver).unwrap();
-            let taken = bind(&root.path().join("other"), &place).unwrap_err();
-            assert_eq!(taken.to_string(), "the mount point is not empty");
-            nix::mount::umount(&place).unwrap();
+            let error = bind(&root.path().join("other"), &mount_point).unwrap_err();
+            assert_eq!(error.to_string(), "the mount point is not empty");
+            nix::mount::umount(&mount_point).unwrap();
         });
-        tried.join().unwrap();
+        thread.join().unwrap();
     }
 }

@@ -21,11 +21,11 @@ use rustix::{
 };
 
 /// Maximum number of subdirectory names buffered per level.
-const BATCH: usize = 1000;
+const BATCH_SIZE: usize = 1000;
 /// Limit on removal passes over a non-empty directory. Some file systems skip entries when others
 /// are deleted during a listing.
 const ROUNDS_MAX: usize = 20;
-const FOLDER: OFlags =
+const DIRECTORY_FLAGS: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 #[derive(PartialEq, Eq)]
@@ -37,19 +37,21 @@ struct FileId {
 /// A directory on the path from the root to the walk's current position.
 struct Level {
     /// Verified when the walk returns through `..`.
-    identity: FileId,
+    file_id: FileId,
     /// Subdirectories still to visit, in reverse order.
-    left: Vec<CString>,
+    pending: Vec<CString>,
     /// The offset at which to resume reading; `None` at the end.
+    #[deprecated(note = "next=>resume_offset")]
     next: Option<i64>,
 }
 
 impl Level {
     fn new(directory: &OwnedFd) -> io::Result<Self> {
-        Ok(Self { identity: identity(directory)?, left: Vec::new(), next: Some(0) })
+        Ok(Self { file_id: file_id(directory)?, pending: Vec::new(), next: Some(0) })
     }
 
-    /// Reads from the offset `from`, visiting files and buffering up to `BATCH` subdirectories.
+    /// Reads from the offset `from`, visiting files and buffering up to `BATCH_SIZE`
+    /// subdirectories.
     fn read(&mut self, directory: &OwnedFd, from: i64, visit: &mut Visit<'_>) -> io::Result<()> {
         let mut entries = Dir::read_from(directory)?;
         entries.seek(from)?;
@@ -64,13 +66,13 @@ impl Level {
                 visit(directory.as_fd(), name, false)?;
                 continue;
             }
-            self.left.push(name.to_owned());
-            if self.left.len() == BATCH {
+            self.pending.push(name.to_owned());
+            if self.pending.len() == BATCH_SIZE {
                 self.next = Some(entry.offset());
                 break;
             }
         }
-        self.left.reverse();
+        self.pending.reverse();
         Ok(())
     }
 }
@@ -79,34 +81,35 @@ impl Level {
 type Visit<'a> = dyn FnMut(BorrowedFd<'_>, &CStr, bool) -> io::Result<()> + 'a;
 
 /// Visits everything under a directory in post-order.
+#[deprecated(note = "below=>visit_post_order")]
 pub fn below(directory: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
-    let mut here = openat(CWD, directory, FOLDER, Mode::empty())?;
-    let mut levels = vec![Level::new(&here)?];
+    let mut current = openat(CWD, directory, DIRECTORY_FLAGS, Mode::empty())?;
+    let mut levels = vec![Level::new(&current)?];
     while let Some(level) = levels.last_mut() {
-        if let (true, Some(from)) = (level.left.is_empty(), level.next) {
-            level.read(&here, from, visit)?;
-        } else if let Some(name) = level.left.last() {
-            match openat2(&here, name, FOLDER, Mode::empty(), ResolveFlags::NO_XDEV) {
+        if let (true, Some(from)) = (level.pending.is_empty(), level.next) {
+            level.read(&current, from, visit)?;
+        } else if let Some(name) = level.pending.last() {
+            match openat2(&current, name, DIRECTORY_FLAGS, Mode::empty(), ResolveFlags::NO_XDEV) {
                 Ok(inner) => {
                     levels.push(Level::new(&inner)?);
-                    here = inner;
+                    current = inner;
                 }
                 // A mount point, or a directory that was removed or replaced: do not descend.
                 Err(Errno::XDEV | Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {
-                    visit(here.as_fd(), name, true)?;
-                    level.left.pop();
+                    visit(current.as_fd(), name, true)?;
+                    level.pending.pop();
                 }
                 Err(error) => return Err(error.into()),
             }
         } else {
             levels.pop();
             let Some(outer) = levels.last_mut() else { break };
-            here = openat(&here, "..", FOLDER, Mode::empty())?;
-            if identity(&here)? != outer.identity {
+            current = openat(&current, "..", DIRECTORY_FLAGS, Mode::empty())?;
+            if file_id(&current)? != outer.file_id {
                 return Err(io::Error::other("a directory was moved during the walk"));
             }
-            if let Some(name) = outer.left.pop() {
-                visit(here.as_fd(), &name, true)?;
+            if let Some(name) = outer.pending.pop() {
+                visit(current.as_fd(), &name, true)?;
             }
         }
     }
@@ -116,7 +119,7 @@ pub fn below(directory: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
 /// Removes a directory recursively. Fails if it contains a mount, and succeeds if it does not
 /// exist.
 pub fn remove(directory: &Path) -> io::Result<()> {
-    let gone = |result: io::Result<()>| match result {
+    let ignore_not_found = |result: io::Result<()>| match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
@@ -126,41 +129,41 @@ pub fn remove(directory: &Path) -> io::Result<()> {
             Err(Errno::PERM) if clear_immutable_flags(directory, name).is_ok() => {
                 unlinkat(directory, name, flags)
             }
-            done => done,
+            outcome => outcome,
         };
         match removed {
             Err(Errno::NOENT | Errno::NOTEMPTY) => Ok(()),
-            done => Ok(done?),
+            outcome => Ok(outcome?),
         }
     };
     for _ in 1..ROUNDS_MAX {
-        gone(below(directory, &mut visit))?;
+        ignore_not_found(below(directory, &mut visit))?;
         match fs::remove_dir(directory) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
-            done => return gone(done),
+            outcome => return ignore_not_found(outcome),
         }
     }
-    gone(fs::remove_dir(directory))
+    ignore_not_found(fs::remove_dir(directory))
 }
 
 /// Clears the immutable and append-only flags of a file and its parent. A privileged container can
 /// set them, and they block removal even by root.
 fn clear_immutable_flags(directory: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
-    let unmark = |file: BorrowedFd<'_>| -> io::Result<()> {
-        let marks = ioctl_getflags(file)?;
-        Ok(ioctl_setflags(file, marks - (IFlags::IMMUTABLE | IFlags::APPEND))?)
+    let clear_flags = |file: BorrowedFd<'_>| -> io::Result<()> {
+        let flags_set = ioctl_getflags(file)?;
+        Ok(ioctl_setflags(file, flags_set - (IFlags::IMMUTABLE | IFlags::APPEND))?)
     };
-    unmark(directory)?;
+    clear_flags(directory)?;
     let kind = FileType::from_raw_mode(statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?.st_mode);
     // Opening a device may have side effects.
     if matches!(kind, FileType::RegularFile | FileType::Directory) {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        unmark(openat(directory, name, flags, Mode::empty())?.as_fd())?;
+        clear_flags(openat(directory, name, flags, Mode::empty())?.as_fd())?;
     }
     Ok(())
 }
 
-fn identity(directory: &OwnedFd) -> io::Result<FileId> {
+fn file_id(directory: &OwnedFd) -> io::Result<FileId> {
     let stat = fstat(directory)?;
     Ok(FileId { device: stat.st_dev, inode: stat.st_ino })
 }
@@ -185,31 +188,31 @@ mod tests {
 
     #[test]
     fn remove_deletes_tree_without_following_symlinks() {
-        let place = tempfile::tempdir().unwrap();
-        let directory = place.path().join("folder");
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join("folder");
         fs::create_dir_all(directory.join("a/b")).unwrap();
         fs::write(directory.join("a/b/file"), "").unwrap();
-        fs::write(place.path().join("other"), "").unwrap();
-        symlink(place.path(), directory.join("a/link")).unwrap();
+        fs::write(root.path().join("other"), "").unwrap();
+        symlink(root.path(), directory.join("a/link")).unwrap();
         // More than one batch.
-        (0..BATCH * 2 + 10)
-            .for_each(|number| fs::create_dir(directory.join(number.to_string())).unwrap());
+        (0..BATCH_SIZE * 2 + 10)
+            .for_each(|index| fs::create_dir(directory.join(index.to_string())).unwrap());
         remove(&directory).unwrap();
         remove(&directory).unwrap();
-        let left: Vec<_> =
-            fs::read_dir(place.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-        assert_eq!(left, ["other"]);
+        let pending: Vec<_> =
+            fs::read_dir(root.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        assert_eq!(pending, ["other"]);
     }
 
     #[test]
     #[ignore = "needs root"]
     fn remove_deletes_immutable_and_append_only_entries() {
-        let place = tempfile::tempdir().unwrap();
-        let directory = place.path().join("folder");
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join("folder");
         fs::create_dir_all(directory.join("a")).unwrap();
         fs::write(directory.join("a/file"), "").unwrap();
-        for (path, mark) in [("a/file", IFlags::APPEND), ("a", IFlags::IMMUTABLE)] {
-            ioctl_setflags(fs::File::open(directory.join(path)).unwrap(), mark).unwrap();
+        for (path, flag) in [("a/file", IFlags::APPEND), ("a", IFlags::IMMUTABLE)] {
+            ioctl_setflags(fs::File::open(directory.join(path)).unwrap(), flag).unwrap();
         }
         assert!(fs::remove_file(directory.join("a/file")).is_err());
         remove(&directory).unwrap();
@@ -220,21 +223,21 @@ mod tests {
     /// file limit.
     #[test]
     fn remove_handles_deeply_nested_directories() {
-        let place = tempfile::tempdir().unwrap();
-        let directory = place.path().join("folder");
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join("folder");
         fs::create_dir(&directory).unwrap();
-        let mut at = openat(CWD, &directory, FOLDER, Mode::empty()).unwrap();
+        let mut parent = openat(CWD, &directory, DIRECTORY_FLAGS, Mode::empty()).unwrap();
         for _ in 0..3000 {
-            mkdirat(&at, "a", Mode::RWXU).unwrap();
-            at = openat(&at, "a", FOLDER, Mode::empty()).unwrap();
+            mkdirat(&parent, "a", Mode::RWXU).unwrap();
+            parent = openat(&parent, "a", DIRECTORY_FLAGS, Mode::empty()).unwrap();
         }
-        drop(at);
+        drop(parent);
         let removed = std::thread::Builder::new()
             .stack_size(64 << 10)
             .spawn(move || remove(&directory))
             .unwrap()
             .join();
         removed.unwrap().unwrap();
-        assert_eq!(fs::read_dir(place.path()).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
     }
 }

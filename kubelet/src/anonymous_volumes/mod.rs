@@ -23,7 +23,7 @@ use sha2::{Digest, Sha256};
 
 use crate::{
     images::tree,
-    pods::{enums::WaitingReason, lost_containers::runtime_id, model},
+    pods::{lost_containers::runtime_id, model},
     runtime::{PreviousContainer, RetainedLayer},
     static_pods::annotation,
 };
@@ -32,9 +32,7 @@ use crate::{
 pub const ANNOTATION: &str = "compose.kontiki.io/anonymous-volumes";
 /// Name of the pod volume that holds the anonymous volumes.
 pub const VOLUME: &str = "anonymous-volumes";
-/// The waiting reason of a container that needs [`VOLUME`] and lacks it. `kontiki compose up` then
-/// adds it.
-pub const REQUIRED: &str = WaitingReason::AnonymousVolumesRequired.as_str();
+
 /// The condition of a pod from 0.3.0 that tells `kontiki compose up` whether its image's volumes
 /// hold data to take over.
 pub const IMAGE_VOLUMES_CONDITION: &str = "compose.kontiki.io/ImageVolumes";

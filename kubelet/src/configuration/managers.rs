@@ -174,7 +174,7 @@ impl Configuration {
         let wanted = match self.eviction.hard.get(&Signal::Memory) {
             Some(ThresholdValue::Amount(least)) => Some(kept + least),
             // A percentage depends on the machine's memory, so the total cannot be checked here.
-            Some(ThresholdValue::Part(_)) => None,
+            Some(ThresholdValue::PartsPerMillion(_)) => None,
             None => Some(kept),
         };
         if let Some(wanted) = wanted.filter(|wanted| *wanted != total) {

@@ -93,7 +93,8 @@ impl CpuManager {
         // Count only app containers and sidecars; ordinary init containers exit before the app
         // containers start.
         let lasting = containers.filter(|spec| {
-            model::list_of(pod, &spec.name) == ContainerType::Regular || model::is_sidecar(spec)
+            model::container_type(pod, &spec.name) == ContainerType::Regular
+                || model::is_sidecar(spec)
         });
         if self.all.is_empty() { 0 } else { lasting.filter_map(|spec| wanted(pod, spec)).sum() }
     }

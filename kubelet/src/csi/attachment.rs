@@ -48,7 +48,7 @@ impl Csi {
         let name = wanted.unique_name();
         let mut own = self.own.clone();
         let is_there = async {
-            while !own.now().has_attached(&name) {
+            while !own.current().has_attached(&name) {
                 own.changed().await;
             }
         };

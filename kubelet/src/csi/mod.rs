@@ -50,7 +50,7 @@ use crate::{
     Options,
     health::NodeHealth,
     key_locks::KeyLocks,
-    node::own::OwnNode,
+    node::watcher::NodeWatcher,
     volumes::{self, Access},
 };
 
@@ -63,7 +63,7 @@ pub struct Csi {
     root: PathBuf,
     node: String,
     health: NodeHealth,
-    own: OwnNode,
+    own: NodeWatcher,
     drivers: Mutex<BTreeMap<String, Driver>>,
     /// Serializes driver calls per volume: a terminating pod and a starting pod may use the same
     /// one.
@@ -98,7 +98,7 @@ struct DriverObject {
 
 impl Csi {
     /// Starts with no drivers. Volumes left by a previous kubelet process are marked as in use.
-    pub fn new(options: &Options, health: &NodeHealth, own: &OwnNode) -> Self {
+    pub fn new(options: &Options, health: &NodeHealth, own: &NodeWatcher) -> Self {
         let mut staged = HashMap::new();
         for (_, record) in records::staged(&options.root) {
             if !record.attachment_id.is_empty() {

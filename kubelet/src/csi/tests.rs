@@ -121,7 +121,7 @@ impl Csi {
             root: root.to_owned(),
             node: "n".to_owned(),
             health: NodeHealth::default(),
-            own: OwnNode::unknown(),
+            own: NodeWatcher::unknown(),
             drivers: Mutex::default(),
             locks: KeyLocks::default(),
             staged: Mutex::default(),

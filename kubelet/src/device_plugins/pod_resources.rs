@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 use super::inventory::Inventory;
 use crate::{
     metrics,
-    pods::{Drivers, Pods, model},
+    pods::{Pods, ResourceManagers, model},
 };
 
 /// The socket's directory, relative to the kubelet root.
@@ -29,7 +29,12 @@ pub const FOLDER: &str = "pod-resources";
 const SOCKET: &str = "kubelet.sock";
 
 /// Serves the API until cancelled.
-pub async fn run(directory: PathBuf, pods: Pods, drivers: Drivers, cancel: CancellationToken) {
+pub async fn run(
+    directory: PathBuf,
+    pods: Pods,
+    resource_managers: ResourceManagers,
+    cancel: CancellationToken,
+) {
     let listener = match listen(&directory.join(SOCKET)) {
         Ok(listener) => listener,
         Err(error) => return tracing::error!(%error, "cannot start the PodResources API"),
@@ -38,7 +43,7 @@ pub async fn run(directory: PathBuf, pods: Pods, drivers: Drivers, cancel: Cance
         let accepted = listener.accept().await.map(|(stream, _)| stream);
         Some((accepted, listener))
     }));
-    let lister = PodResourcesListerServer::new(Lister { pods, drivers });
+    let lister = PodResourcesListerServer::new(Lister { pods, resource_managers });
     let server = tonic::transport::Server::builder().add_service(lister);
     if let Err(error) =
         server.serve_with_incoming_shutdown(incoming, cancel.cancelled_owned()).await
@@ -57,7 +62,7 @@ fn listen(socket: &std::path::Path) -> io::Result<UnixListener> {
 
 struct Lister {
     pods: Pods,
-    drivers: Drivers,
+    resource_managers: ResourceManagers,
 }
 
 /// The devices of a resource that match `is_meant`, grouped by NUMA affinity.
@@ -87,7 +92,7 @@ fn grouped(
 }
 
 /// The resources allocated to a pod's containers.
-fn of_pod(inventory: &Inventory, drivers: &Drivers, pod: &Pod) -> PodResources {
+fn of_pod(inventory: &Inventory, resource_managers: &ResourceManagers, pod: &Pod) -> PodResources {
     let all = model::init_containers(pod).iter().filter(|container| model::is_sidecar(container));
     let container = |spec: &ContainerSpec| {
         let name = &spec.name;
@@ -98,14 +103,14 @@ fn of_pod(inventory: &Inventory, drivers: &Drivers, pod: &Pod) -> PodResources {
         ContainerResources {
             name: name.clone(),
             devices: devices.collect(),
-            cpu_ids: drivers
+            cpu_ids: resource_managers
                 .cpu_manager
                 .own(model::uid(pod), name)
                 .into_iter()
                 .map(i64::from)
                 .collect(),
-            memory: drivers.memory.held_by(model::uid(pod), name),
-            dynamic_resources: drivers.claims.held_by(pod, spec),
+            memory: resource_managers.memory_manager.held_by(model::uid(pod), name),
+            dynamic_resources: resource_managers.claims.held_by(pod, spec),
         }
     };
     PodResources {
@@ -122,11 +127,13 @@ impl PodResourcesLister for Lister {
         _: Request<ListPodResourcesRequest>,
     ) -> Result<Response<ListPodResourcesResponse>, Status> {
         metrics::pod_resources_request("list", false);
-        let inventory = self.drivers.devices.inventory.lock();
-        let active = |pod: &Arc<Pod>| !model::is_over(pod);
+        let inventory = self.resource_managers.devices.inventory.lock();
+        let active = |pod: &Arc<Pod>| !model::is_terminal(pod);
         let pods = self.pods.list().into_iter().filter(active);
         Ok(Response::new(ListPodResourcesResponse {
-            pod_resources: pods.map(|pod| of_pod(&inventory, &self.drivers, &pod)).collect(),
+            pod_resources: pods
+                .map(|pod| of_pod(&inventory, &self.resource_managers, &pod))
+                .collect(),
         }))
     }
 
@@ -135,17 +142,18 @@ impl PodResourcesLister for Lister {
         _: Request<AllocatableResourcesRequest>,
     ) -> Result<Response<AllocatableResourcesResponse>, Status> {
         metrics::pod_resources_request("get_allocatable", false);
-        let inventory = self.drivers.devices.inventory.lock();
+        let inventory = self.resource_managers.devices.inventory.lock();
         let devices = inventory
             .resources
             .keys()
             .flat_map(|resource| grouped(&inventory, resource, |_| true))
             .collect();
-        let cpu_ids = self.drivers.cpu_manager.allocatable().into_iter().map(i64::from).collect();
+        let cpu_ids =
+            self.resource_managers.cpu_manager.allocatable().into_iter().map(i64::from).collect();
         Ok(Response::new(AllocatableResourcesResponse {
             devices,
             cpu_ids,
-            memory: self.drivers.memory.allocatable(),
+            memory: self.resource_managers.memory_manager.allocatable(),
         }))
     }
 
@@ -159,7 +167,8 @@ impl PodResourcesLister for Lister {
         let pod = pod.ok_or_else(|| {
             Status::not_found(format!("pod {pod_name} in namespace {pod_namespace} not found"))
         })?;
-        let found = of_pod(&self.drivers.devices.inventory.lock(), &self.drivers, &pod);
+        let found =
+            of_pod(&self.resource_managers.devices.inventory.lock(), &self.resource_managers, &pod);
         Ok(Response::new(GetPodResourcesResponse { pod_resources: Some(found) }))
     }
 }

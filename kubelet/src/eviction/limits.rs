@@ -6,8 +6,8 @@
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity as QuantityText};
 use kontiki_api::quantity::Quantity;
 
-use super::rank::PodUse;
-use crate::pods::{model, resize::sized};
+use super::rank::PodUsage;
+use crate::pods::{model, resize::resource_fields};
 
 const RESOURCE: &str = "ephemeral-storage";
 
@@ -37,7 +37,7 @@ impl<'a> StorageLimit<'a> {
 }
 
 /// `emptyDir` volumes with a size limit.
-fn folders(pod: &Pod) -> impl Iterator<Item = StorageLimit<'_>> {
+fn empty_dir_limits(pod: &Pod) -> impl Iterator<Item = StorageLimit<'_>> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     volumes.iter().filter_map(|volume| {
         StorageLimit::parse(&volume.name, volume.empty_dir.as_ref()?.size_limit.as_ref()?)
@@ -53,28 +53,28 @@ fn containers(pod: &Pod) -> impl Iterator<Item = StorageLimit<'_>> {
 }
 
 /// The pod's total ephemeral storage limit, computed from its containers' limits.
-fn total(pod: &Pod) -> Option<Quantity> {
-    kontiki_api::kinds::pod::resources::pod_limits(&sized(pod)).get(RESOURCE).copied()
+fn pod_limit(pod: &Pod) -> Option<Quantity> {
+    kontiki_api::kinds::pod::resources::pod_limits(&resource_fields(pod)).get(RESOURCE).copied()
 }
 
 /// Whether a pod has any storage limit and so needs to be measured.
 pub fn has_limits(pod: &Pod) -> bool {
-    folders(pod).next().is_some() || total(pod).is_some_and(|limit| limit.whole() > 0)
+    empty_dir_limits(pod).next().is_some() || pod_limit(pod).is_some_and(|limit| limit.whole() > 0)
 }
 
 /// Returns the first limit that the pod exceeds: a volume's, the pod's, or a container's.
-pub fn exceeded(usage: &PodUse) -> Option<Violation> {
+pub fn find_violation(usage: &PodUsage) -> Option<Violation> {
     let volume_bytes = |volume: &str| {
         usage.empty_dirs.iter().find(|(name, _)| name == volume).map_or(0, |(_, bytes)| *bytes)
     };
     if let Some(StorageLimit { name, text, .. }) =
-        folders(&usage.pod).find(|limit| volume_bytes(limit.name) > limit.bytes)
+        empty_dir_limits(&usage.pod).find(|limit| volume_bytes(limit.name) > limit.bytes)
     {
         let message = format!("Usage of EmptyDir volume {name:?} exceeds the limit {text:?}. ");
         return Some(Violation { signal: "emptydirfs.limit", message });
     }
-    if let Some(limit) =
-        total(&usage.pod).filter(|limit| i128::from(usage.disk.bytes) > i128::from(limit.whole()))
+    if let Some(limit) = pod_limit(&usage.pod)
+        .filter(|limit| i128::from(usage.disk.bytes) > i128::from(limit.whole()))
     {
         let limit = limit.to_binary();
         let message = format!(
@@ -103,7 +103,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{disk::DiskUsage, eviction::rank::ContainerUse};
+    use crate::{disk::DiskUsage, eviction::rank::ContainerUsage};
 
     fn check(directory: u64, container: u64, other: u64, expected: Option<(&str, &str)>) {
         let limits = |amount: &str| json!({"limits": {"ephemeral-storage": amount}});
@@ -119,16 +119,19 @@ mod tests {
         });
         let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
         assert!(has_limits(&pod));
-        let own = |name: &str, disk| ContainerUse { name: name.to_owned(), disk, memory: 0 };
-        let one = PodUse {
+        let container_usage =
+            |name: &str, disk| ContainerUsage { name: name.to_owned(), disk, memory: 0 };
+        let usage = PodUsage {
             pod: Arc::new(pod),
             disk: DiskUsage { bytes: directory + container + other, inodes: 0 },
-            containers: vec![own("a", container), own("b", other)],
+            containers: vec![container_usage("a", container), container_usage("b", other)],
             empty_dirs: vec![("cache".into(), directory), ("free".into(), 1 << 40)],
-            ..PodUse::default()
+            ..PodUsage::default()
         };
         assert_eq!(
-            exceeded(&one).as_ref().map(|violation| (violation.signal, violation.message.as_str())),
+            find_violation(&usage)
+                .as_ref()
+                .map(|violation| (violation.signal, violation.message.as_str())),
             expected
         );
     }
@@ -136,12 +139,13 @@ mod tests {
     #[test]
     fn exceeded_empty_dir_container_and_pod_limits_are_detected() {
         check(2 << 20, 1 << 20, 0, None);
-        let words = "Usage of EmptyDir volume \"cache\" exceeds the limit \"2Mi\". ";
-        check((2 << 20) + 1, 0, 0, Some(("emptydirfs.limit", words)));
-        let words = "Container a exceeded its local ephemeral storage limit \"1Mi\". ";
-        check(0, (1 << 20) + 1, 0, Some(("ephemeralcontainerfs.limit", words)));
-        let words = "Pod ephemeral local storage usage exceeds the total limit of containers 4Mi. ";
-        check(2 << 20, 0, 3 << 20, Some(("ephemeralpodfs.limit", words)));
+        let message = "Usage of EmptyDir volume \"cache\" exceeds the limit \"2Mi\". ";
+        check((2 << 20) + 1, 0, 0, Some(("emptydirfs.limit", message)));
+        let message = "Container a exceeded its local ephemeral storage limit \"1Mi\". ";
+        check(0, (1 << 20) + 1, 0, Some(("ephemeralcontainerfs.limit", message)));
+        let message =
+            "Pod ephemeral local storage usage exceeds the total limit of containers 4Mi. ";
+        check(2 << 20, 0, 3 << 20, Some(("ephemeralpodfs.limit", message)));
         assert!(!has_limits(&Pod::default()));
     }
 
@@ -155,11 +159,14 @@ mod tests {
         let spec = json!({"initContainers": [sidecar], "containers": [{"name": "a"}]});
         let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
         assert!(has_limits(&pod));
-        let one = PodUse {
+        let usage = PodUsage {
             pod: Arc::new(pod),
             disk: DiskUsage { bytes: 2 << 20, inodes: 0 },
-            ..PodUse::default()
+            ..PodUsage::default()
         };
-        assert_eq!(exceeded(&one).map(|violation| violation.signal), Some("ephemeralpodfs.limit"));
+        assert_eq!(
+            find_violation(&usage).map(|violation| violation.signal),
+            Some("ephemeralpodfs.limit")
+        );
     }
 }

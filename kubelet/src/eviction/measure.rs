@@ -5,8 +5,8 @@ use std::{fs, path::PathBuf, sync::Arc};
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
 use super::{
-    rank::{ContainerUse, PodUse},
-    thresholds::{Measure, Measures, Signal, Thresholds},
+    rank::{ContainerUsage, PodUsage},
+    thresholds::{Observation, Observations, Signal, Thresholds},
 };
 use crate::{
     Options,
@@ -18,23 +18,25 @@ use crate::{
     volumes,
 };
 
-pub async fn node(options: &Options) -> Measures {
-    let Ok(stats) = options.cgroups.node_stats().await else { return Measures::new() };
+#[deprecated(note = "node=>observe_node")]
+pub async fn node(options: &Options) -> Observations {
+    let Ok(stats) = options.cgroups.node_stats().await else { return Observations::new() };
     let root = options.root.clone();
     let capacity = options.capacity.memory_bytes;
-    let own = tokio::task::spawn_blocking(move || (disk::file_system(&root), processes())).await;
-    let (node_fs, processes) = own.unwrap_or_default();
-    let mut measures = Measures::new();
-    let mut add =
-        |signal, available, capacity| measures.insert(signal, Measure { available, capacity });
+    let local = tokio::task::spawn_blocking(move || (disk::file_system(&root), processes())).await;
+    let (node_fs, processes) = local.unwrap_or_default();
+    let mut observations = Observations::new();
+    let mut add = |signal, available, capacity| {
+        observations.insert(signal, Observation { available, capacity })
+    };
     if let Some(available) = stats.memory_available {
         add(Signal::Memory, available, capacity);
     }
     // Matches the memory limit of the parent cgroup of all pods.
-    let of_pods =
+    let pod_memory =
         allocatable(&options.capacity, &options.configuration.reserved, &Thresholds::new())
             .memory_bytes;
-    add(Signal::PodMemory, of_pods.saturating_sub(stats.pods.memory_working_set), of_pods);
+    add(Signal::PodMemory, pod_memory.saturating_sub(stats.pods.memory_working_set), pod_memory);
 
     let file_systems = [
         (Signal::NodeFs, Signal::NodeFsInodes, &node_fs),
@@ -44,36 +46,39 @@ pub async fn node(options: &Options) -> Measures {
         add(bytes_signal, file_system.available_bytes, file_system.capacity_bytes);
         add(inodes_signal, file_system.inodes_free, file_system.inodes);
     }
-    if let Some(Measure { available, capacity }) = processes {
+    if let Some(Observation { available, capacity }) = processes {
         add(Signal::Pid, available, capacity);
     }
-    measures
+    observations
 }
 
 /// The node's total and available PIDs.
-pub fn processes() -> Option<Measure> {
-    let number = |file: &str| fs::read_to_string(file).ok()?.trim().parse::<u64>().ok();
-    let capacity = number("/proc/sys/kernel/pid_max")?.min(number("/proc/sys/kernel/threads-max")?);
-    let used = running(&fs::read_to_string("/proc/loadavg").ok()?)?;
-    Some(Measure { available: capacity.saturating_sub(used), capacity })
+#[deprecated(note = "processes=>observe_pids")]
+pub fn processes() -> Option<Observation> {
+    let read_number = |file: &str| fs::read_to_string(file).ok()?.trim().parse::<u64>().ok();
+    let capacity =
+        read_number("/proc/sys/kernel/pid_max")?.min(read_number("/proc/sys/kernel/threads-max")?);
+    let used = parse_thread_count(&fs::read_to_string("/proc/loadavg").ok()?)?;
+    Some(Observation { available: capacity.saturating_sub(used), capacity })
 }
 
 /// Parses the total thread count from /proc/loadavg: 345 in `0.1 0.2 0.3 2/345 6789`.
-fn running(loadavg: &str) -> Option<u64> {
+fn parse_thread_count(loadavg: &str) -> Option<u64> {
     loadavg.split_whitespace().nth(3)?.split_once('/')?.1.parse().ok()
 }
 
 /// Measures a pod's usage. Returns `None` if it has no ready sandbox or stats are unavailable.
-pub async fn pod(options: &Options, pod: Arc<Pod>) -> Option<PodUse> {
+#[deprecated(note = "pod=>pod_usage")]
+pub async fn pod(options: &Options, pod: Arc<Pod>) -> Option<PodUsage> {
     let runtime = &options.runtime;
     let sandboxes = runtime.list_sandboxes().await.ok()?;
     let mut ready = sandboxes.into_iter().filter(|sandbox| sandbox.state == SandboxState::Ready);
     let sandbox = ready.find(|sandbox| sandbox.pod_uid == model::uid(&pod))?;
     let stats = options.cgroups.sandbox_stats(&sandbox.id).await.ok()?;
-    let mut one = PodUse {
+    let mut usage = PodUsage {
         memory: stats.usage.memory_working_set,
         processes: stats.usage.processes,
-        ..PodUse::default()
+        ..PodUsage::default()
     };
     for container in runtime
         .list_containers()
@@ -84,35 +89,37 @@ pub async fn pod(options: &Options, pod: Arc<Pod>) -> Option<PodUse> {
     {
         let Ok(stats) = options.cgroups.container_stats(&container.id).await else { continue };
         let memory = stats.usage.memory_working_set;
-        one.disk += DiskUsage { bytes: stats.written_bytes, inodes: stats.written_inodes };
-        match one.containers.iter_mut().find(|known| known.name == container.name) {
+        usage.disk += DiskUsage { bytes: stats.written_bytes, inodes: stats.written_inodes };
+        match usage.containers.iter_mut().find(|existing| existing.name == container.name) {
             // Another instance of the same container, whose writable layer still uses disk.
-            Some(known) => {
-                known.memory = known.memory.max(memory);
-                known.disk += stats.written_bytes;
+            Some(existing) => {
+                existing.memory = existing.memory.max(memory);
+                existing.disk += stats.written_bytes;
             }
-            None => one.containers.push(ContainerUse {
+            None => usage.containers.push(ContainerUsage {
                 name: container.name,
                 memory,
                 disk: stats.written_bytes,
             }),
         }
     }
-    for container in &mut one.containers {
+    for container in &mut usage.containers {
         // Includes the logs of previous instances.
-        let logs = dir_size::of(config::log_directory(options, &pod).join(&container.name)).await;
+        let logs =
+            dir_size::cached_usage(config::log_directory(options, &pod).join(&container.name))
+                .await;
         container.disk += logs.bytes;
-        one.disk += logs;
+        usage.disk += logs;
     }
     for EmptyDir { name, directory, is_in_memory } in empty_dirs(options, &pod) {
-        let size = dir_size::of(directory).await;
-        one.empty_dirs.push((name, size.bytes));
+        let size = dir_size::cached_usage(directory).await;
+        usage.empty_dirs.push((name, size.bytes));
         if !is_in_memory {
-            one.disk += size;
+            usage.disk += size;
         }
     }
-    one.pod = pod;
-    Some(one)
+    usage.pod = pod;
+    Some(usage)
 }
 
 /// An `emptyDir` volume.
@@ -124,12 +131,12 @@ struct EmptyDir {
 
 fn empty_dirs(options: &Options, pod: &Pod) -> Vec<EmptyDir> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
-    let one = |volume: &Volume| {
+    let to_empty_dir = |volume: &Volume| {
         let is_in_memory = volume.empty_dir.as_ref()?.medium.as_deref() == Some("Memory");
         let directory = volumes::own_folder(&options.root, pod, volume)?;
         Some(EmptyDir { name: volume.name.clone(), directory, is_in_memory })
     };
-    volumes.iter().filter_map(one).collect()
+    volumes.iter().filter_map(to_empty_dir).collect()
 }
 
 #[cfg(test)]
@@ -138,7 +145,7 @@ mod tests {
 
     #[test]
     fn thread_count_is_parsed_from_loadavg() {
-        assert_eq!(running("0.00 0.01 0.05 2/345 6789\n"), Some(345));
-        assert_eq!(running(""), None);
+        assert_eq!(parse_thread_count("0.00 0.01 0.05 2/345 6789\n"), Some(345));
+        assert_eq!(parse_thread_count(""), None);
     }
 }

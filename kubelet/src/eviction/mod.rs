@@ -26,7 +26,7 @@ pub use self::{
 };
 use self::{
     pressure::{Shortage, ThresholdState},
-    rank::{EvictionMessage, PodUse},
+    rank::{EvictionMessage, PodUsage},
 };
 use crate::{
     Options,
@@ -37,11 +37,11 @@ use crate::{
 };
 
 /// How often the node is measured.
-const PERIOD: Duration = Duration::from_secs(10);
+const MONITORING_INTERVAL: Duration = Duration::from_secs(10);
 /// How long to wait for an evicted pod to terminate before choosing the next one.
-const GONE_DEADLINE: Duration = Duration::from_secs(30);
+const POD_CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The grace period for hard evictions, and the minimum for soft ones.
-const GRACE: Duration = Duration::from_secs(1);
+const GRACE_MIN: Duration = Duration::from_secs(1);
 
 /// The eviction manager.
 pub struct Manager<'a> {
@@ -57,13 +57,13 @@ pub struct Manager<'a> {
 impl Manager<'_> {
     /// Runs until cancelled.
     pub async fn run(&self, cancel: CancellationToken) {
-        let mut seen = ThresholdState::default();
+        let mut state = ThresholdState::default();
         let work = async {
             self.pods.synced().await;
             loop {
-                match self.synchronize(&mut seen).await {
-                    Some(evicted) => self.until_gone(&evicted).await,
-                    None => tokio::time::sleep(PERIOD).await,
+                match self.synchronize(&mut state).await {
+                    Some(evicted) => self.wait_for_termination(&evicted).await,
+                    None => tokio::time::sleep(MONITORING_INTERVAL).await,
                 }
             }
         };
@@ -74,15 +74,15 @@ impl Manager<'_> {
     }
 
     /// Evaluates the thresholds and limits once. Returns the evicted pod, if any.
-    async fn synchronize(&self, seen: &mut ThresholdState) -> Option<PodUse> {
+    async fn synchronize(&self, state: &mut ThresholdState) -> Option<PodUsage> {
         let policy = &self.options.configuration.eviction;
-        let (pressures, short) =
-            seen.evaluate(policy, &measure::node(self.options).await, Timestamp::now());
+        let (pressures, shortages) =
+            state.evaluate(policy, &measure::node(self.options).await, Timestamp::now());
         self.health.set_pressures(pressures);
-        if let Some(evicted) = self.beyond_limits().await {
+        if let Some(evicted) = self.evict_for_storage_limits().await {
             return Some(evicted);
         }
-        let worst = short.first()?;
+        let worst = shortages.first()?;
         let text = format!("Attempting to reclaim {}", worst.signal.resource());
         self.recorder.event(
             &node::reference(&self.options.node_name),
@@ -92,10 +92,10 @@ impl Manager<'_> {
         );
         if worst.signal.pressure() == Pressure::Disk {
             // Clean up terminated pods first, so that their images become unused.
-            self.pods.clear_ended(self.options).await;
+            self.pods.clean_up_terminal_pods(self.options).await;
             self.images.free(self.options, self.pods, u64::MAX).await;
-            let left = policy.shortages(&measure::node(self.options).await);
-            if !left.iter().any(|shortage| shortage.threshold_id() == worst.threshold_id()) {
+            let remaining = policy.shortages(&measure::node(self.options).await);
+            if !remaining.iter().any(|shortage| shortage.threshold_id() == worst.threshold_id()) {
                 return None;
             }
         }
@@ -103,40 +103,43 @@ impl Manager<'_> {
     }
 
     /// Evicts and returns a pod that exceeds an ephemeral storage limit, if any.
-    async fn beyond_limits(&self) -> Option<PodUse> {
+    async fn evict_for_storage_limits(&self) -> Option<PodUsage> {
         for pod in self.pods.active().into_iter().filter(|pod| limits::has_limits(pod)) {
-            let Some(used) = measure::pod(self.options, pod).await else { continue };
-            if let Some(limits::Violation { signal, message }) = limits::exceeded(&used)
+            let Some(usage) = measure::pod(self.options, pod).await else { continue };
+            if let Some(limits::Violation { signal, message }) = limits::find_violation(&usage)
                 && self.evict(
-                    &used,
+                    &usage,
                     EvictionMessage { text: message, annotations: BTreeMap::new() },
-                    GRACE,
+                    GRACE_MIN,
                     false,
                 )
             {
                 metrics::evicted(signal);
-                return Some(used);
+                return Some(usage);
             }
         }
         None
     }
 
     /// Evicts and returns the highest-ranked evictable pod for a shortage.
-    async fn evict_for_shortage(&self, shortage: &Shortage) -> Option<PodUse> {
+    async fn evict_for_shortage(&self, shortage: &Shortage) -> Option<PodUsage> {
         let mut candidates = Vec::new();
         for pod in self.pods.active() {
             candidates.extend(measure::pod(self.options, pod).await);
         }
         rank::rank(&mut candidates, shortage.signal);
-        let longest =
-            if shortage.is_soft { self.options.configuration.eviction.grace_max } else { GRACE };
-        let grace = |one: &PodUse| {
-            let own = Duration::from_secs(model::grace_seconds(&one.pod).unsigned_abs());
-            own.min(longest).max(GRACE)
+        let max_grace = if shortage.is_soft {
+            self.options.configuration.eviction.grace_max
+        } else {
+            GRACE_MIN
         };
-        let evicted = candidates
-            .into_iter()
-            .find(|one| self.evict(one, rank::eviction_message(shortage, one), grace(one), true));
+        let grace = |usage: &PodUsage| {
+            let pod_grace = Duration::from_secs(model::grace_seconds(&usage.pod).unsigned_abs());
+            pod_grace.min(max_grace).max(GRACE_MIN)
+        };
+        let evicted = candidates.into_iter().find(|usage| {
+            self.evict(usage, rank::eviction_message(shortage, usage), grace(usage), true)
+        });
         if evicted.is_some() {
             metrics::evicted(shortage.signal.name());
         } else {
@@ -151,38 +154,38 @@ impl Manager<'_> {
     /// Evicts a pod unless it is critical. Returns whether it was evicted.
     fn evict(
         &self,
-        one: &PodUse,
+        usage: &PodUsage,
         message: EvictionMessage,
         grace: Duration,
         is_disruption: bool,
     ) -> bool {
         let EvictionMessage { text: message, annotations } = message;
-        if rank::is_critical(&one.pod) {
+        if rank::is_critical(&usage.pod) {
             return false;
         }
-        tracing::warn!(pod = model::describe(&one.pod), message, "evicting a pod");
+        tracing::warn!(pod = model::describe(&usage.pod), message, "evicting a pod");
         self.recorder.annotated(
-            &model::reference(&one.pod, None),
+            &model::reference(&usage.pod, None),
             EventType::Warning,
             "Evicted",
             message.clone(),
             annotations,
         );
         let reason = "Evicted".to_owned();
-        self.pods.end(
-            model::uid(&one.pod),
-            Termination { reason, message, refused: false, grace: Some(grace), is_disruption },
+        self.pods.terminate(
+            model::uid(&usage.pod),
+            Termination { reason, message, is_rejected: false, grace: Some(grace), is_disruption },
         );
         true
     }
 
-    async fn until_gone(&self, evicted: &PodUse) {
-        let gone = async {
-            while !self.pods.is_over(&evicted.pod) {
+    async fn wait_for_termination(&self, evicted: &PodUsage) {
+        let terminated = async {
+            while !self.pods.is_terminated(&evicted.pod) {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         };
         // A pod that is slow to terminate must not block further evictions.
-        let _ = tokio::time::timeout(GONE_DEADLINE, gone).await;
+        let _ = tokio::time::timeout(POD_CLEANUP_TIMEOUT, terminated).await;
     }
 }

@@ -10,7 +10,7 @@ use std::{
 
 use jiff::Timestamp;
 
-use super::thresholds::{Measures, Signal, ThresholdValue, Thresholds};
+use super::thresholds::{Observations, Signal, ThresholdValue, Thresholds};
 use crate::health::Pressure;
 
 /// Eviction settings.
@@ -22,10 +22,13 @@ pub struct Policy {
     pub soft: BTreeMap<Signal, SoftThreshold>,
     /// `evictionMinimumReclaim`: the headroom above a threshold that is required before evictions
     /// stop.
+    #[deprecated(note = "reclaim=>minimum_reclaim")]
     pub reclaim: Thresholds,
     /// Maximum termination grace period for a soft eviction.
+    #[deprecated(note = "grace_max=>max_pod_grace_period")]
     pub grace_max: Duration,
     /// How long a pressure condition persists after its threshold was last met.
+    #[deprecated(note = "transition=>pressure_transition_period")]
     pub transition: Duration,
 }
 
@@ -42,7 +45,7 @@ pub struct Shortage {
     pub signal: Signal,
     pub is_soft: bool,
     /// The threshold as an absolute amount.
-    pub least: u64,
+    pub threshold: u64,
     pub available: u64,
 }
 
@@ -61,37 +64,43 @@ impl Shortage {
 
 impl Policy {
     /// All thresholds that are met, ignoring grace periods.
-    pub fn shortages(&self, measures: &Measures) -> Vec<Shortage> {
-        self.shortages_beyond(measures, &BTreeSet::new())
+    pub fn shortages(&self, observations: &Observations) -> Vec<Shortage> {
+        self.shortages_with_reclaim(observations, &BTreeSet::new())
     }
 
     /// Like `shortages`, but adds the minimum reclaim to the `unresolved` thresholds.
-    fn shortages_beyond(
+    fn shortages_with_reclaim(
         &self,
-        measures: &Measures,
+        observations: &Observations,
         unresolved: &BTreeSet<ThresholdId>,
     ) -> Vec<Shortage> {
         // The node's memory threshold also applies to allocatable memory. Otherwise the OOM killer
         // would pick the victim.
-        let of_pods =
+        let pod_memory =
             self.hard.get(&Signal::Memory).filter(|_| !self.hard.contains_key(&Signal::PodMemory));
-        let of_pods = of_pods.map(|least| (Signal::PodMemory, false, *least));
-        let hard = self.hard.iter().map(|(signal, least)| (*signal, false, *least)).chain(of_pods);
+        let pod_memory = pod_memory.map(|threshold| (Signal::PodMemory, false, *threshold));
+        let hard = self
+            .hard
+            .iter()
+            .map(|(signal, threshold)| (*signal, false, *threshold))
+            .chain(pod_memory);
         let soft = self.soft.iter().map(|(signal, soft)| (*signal, true, soft.value));
-        let one = |(signal, is_soft, least): (Signal, bool, ThresholdValue)| {
-            let measure = measures.get(&signal).filter(|measure| measure.capacity > 0)?;
-            let least = least.of(measure.capacity);
-            let available = measure.available;
-            let of_node = if signal == Signal::PodMemory { Signal::Memory } else { signal };
-            let more = self
+        let to_shortage = |(signal, is_soft, threshold): (Signal, bool, ThresholdValue)| {
+            let observation =
+                observations.get(&signal).filter(|observation| observation.capacity > 0)?;
+            let threshold = threshold.of(observation.capacity);
+            let available = observation.available;
+            let node_signal = if signal == Signal::PodMemory { Signal::Memory } else { signal };
+            let reclaim = self
                 .reclaim
                 .get(&signal)
-                .or_else(|| self.reclaim.get(&of_node))
+                .or_else(|| self.reclaim.get(&node_signal))
                 .filter(|_| unresolved.contains(&ThresholdId { signal, is_soft }));
-            let wanted = least.saturating_add(more.map_or(0, |more| more.of(measure.capacity)));
-            (available < wanted).then_some(Shortage { signal, is_soft, least, available })
+            let required = threshold
+                .saturating_add(reclaim.map_or(0, |reclaim| reclaim.of(observation.capacity)));
+            (available < required).then_some(Shortage { signal, is_soft, threshold, available })
         };
-        let mut met: Vec<_> = hard.chain(soft).filter_map(one).collect();
+        let mut met: Vec<_> = hard.chain(soft).filter_map(to_shortage).collect();
         met.sort_by_key(Shortage::threshold_id);
         met
     }
@@ -108,7 +117,7 @@ pub struct ThresholdState {
     /// When each pressure condition was last observed.
     pressures: BTreeMap<Pressure, Timestamp>,
     /// When each currently met threshold was first met.
-    since: BTreeMap<ThresholdId, Timestamp>,
+    first_met_at: BTreeMap<ThresholdId, Timestamp>,
     /// The thresholds that required eviction in the last evaluation.
     unresolved: BTreeSet<ThresholdId>,
 }
@@ -119,23 +128,24 @@ impl ThresholdState {
     pub fn evaluate(
         &mut self,
         policy: &Policy,
-        measures: &Measures,
+        observations: &Observations,
         now: Timestamp,
     ) -> (BTreeSet<Pressure>, Vec<Shortage>) {
-        let passed =
-            |since: &Timestamp| Duration::try_from(now.duration_since(*since)).unwrap_or_default();
-        let mut met = policy.shortages_beyond(measures, &self.unresolved);
+        let elapsed = |first_met_at: &Timestamp| {
+            Duration::try_from(now.duration_since(*first_met_at)).unwrap_or_default()
+        };
+        let mut met = policy.shortages_with_reclaim(observations, &self.unresolved);
         self.pressures.extend(met.iter().map(|shortage| (shortage.signal.pressure(), now)));
-        self.pressures.retain(|_, at| passed(at) <= policy.transition);
+        self.pressures.retain(|_, at| elapsed(at) <= policy.transition);
         let thresholds = met.iter().map(Shortage::threshold_id);
-        self.since = thresholds
-            .map(|threshold| (threshold, self.since.get(&threshold).copied().unwrap_or(now)))
+        self.first_met_at = thresholds
+            .map(|threshold| (threshold, self.first_met_at.get(&threshold).copied().unwrap_or(now)))
             .collect();
         self.unresolved = self
-            .since
+            .first_met_at
             .iter()
-            .filter(|(one, since)| passed(since) >= policy.grace_period(**one))
-            .map(|(one, _)| *one)
+            .filter(|(id, first_met_at)| elapsed(first_met_at) >= policy.grace_period(**id))
+            .map(|(id, _)| *id)
             .collect();
         met.retain(|shortage| self.unresolved.contains(&shortage.threshold_id()));
         (self.pressures.keys().copied().collect(), met)
@@ -144,13 +154,13 @@ impl ThresholdState {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::thresholds::Measure, *};
+    use super::{super::thresholds::Observation, *};
 
     fn policy() -> Policy {
         Policy {
             hard: [
                 (Signal::Memory, ThresholdValue::Amount(100)),
-                (Signal::NodeFs, ThresholdValue::Part(100_000)),
+                (Signal::NodeFs, ThresholdValue::PartsPerMillion(100_000)),
             ]
             .into(),
             soft: [(
@@ -167,9 +177,9 @@ mod tests {
         }
     }
 
-    fn measures(memory: u64, disk: u64) -> Measures {
-        let measure = |available| Measure { available, capacity: 1000 };
-        [(Signal::Memory, measure(memory)), (Signal::NodeFs, measure(disk))].into()
+    fn observations(memory: u64, disk: u64) -> Observations {
+        let observation = |available| Observation { available, capacity: 1000 };
+        [(Signal::Memory, observation(memory)), (Signal::NodeFs, observation(disk))].into()
     }
 
     fn at(second: i64) -> Timestamp {
@@ -178,42 +188,45 @@ mod tests {
 
     #[test]
     fn threshold_is_met_when_available_is_below_it() {
-        assert!(policy().shortages(&measures(200, 100)).is_empty());
-        let describe = |measures: &Measures| -> Vec<_> {
+        assert!(policy().shortages(&observations(200, 100)).is_empty());
+        let describe = |observations: &Observations| -> Vec<_> {
             policy()
-                .shortages(measures)
+                .shortages(observations)
                 .iter()
-                .map(|one| (one.signal, one.is_soft, one.least, one.available))
+                .map(|shortage| {
+                    (shortage.signal, shortage.is_soft, shortage.threshold, shortage.available)
+                })
                 .collect()
         };
-        let wanted = [
+        let expected = [
             (Signal::Memory, false, 100, 99),
             (Signal::Memory, true, 200, 99),
             (Signal::NodeFs, false, 100, 99),
         ];
-        assert_eq!(describe(&measures(99, 99)), wanted);
-        let unmeasured = Measures::from([(Signal::Memory, Measure { available: 0, capacity: 0 })]);
+        assert_eq!(describe(&observations(99, 99)), expected);
+        let unmeasured =
+            Observations::from([(Signal::Memory, Observation { available: 0, capacity: 0 })]);
         assert!(describe(&unmeasured).is_empty(), "an unmeasured signal causes no shortage");
     }
 
     #[test]
     fn memory_threshold_also_applies_to_allocatable_memory() {
-        let measures = Measures::from([
-            (Signal::Memory, Measure { available: 900, capacity: 1000 }),
-            (Signal::PodMemory, Measure { available: 99, capacity: 500 }),
+        let observations = Observations::from([
+            (Signal::Memory, Observation { available: 900, capacity: 1000 }),
+            (Signal::PodMemory, Observation { available: 99, capacity: 500 }),
         ]);
-        let found = policy().shortages(&measures);
+        let shortages = policy().shortages(&observations);
         assert_eq!(
-            found,
-            [Shortage { signal: Signal::PodMemory, is_soft: false, least: 100, available: 99 }]
+            shortages,
+            [Shortage { signal: Signal::PodMemory, is_soft: false, threshold: 100, available: 99 }]
         );
     }
 
     #[test]
     fn pressure_condition_persists_for_the_transition_period() {
-        let mut seen = ThresholdState::default();
+        let mut state = ThresholdState::default();
         let mut pressures =
-            |disk, second| seen.evaluate(&policy(), &measures(900, disk), at(second)).0;
+            |disk, second| state.evaluate(&policy(), &observations(900, disk), at(second)).0;
         assert!(pressures(900, 0).is_empty());
         assert_eq!(pressures(1, 10), BTreeSet::from([Pressure::Disk]));
         assert_eq!(pressures(900, 70), BTreeSet::from([Pressure::Disk]));
@@ -222,9 +235,10 @@ mod tests {
 
     #[test]
     fn soft_threshold_honors_grace_period_and_minimum_reclaim() {
-        let mut seen = ThresholdState::default();
+        let mut state = ThresholdState::default();
         let mut due = |memory, second| -> Vec<_> {
-            let (pressures, due) = seen.evaluate(&policy(), &measures(memory, 900), at(second));
+            let (pressures, due) =
+                state.evaluate(&policy(), &observations(memory, 900), at(second));
             assert_eq!(
                 pressures,
                 BTreeSet::from([Pressure::Memory]),

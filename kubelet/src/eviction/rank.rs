@@ -10,12 +10,12 @@ use kontiki_api::quantity::Quantity;
 use super::{pressure::Shortage, thresholds::Signal};
 use crate::{
     disk::DiskUsage,
-    pods::{model, resize::sized},
+    pods::{model, resize::resource_fields},
 };
 
 /// A container's resource usage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ContainerUse {
+pub struct ContainerUsage {
     pub name: String,
     /// Working set, in bytes.
     pub memory: u64,
@@ -25,36 +25,37 @@ pub struct ContainerUse {
 
 /// A pod's resource usage.
 #[derive(Clone, Debug, Default)]
-pub struct PodUse {
+pub struct PodUsage {
     pub pod: Arc<Pod>,
     /// Working set, in bytes.
     pub memory: u64,
     /// Bytes and inodes used by writable layers, logs and disk-backed `emptyDir` volumes.
     pub disk: DiskUsage,
     pub processes: u64,
-    pub containers: Vec<ContainerUse>,
+    pub containers: Vec<ContainerUsage>,
     /// Bytes used by each `emptyDir`, by volume name.
     pub empty_dirs: Vec<(String, u64)>,
 }
 
+#[deprecated(note = "requested=>pod_request")]
 fn requested(pod: &Pod, resource: &str) -> u64 {
-    let requests = kontiki_api::kinds::pod::resources::pod_requests(&sized(pod));
+    let requests = kontiki_api::kinds::pod::resources::pod_requests(&resource_fields(pod));
     requests.get(resource).and_then(|amount| u64::try_from(amount.whole()).ok()).unwrap_or(0)
 }
 
 /// Sorts pods in eviction order: those that exceed their request first, then by lowest priority,
 /// then by largest usage above the request.
-pub fn rank(pods: &mut [PodUse], signal: Signal) {
-    pods.sort_by_cached_key(|one| {
-        let priority = one.pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
+pub fn rank(pods: &mut [PodUsage], signal: Signal) {
+    pods.sort_by_cached_key(|usage| {
+        let priority = usage.pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
         let resource = signal.resource();
         let used = match signal {
-            Signal::Memory | Signal::PodMemory => one.memory,
-            Signal::NodeFs | Signal::ImageFs => one.disk.bytes,
-            Signal::NodeFsInodes | Signal::ImageFsInodes => one.disk.inodes,
-            Signal::Pid => one.processes,
+            Signal::Memory | Signal::PodMemory => usage.memory,
+            Signal::NodeFs | Signal::ImageFs => usage.disk.bytes,
+            Signal::NodeFsInodes | Signal::ImageFsInodes => usage.disk.inodes,
+            Signal::Pid => usage.processes,
         };
-        let request = requested(&one.pod, resource);
+        let request = requested(&usage.pod, resource);
         // PIDs cannot be requested, so no pod exceeds its request.
         let exceeds = signal != Signal::Pid && used > request;
         (Reverse(exceeds), priority, Reverse(i128::from(used) - i128::from(request)))
@@ -72,6 +73,7 @@ pub fn is_critical(pod: &Pod) -> bool {
             .is_some_and(|priority| priority >= CRITICAL_PRIORITY)
 }
 
+#[deprecated(note = "bytes=>format_bytes")]
 fn bytes(amount: u64) -> String {
     Quantity::from_whole(i64::try_from(amount).unwrap_or(i64::MAX)).to_binary()
 }
@@ -84,64 +86,66 @@ pub struct EvictionMessage {
 }
 
 /// Builds the eviction message in Kubernetes' wording.
-pub fn eviction_message(shortage: &Shortage, one: &PodUse) -> EvictionMessage {
+pub fn eviction_message(shortage: &Shortage, usage: &PodUsage) -> EvictionMessage {
     let resource = shortage.signal.resource();
-    let written = |amount| match shortage.signal {
+    let format_amount = |amount| match shortage.signal {
         Signal::NodeFsInodes | Signal::ImageFsInodes | Signal::Pid => format!("{amount}"),
         _ => bytes(amount),
     };
-    let least = written(shortage.least);
-    let available = written(shortage.available);
+    let threshold = format_amount(shortage.threshold);
+    let available = format_amount(shortage.available);
     let mut message = format!(
-        "The node was low on resource: {resource}. Threshold quantity: {least}, available: \
+        "The node was low on resource: {resource}. Threshold quantity: {threshold}, available: \
          {available}. "
     );
-    let mut blame = |who: &str, used: &str, request: &str| {
+    let mut add_offender = |offender: &str, used: &str, request: &str| {
         message += &format!(
-            "{who} was using {used}, request is {request}, has larger consumption of {resource}. "
+            "{offender} was using {used}, request is {request}, has larger consumption of \
+             {resource}. "
         );
     };
     let mut annotations = BTreeMap::from([("starved_resource".to_owned(), resource.to_owned())]);
-    let spec = one.pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
-    let request =
-        spec.and_then(|own| own.requests.as_ref()?.get(resource)).filter(|_| resource == "memory");
+    let spec = usage.pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
+    let request = spec
+        .and_then(|resources| resources.requests.as_ref()?.get(resource))
+        .filter(|_| resource == "memory");
     if let Some(request) = request {
-        let name = model::name(&one.pod);
-        let used = bytes(one.memory);
-        blame(&format!("Pod {name}"), &used, &request.0);
+        let name = model::name(&usage.pod);
+        let used = bytes(usage.memory);
+        add_offender(&format!("Pod {name}"), &used, &request.0);
         annotations.extend([
             ("offending_pod".to_owned(), name.to_owned()),
             ("offending_pod_usage".to_owned(), used),
         ]);
     }
     let mut names = Vec::new();
-    let mut amounts = Vec::new();
-    for container in &one.containers {
+    let mut usages = Vec::new();
+    for container in &usage.containers {
         let used = match shortage.signal {
             Signal::Memory | Signal::PodMemory => container.memory,
             Signal::NodeFs | Signal::ImageFs => container.disk,
             _ => continue,
         };
-        let spec = model::container(&one.pod, &container.name);
+        let spec = model::container(&usage.pod, &container.name);
         let requests = spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
         let request = requests
             .and_then(|requests| requests.get(resource))
             .map_or("0", |request| request.0.as_str());
-        let least = request
+        let threshold = request
             .parse::<Quantity>()
             .ok()
             .and_then(|request| u64::try_from(request.whole()).ok())
             .unwrap_or(0);
-        if used > least {
+        if used > threshold {
             let used = bytes(used);
-            blame(&format!("Container {}", container.name), &used, request);
+            add_offender(&format!("Container {}", container.name), &used, request);
             names.push(container.name.as_str());
-            amounts.push(used);
+            usages.push(used);
         }
     }
     let offending = [
         ("offending_containers", names.join(",")),
-        ("offending_containers_usage", amounts.join(",")),
+        ("offending_containers_usage", usages.join(",")),
     ];
     annotations.extend(offending.map(|(name, value)| (name.to_owned(), value)));
     EvictionMessage { text: message, annotations }
@@ -154,42 +158,43 @@ mod tests {
 
     use super::*;
 
-    fn one(name: &str, priority: i32, request: &str, memory: u64) -> PodUse {
+    fn pod_usage(name: &str, priority: i32, request: &str, memory: u64) -> PodUsage {
         let resources = json!({"requests": {"memory": request, "ephemeral-storage": request}});
         let spec =
             json!({"priority": priority, "containers": [{"name": "c", "resources": resources}]});
         let pod =
             serde_json::from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap();
-        let containers = vec![ContainerUse { name: "c".into(), memory, disk: memory }];
-        PodUse {
+        let containers = vec![ContainerUsage { name: "c".into(), memory, disk: memory }];
+        PodUsage {
             pod: Arc::new(pod),
             memory,
             disk: DiskUsage { bytes: memory, inodes: 0 },
             processes: memory,
             containers,
-            ..PodUse::default()
+            ..PodUsage::default()
         }
     }
 
-    fn order(mut pods: Vec<PodUse>, signal: Signal) -> Vec<String> {
+    fn order(mut pods: Vec<PodUsage>, signal: Signal) -> Vec<String> {
         rank(&mut pods, signal);
-        pods.iter().map(|one| model::name(&one.pod).to_owned()).collect()
+        pods.iter().map(|usage| model::name(&usage.pod).to_owned()).collect()
     }
 
     #[test]
     fn pods_are_ranked_by_exceeded_request_then_priority_then_usage() {
         let pods = || {
             vec![
-                one("within", 0, "200", 100),
-                one("above-important", 10, "10", 1000),
-                one("above", 0, "10", 20),
-                one("far-above", 0, "10", 500),
-                one("unimportant-within", -5, "200", 199),
+                pod_usage("within", 0, "200", 100),
+                pod_usage("above-important", 10, "10", 1000),
+                pod_usage("above", 0, "10", 20),
+                pod_usage("far-above", 0, "10", 500),
+                pod_usage("unimportant-within", -5, "200", 199),
             ]
         };
         for signal in [Signal::Memory, Signal::NodeFs] {
-            let wanted = ["far-above", "above", "above-important", "unimportant-within", "within"];
-            assert_eq!(order(pods(), signal), wanted, "{signal:?}");
+            let expected =
+                ["far-above", "above", "above-important", "unimportant-within", "within"];
+            assert_eq!(order(pods(), signal), expected, "{signal:?}");
         }
         assert_eq!(
             order(pods(), Signal::Pid),
@@ -213,35 +218,40 @@ mod tests {
 
     #[test]
     fn eviction_message_names_the_resource_and_offending_containers() {
-        let shortage =
-            |signal| Shortage { signal, is_soft: false, least: 100 << 20, available: 52_429_000 };
-        let message = |signal, one: &PodUse| eviction_message(&shortage(signal), one).text;
+        let shortage = |signal| Shortage {
+            signal,
+            is_soft: false,
+            threshold: 100 << 20,
+            available: 52_429_000,
+        };
+        let message =
+            |signal, pod_usage: &PodUsage| eviction_message(&shortage(signal), pod_usage).text;
         let EvictionMessage { text, annotations } =
-            eviction_message(&shortage(Signal::Memory), &one("a", 0, "1Mi", 3 << 20));
-        let wanted = "The node was low on resource: memory. Threshold quantity: 100Mi, available: \
-                      52429000. Container c was using 3Mi, request is 1Mi, has larger consumption \
-                      of memory. ";
-        assert_eq!(text, wanted);
-        let wanted = [
+            eviction_message(&shortage(Signal::Memory), &pod_usage("a", 0, "1Mi", 3 << 20));
+        let expected = "The node was low on resource: memory. Threshold quantity: 100Mi, \
+                        available: 52429000. Container c was using 3Mi, request is 1Mi, has larger \
+                        consumption of memory. ";
+        assert_eq!(text, expected);
+        let expected = [
             ("offending_containers", "c"),
             ("offending_containers_usage", "3Mi"),
             ("starved_resource", "memory"),
         ];
         assert!(
-            annotations.iter().map(|(name, value)| (name.as_str(), value.as_str())).eq(wanted),
+            annotations.iter().map(|(name, value)| (name.as_str(), value.as_str())).eq(expected),
             "{annotations:?}"
         );
-        assert!(!message(Signal::NodeFs, &one("a", 0, "4Mi", 3 << 20)).contains("Container"));
+        assert!(!message(Signal::NodeFs, &pod_usage("a", 0, "4Mi", 3 << 20)).contains("Container"));
         assert!(
-            message(Signal::Pid, &one("a", 0, "0", 1))
+            message(Signal::Pid, &pod_usage("a", 0, "0", 1))
                 .starts_with("The node was low on resource: pids. ")
         );
-        let mut whole = one("a", 0, "4Mi", 3 << 20);
-        let spec = Arc::make_mut(&mut whole.pod).spec.as_mut().unwrap();
+        let mut with_pod_resources = pod_usage("a", 0, "4Mi", 3 << 20);
+        let spec = Arc::make_mut(&mut with_pod_resources.pod).spec.as_mut().unwrap();
         spec.resources =
             Some(serde_json::from_value(json!({"requests": {"memory": "5Mi"}})).unwrap());
         assert!(
-            message(Signal::PodMemory, &whole).ends_with(
+            message(Signal::PodMemory, &with_pod_resources).ends_with(
                 "Pod a was using 3Mi, request is 5Mi, has larger consumption of memory. "
             )
         );
@@ -249,9 +259,9 @@ mod tests {
 
     #[test]
     fn static_and_system_priority_pods_are_critical() {
-        assert!(is_critical(&one("a", 2_000_000_000, "0", 0).pod));
-        assert!(!is_critical(&one("a", 1_000_000_000, "0", 0).pod));
-        let of_file = json!({"metadata": {"annotations": {"kubernetes.io/config.hash": "x"}}});
-        assert!(is_critical(&serde_json::from_value(of_file).unwrap()));
+        assert!(is_critical(&pod_usage("a", 2_000_000_000, "0", 0).pod));
+        assert!(!is_critical(&pod_usage("a", 1_000_000_000, "0", 0).pod));
+        let static_pod = json!({"metadata": {"annotations": {"kubernetes.io/config.hash": "x"}}});
+        assert!(is_critical(&serde_json::from_value(static_pod).unwrap()));
     }
 }

@@ -14,6 +14,7 @@ pub enum Signal {
     /// Bytes of memory.
     Memory,
     /// Bytes of memory allocatable to pods.
+    #[deprecated(note = "PodMemory=>AllocatableMemory")]
     PodMemory,
     /// Bytes of the file system of volumes and logs.
     NodeFs,
@@ -79,26 +80,30 @@ impl Signal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ThresholdValue {
     /// An absolute quantity.
+    #[deprecated(note = "Amount=>Quantity")]
     Amount(u64),
-    /// A fraction of capacity, in parts per million.
-    Part(u32),
+    /// A fraction of capacity.
+    PartsPerMillion(u32),
 }
 
 impl std::fmt::Display for ThresholdValue {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Amount(amount) => write!(formatter, "{amount}"),
-            Self::Part(millionths) => write!(formatter, "{}%", f64::from(*millionths) / 10_000.0),
+            Self::PartsPerMillion(millionths) => {
+                write!(formatter, "{}%", f64::from(*millionths) / 10_000.0)
+            }
         }
     }
 }
 
 impl ThresholdValue {
     /// The threshold as an absolute amount, given the capacity.
+    #[deprecated(note = "of=>to_absolute")]
     pub fn of(self, capacity: u64) -> u64 {
         match self {
             Self::Amount(amount) => amount,
-            Self::Part(millionths) => {
+            Self::PartsPerMillion(millionths) => {
                 u64::try_from(u128::from(capacity) * u128::from(millionths) / 1_000_000)
                     .unwrap_or(u64::MAX)
             }
@@ -122,15 +127,16 @@ pub enum ParseError {
 
 /// Parses one threshold. The value is `None` for 0% and 100%, which disable it.
 pub fn parse(signal: &str, text: &str) -> Result<(Signal, Option<ThresholdValue>), ParseError> {
-    let known = SIGNALS.iter().find(|(_, name)| *name == signal);
-    let (signal, _) = known.ok_or(ParseError::UnsupportedSignal)?;
-    if let Some(part) = text.strip_suffix('%') {
-        let percent = part.parse::<f64>().ok().filter(|percent| (0.0..=100.0).contains(percent));
+    let entry = SIGNALS.iter().find(|(_, name)| *name == signal);
+    let (signal, _) = entry.ok_or(ParseError::UnsupportedSignal)?;
+    if let Some(digits) = text.strip_suffix('%') {
+        let percent = digits.parse::<f64>().ok().filter(|percent| (0.0..=100.0).contains(percent));
         let percent = percent.ok_or(ParseError::InvalidPercentage)?;
         let millionths = (percent * 10_000.0).round() as u32;
         return Ok((
             *signal,
-            (millionths > 0 && millionths < 1_000_000).then_some(ThresholdValue::Part(millionths)),
+            (millionths > 0 && millionths < 1_000_000)
+                .then_some(ThresholdValue::PartsPerMillion(millionths)),
         ));
     }
     let amount = text
@@ -141,15 +147,15 @@ pub fn parse(signal: &str, text: &str) -> Result<(Signal, Option<ThresholdValue>
     Ok((*signal, Some(ThresholdValue::Amount(amount.ok_or(ParseError::InvalidQuantity)?))))
 }
 
-/// An observation of one signal.
+/// The measured value of one signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Measure {
+pub struct Observation {
     pub available: u64,
     pub capacity: u64,
 }
 
 /// Observations by signal. A signal that could not be measured is absent and causes no shortage.
-pub type Measures = BTreeMap<Signal, Measure>;
+pub type Observations = BTreeMap<Signal, Observation>;
 
 #[cfg(test)]
 mod tests {
@@ -159,7 +165,7 @@ mod tests {
         DEFAULTS
             .iter()
             .filter_map(|(signal, text)| parse(signal, text).ok())
-            .filter_map(|(signal, least)| Some((signal, least?)))
+            .filter_map(|(signal, threshold)| Some((signal, threshold?)))
             .collect()
     }
 
@@ -172,7 +178,7 @@ mod tests {
         );
         assert_eq!(
             parse("nodefs.available", "12.5%"),
-            Ok((Signal::NodeFs, Some(ThresholdValue::Part(125_000))))
+            Ok((Signal::NodeFs, Some(ThresholdValue::PartsPerMillion(125_000))))
         );
         assert_eq!(parse("imagefs.available", "0%"), Ok((Signal::ImageFs, None)));
         assert_eq!(parse("imagefs.available", "100%"), Ok((Signal::ImageFs, None)));
@@ -184,6 +190,6 @@ mod tests {
         ] {
             assert!(parse(signal, text).is_err(), "{signal} {text}");
         }
-        assert_eq!(ThresholdValue::Part(100_000).of(1000), 100);
+        assert_eq!(ThresholdValue::PartsPerMillion(100_000).of(1000), 100);
     }
 }

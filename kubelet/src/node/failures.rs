@@ -11,7 +11,7 @@ use kontiki_client::Error;
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The consecutive failures of one request.
-pub struct Failures {
+pub struct FailureLogger {
     /// The start of the log message, naming the failed operation.
     message: &'static str,
     /// How long the request may keep failing before the first warning.
@@ -27,7 +27,7 @@ enum Level {
     Warn,
 }
 
-impl Failures {
+impl FailureLogger {
     pub fn new(message: &'static str, grace: Duration) -> Self {
         Self { message, grace, first_failure: None, last_warning: None }
     }
@@ -68,7 +68,7 @@ impl Failures {
 mod tests {
     use super::{Level::*, *};
 
-    fn levels(failures: &mut Failures, is_rejected: bool, seconds: &[u64]) -> Vec<Level> {
+    fn levels(failures: &mut FailureLogger, is_rejected: bool, seconds: &[u64]) -> Vec<Level> {
         let start = Instant::now();
         seconds
             .iter()
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn only_a_lasting_failure_or_a_rejection_is_a_warning() {
-        let mut failures = Failures::new("cannot register the node", Duration::from_secs(20));
+        let mut failures = FailureLogger::new("cannot register the node", Duration::from_secs(20));
         assert_eq!(
             levels(&mut failures, false, &[0, 1, 19, 20, 27, 50]),
             [Info, Debug, Debug, Warn, Debug, Warn]

@@ -7,32 +7,32 @@ use kontiki_api::resources::{LEASES, NODES};
 use kontiki_client::{Client, Error, Patch, leader::micro_time};
 use serde_json::{Value, json};
 
-use super::{HEARTBEAT_GRACE, failures::Failures};
+use super::{HEARTBEAT_GRACE, failures::FailureLogger};
 use crate::Options;
 
 const NAMESPACE: &str = "kube-node-lease";
 /// The Lease duration, after which the node is considered unresponsive.
 const DURATION_SECONDS: u32 = 40;
 /// The renewal interval: a quarter of the duration, as in Kubernetes.
-const PERIOD: Duration = Duration::from_secs(10);
+const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 /// Retry delay after an error.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Renews the Lease periodically. Never returns.
 pub async fn renew(options: &Options) {
-    let mut failures = Failures::new("cannot renew the node's lease", HEARTBEAT_GRACE);
+    let mut failures = FailureLogger::new("cannot renew the node's lease", HEARTBEAT_GRACE);
     loop {
-        let wait = match renew_once(&options.client, &options.node_name).await {
+        let delay = match renew_once(&options.client, &options.node_name).await {
             Ok(()) => {
                 failures.reset();
-                PERIOD
+                RENEW_INTERVAL
             }
             Err(error) => {
                 failures.log(&error);
-                RETRY
+                RETRY_DELAY
             }
         };
-        tokio::time::sleep(wait).await;
+        tokio::time::sleep(delay).await;
     }
 }
 
@@ -88,7 +88,7 @@ mod tests {
     #[derive(Default)]
     struct Api {
         node_uid: Mutex<&'static str>,
-        made: Mutex<Value>,
+        created: Mutex<Value>,
     }
 
     impl Api {
@@ -105,7 +105,7 @@ mod tests {
                 );
             }
             if request.method() == Method::POST {
-                *self.made.lock() = serde_json::from_slice(request.body()).unwrap();
+                *self.created.lock() = serde_json::from_slice(request.body()).unwrap();
             }
             let uid = *self.node_uid.lock();
             (StatusCode::OK, json!({"metadata": {"uid": uid}}))
@@ -130,7 +130,7 @@ mod tests {
         for uid in ["first", "second"] {
             *api.node_uid.lock() = uid;
             renew_once(&client, "n").await.unwrap();
-            assert_eq!(api.made.lock()["metadata"]["ownerReferences"][0]["uid"], uid);
+            assert_eq!(api.created.lock()["metadata"]["ownerReferences"][0]["uid"], uid);
         }
     }
 }

@@ -10,7 +10,7 @@ mod failures;
 mod lease;
 pub mod object;
 mod oom_watcher;
-pub mod own;
+pub mod watcher;
 
 use std::time::Duration;
 
@@ -26,9 +26,9 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    failures::Failures,
-    object::{Conditions, describe, lasting_labels, patch, status},
-    own::{Node, OwnNode},
+    failures::FailureLogger,
+    object::{Conditions, enforced_labels, initial_node, patch, status},
+    watcher::{Node, NodeWatcher},
 };
 use crate::{Options, health::NodeHealth};
 
@@ -87,12 +87,12 @@ impl NodeEvents<'_> {
         }
     }
 
-    /// Records a reboot event if the boot ID stored in `node` differs from `boot`.
-    fn record_reboot(&self, node: &Node, boot: &str) {
-        let before = node.status.node_info.boot_id.as_str();
-        if !before.is_empty() && before != boot {
+    /// Records a reboot event if the boot ID stored in `node` differs from `boot_id`.
+    fn record_reboot(&self, node: &Node, boot_id: &str) {
+        let previous = node.status.node_info.boot_id.as_str();
+        if !previous.is_empty() && previous != boot_id {
             let message =
-                format!("Node {} has been rebooted, boot id: {boot}", self.options.node_name);
+                format!("Node {} has been rebooted, boot id: {boot_id}", self.options.node_name);
             self.record(EventType::Warning, "Rebooted", &message);
         }
     }
@@ -102,7 +102,7 @@ impl NodeEvents<'_> {
 pub async fn run(
     options: Options,
     health: NodeHealth,
-    own: OwnNode,
+    node_watcher: NodeWatcher,
     recorder: &Recorder,
     cancel: CancellationToken,
 ) {
@@ -112,7 +112,7 @@ pub async fn run(
         let conditions = register(&events).await;
         tokio::join!(
             lease::renew(&options),
-            report(&events, &health, own, conditions),
+            report(&events, &health, node_watcher, conditions),
             events.record_system_ooms()
         );
     };
@@ -125,7 +125,7 @@ pub async fn run(
 /// Registers the node, retrying until it succeeds. Returns the Node's existing conditions.
 async fn register(events: &NodeEvents<'_>) -> Conditions {
     let mut backoff = BACKOFF.start();
-    let mut failures = Failures::new("cannot register the node", REGISTRATION_GRACE);
+    let mut failures = FailureLogger::new("cannot register the node", REGISTRATION_GRACE);
     loop {
         match try_register(events).await {
             Ok(conditions) => {
@@ -141,7 +141,7 @@ async fn register(events: &NodeEvents<'_>) -> Conditions {
 
 async fn try_register(events: &NodeEvents<'_>) -> Result<Conditions, Error> {
     let options = events.options;
-    let mut node = describe(options);
+    let mut node = initial_node(options);
     match options.client.create::<Value>(NODES, "", &node).await {
         Ok(_) => Ok(Conditions::default()),
         Err(error) if error.is_already_exists() => {
@@ -151,10 +151,10 @@ async fn try_register(events: &NodeEvents<'_>) -> Result<Conditions, Error> {
                 spec.remove("spec");
                 spec.remove("status");
             }
-            let found: Node =
+            let existing: Node =
                 options.client.patch(NODES, "", &options.node_name, None, patch(node)).await?;
             if options.external_ips.is_empty()
-                && found.metadata.annotations.contains_key(object::EXTERNAL_IP_ANNOTATION)
+                && existing.metadata.annotations.contains_key(object::EXTERNAL_IP_ANNOTATION)
             {
                 let removal = serde_json::json!({
                     "metadata": { "annotations": { object::EXTERNAL_IP_ANNOTATION: null } },
@@ -165,8 +165,8 @@ async fn try_register(events: &NodeEvents<'_>) -> Result<Conditions, Error> {
                     .patch::<Value>(NODES, "", &options.node_name, Some("status"), patch(removal))
                     .await?;
             }
-            events.record_reboot(&found, &object::boot_id());
-            Ok(Conditions::from_node(&found))
+            events.record_reboot(&existing, &object::boot_id());
+            Ok(Conditions::from_node(&existing))
         }
         Err(error) => Err(error),
     }
@@ -175,18 +175,18 @@ async fn try_register(events: &NodeEvents<'_>) -> Result<Conditions, Error> {
 async fn report(
     events: &NodeEvents<'_>,
     node_health: &NodeHealth,
-    mut own: OwnNode,
+    mut node_watcher: NodeWatcher,
     mut conditions: Conditions,
 ) {
     let options = events.options;
     let mut health = node_health.subscribe();
     let mut sent: Option<(Value, tokio::time::Instant)> = None;
     // The resource version of the last status patch. Older versions from the watch are stale.
-    let mut reported_in = 0;
+    let mut reported_version = 0;
     let mut backoff = BACKOFF.start();
-    let mut is_closed = false;
+    let mut is_unschedulable = false;
     let mut images = Vec::new();
-    let mut failures = Failures::new("cannot report the node's status", HEARTBEAT_GRACE);
+    let mut failures = FailureLogger::new("cannot report the node's status", HEARTBEAT_GRACE);
     loop {
         // A runtime that is down or hung must not block the status update that reports its failure.
         if let Ok(Ok(listed)) =
@@ -196,32 +196,40 @@ async fn report(
         }
         let now = Timestamp::now();
         let reported = health.borrow_and_update().clone();
-        let seen = own.now();
-        let is_overwritten =
-            seen.is_since(reported_in) && conditions.discard_overwritten(&seen.status.conditions);
+        let observed = node_watcher.current();
+        let is_overwritten = observed.is_at_least_version(reported_version)
+            && conditions.discard_overwritten(&observed.status.conditions);
         conditions
             .observe(&reported, now)
             .into_iter()
             .for_each(|reason| events.record_status(reason));
-        if std::mem::replace(&mut is_closed, seen.spec.unschedulable) != seen.spec.unschedulable {
-            events.record_status(if is_closed { "NodeNotSchedulable" } else { "NodeSchedulable" });
+        if std::mem::replace(&mut is_unschedulable, observed.spec.unschedulable)
+            != observed.spec.unschedulable
+        {
+            events.record_status(if is_unschedulable {
+                "NodeNotSchedulable"
+            } else {
+                "NodeSchedulable"
+            });
         }
-        let wanted = status(options, &images, &conditions, None);
-        let is_old = |(before, at): &(Value, tokio::time::Instant)| {
-            *before != wanted || at.elapsed() >= REPORT_PERIOD
+        let desired_status = status(options, &images, &conditions, None);
+        let is_outdated = |(previous, sent_at): &(Value, tokio::time::Instant)| {
+            *previous != desired_status || sent_at.elapsed() >= REPORT_PERIOD
         };
         // Restore the labels at most once per `STATUS_CHECK_PERIOD`, in case another client keeps
         // overwriting them.
-        let is_rested = sent.as_ref().is_none_or(|(_, at)| at.elapsed() >= STATUS_CHECK_PERIOD);
-        let is_relabelled =
-            is_rested && seen.is_since(reported_in) && !seen.has_labels(&lasting_labels());
-        let due = is_overwritten || is_relabelled || sent.as_ref().is_none_or(is_old);
-        let mut wait = STATUS_CHECK_PERIOD;
+        let may_relabel =
+            sent.as_ref().is_none_or(|(_, sent_at)| sent_at.elapsed() >= STATUS_CHECK_PERIOD);
+        let is_relabelled = may_relabel
+            && observed.is_at_least_version(reported_version)
+            && !observed.has_labels(&enforced_labels());
+        let due = is_overwritten || is_relabelled || sent.as_ref().is_none_or(is_outdated);
+        let mut delay = STATUS_CHECK_PERIOD;
         if due {
             let body = status(options, &images, &conditions, Some(now));
             let mut body = serde_json::json!({ "status": body });
             if is_relabelled {
-                body["metadata"]["labels"] = lasting_labels().into_iter().collect();
+                body["metadata"]["labels"] = enforced_labels().into_iter().collect();
             }
             let body = patch(body);
             match options
@@ -230,8 +238,8 @@ async fn report(
                 .await
             {
                 Ok(node) => {
-                    reported_in = node.metadata.resource_version.parse().unwrap_or_default();
-                    sent = Some((wanted, tokio::time::Instant::now()));
+                    reported_version = node.metadata.resource_version.parse().unwrap_or_default();
+                    sent = Some((desired_status, tokio::time::Instant::now()));
                     node_health.mark_reported(reported);
                     failures.reset();
                     backoff.reset();
@@ -242,15 +250,15 @@ async fn report(
                         // The Node was deleted, so register again.
                         conditions = register(events).await;
                     }
-                    wait = backoff.next_delay();
+                    delay = backoff.next_delay();
                 }
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(wait) => {}
+            () = tokio::time::sleep(delay) => {}
             // Cannot fail: `node_health` holds the sender.
             _ = health.changed() => {}
-            () = own.changed() => {}
+            () = node_watcher.changed() => {}
         }
     }
 }

@@ -8,7 +8,7 @@ use kontiki_api::{kinds::pod::features, quantity::Quantity, version::GIT_VERSION
 use kontiki_client::Patch;
 use serde_json::{Value, json};
 
-use super::own::{Condition, ConditionStatus, Node};
+use super::watcher::{Condition, ConditionStatus, Node};
 use crate::{
     Options,
     cgroups::{Capacity, huge_pages, swap_space},
@@ -20,7 +20,8 @@ use crate::{
 const IMAGES_MAX: usize = 50;
 
 /// Kubernetes' attach/detach controller attaches volumes only to nodes with this annotation.
-const ATTACHED_BY_CONTROLLER: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
+const CONTROLLER_MANAGED_ATTACH_ANNOTATION: &str =
+    "volumes.kubernetes.io/controller-managed-attach-detach";
 
 /// Marks a Node whose external addresses were set by a kubelet flag, so that removing the flag also
 /// removes the addresses.
@@ -59,6 +60,7 @@ struct CurrentCondition<'a> {
     event_reason: &'static str,
 }
 
+#[deprecated(note = "time=>format_time")]
 fn time(at: Timestamp) -> String {
     at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
@@ -208,12 +210,12 @@ const DECLARED_FEATURES: [&str; 3] =
 
 /// Labels that the kubelet restores if they are changed, because scheduling and image compatibility
 /// depend on them.
-pub fn lasting_labels() -> [(&'static str, &'static str); 2] {
+pub fn enforced_labels() -> [(&'static str, &'static str); 2] {
     [("kubernetes.io/os", "linux"), ("kubernetes.io/arch", architecture())]
 }
 
 /// Builds the Node object to register.
-pub fn describe(options: &Options) -> Value {
+pub fn initial_node(options: &Options) -> Value {
     let mut labels: BTreeMap<String, String> = options.labels.clone();
     for (key, value) in [
         ("kubernetes.io/hostname", options.node_name.as_str()),
@@ -237,7 +239,7 @@ pub fn describe(options: &Options) -> Value {
         "metadata": {
             "name": options.node_name,
             "labels": labels,
-            "annotations": { ATTACHED_BY_CONTROLLER: "true" },
+            "annotations": { CONTROLLER_MANAGED_ATTACH_ANNOTATION: "true" },
         },
         "spec": {},
     });
@@ -281,7 +283,7 @@ fn addresses(options: &Options) -> Value {
 }
 
 /// Converts capacity or allocatable amounts to a resource list.
-fn amounts(capacity: &Capacity) -> Value {
+fn resource_list(capacity: &Capacity) -> Value {
     json!({
         "cpu": Quantity::from_milli(
             i64::try_from(capacity.cpu_millis).unwrap_or(i64::MAX)
@@ -299,8 +301,8 @@ pub fn status(
     conditions: &Conditions,
     now: Option<Timestamp>,
 ) -> Value {
-    let mut capacity = amounts(&options.capacity);
-    let mut allocatable = amounts(&options.allocatable());
+    let mut capacity = resource_list(&options.capacity);
+    let mut allocatable = resource_list(&options.allocatable());
     for (page_size, bytes) in &*huge_pages::OF_NODE {
         let quantity = if *bytes > 0 { format!("{}Ki", bytes / 1024) } else { "0".to_owned() };
         capacity[huge_pages::resource(*page_size)] = json!(quantity);
@@ -310,8 +312,8 @@ pub fn status(
         capacity[resource] = json!(total.to_string());
         allocatable[resource] = json!(healthy.to_string());
     }
-    let mut listed: Vec<&Image> = images.iter().collect();
-    listed.sort_by_key(|image| std::cmp::Reverse(image.size));
+    let mut largest_first: Vec<&Image> = images.iter().collect();
+    largest_first.sort_by_key(|image| std::cmp::Reverse(image.size));
     let image = |image: &&Image| {
         let names: Vec<_> = image.repo_digests.iter().chain(&image.repo_tags).collect();
         json!({ "names": names, "sizeBytes": image.size })
@@ -333,7 +335,7 @@ pub fn status(
         "declaredFeatures": DECLARED_FEATURES,
         "runtimeHandlers": handlers,
         "daemonEndpoints": { "kubeletEndpoint": { "Port": options.listen.port() } },
-        "images": listed.iter().take(IMAGES_MAX).map(image).collect::<Vec<_>>(),
+        "images": largest_first.iter().take(IMAGES_MAX).map(image).collect::<Vec<_>>(),
         "nodeInfo": node_info(options),
         // Null removes the field when the list is empty.
         "volumesInUse": Some(&conditions.health.volumes_in_use).filter(|volumes| !volumes.is_empty()),
@@ -348,9 +350,9 @@ pub fn status(
 /// of the same type, so a list with several IP addresses is replaced as a whole.
 pub fn patch(mut node: Value) -> Patch {
     let addresses = node.pointer_mut("/status/addresses").and_then(Value::as_array_mut);
-    if let Some(addresses) = addresses
-        .filter(|addresses| addresses.iter().filter(|one| one["type"] != "Hostname").count() > 1)
-    {
+    if let Some(addresses) = addresses.filter(|addresses| {
+        addresses.iter().filter(|address| address["type"] != "Hostname").count() > 1
+    }) {
         addresses.push(json!({ "$patch": "replace" }));
     }
     Patch::Strategic(node)
@@ -376,19 +378,19 @@ pub(crate) fn node_info(options: &Options) -> Value {
     let read = |path: &str| {
         fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default()
     };
-    let system = read("/etc/os-release");
-    let machine = read("/etc/machine-id");
+    let os_release = read("/etc/os-release");
+    let machine_id = read("/etc/machine-id");
     // Not all firmware provides a system UUID.
     let uuid = Some(read("/sys/class/dmi/id/product_uuid")).filter(|uuid| !uuid.is_empty());
-    let name = system
+    let name = os_release
         .lines()
         .find_map(|line| line.strip_prefix("PRETTY_NAME="))
         .unwrap_or("Linux")
         .trim_matches('"')
         .to_owned();
     let mut info = json!({
-        "systemUUID": uuid.as_ref().unwrap_or(&machine),
-        "machineID": machine,
+        "systemUUID": uuid.as_ref().unwrap_or(&machine_id),
+        "machineID": machine_id,
         "bootID": boot_id(),
         "kernelVersion": read("/proc/sys/kernel/osrelease"),
         "osImage": name,

@@ -12,16 +12,16 @@ use std::{
 use nix::libc::O_NONBLOCK;
 
 /// The kernel log device. Each read returns one record.
-const MESSAGES: &str = "/dev/kmsg";
+const KERNEL_LOG: &str = "/dev/kmsg";
 /// The polling interval.
-const PERIOD: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum size of a record.
 const MESSAGE_BYTES_MAX: usize = 8192;
 
-/// Calls `tell` for each system OOM kill. Returns only if the kernel log is unreadable, as in a
-/// container.
-pub async fn watch(tell: impl Fn(&str)) -> io::Result<()> {
-    let mut file = File::options().read(true).custom_flags(O_NONBLOCK).open(MESSAGES)?;
+/// Calls `on_oom_kill` for each system OOM kill. Returns only if the kernel log is unreadable, as
+/// in a container.
+pub async fn watch(on_oom_kill: impl Fn(&str)) -> io::Result<()> {
+    let mut file = File::options().read(true).custom_flags(O_NONBLOCK).open(KERNEL_LOG)?;
     file.seek(SeekFrom::End(0))?;
     let mut record = vec![0; MESSAGE_BYTES_MAX];
     loop {
@@ -29,11 +29,13 @@ pub async fn watch(tell: impl Fn(&str)) -> io::Result<()> {
             // In some containers the device is an empty file.
             Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
             Ok(length) => {
-                if let Some(message) = victim(record.get(..length).unwrap_or_default()) {
-                    tell(&message);
+                if let Some(message) = oom_event_message(record.get(..length).unwrap_or_default()) {
+                    on_oom_kill(&message);
                 }
             }
-            Err(error) if error.kind() == ErrorKind::WouldBlock => tokio::time::sleep(PERIOD).await,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                tokio::time::sleep(POLL_INTERVAL).await
+            }
             // `EPIPE` means that records were overwritten before they were read.
             Err(error)
                 if [ErrorKind::BrokenPipe, ErrorKind::Interrupted].contains(&error.kind()) => {}
@@ -44,7 +46,7 @@ pub async fn watch(tell: impl Fn(&str)) -> io::Result<()> {
 
 /// The event message for a record (`metadata;message`) of a system OOM kill. Cgroup OOM kills have
 /// a different prefix and are ignored.
-fn victim(record: &[u8]) -> Option<String> {
+fn oom_event_message(record: &[u8]) -> Option<String> {
     let record = String::from_utf8_lossy(record);
     let (_, message) = record.split_once(';')?;
     let (pid, rest) = message.strip_prefix("Out of memory: Killed process ")?.split_once(" (")?;
@@ -58,18 +60,20 @@ mod tests {
 
     #[test]
     fn only_system_oom_kills_are_reported() {
-        let victim_of = |message: &str| {
-            victim(format!("3,1042,77023301,-;{message}\n SUBSYSTEM=memory\n").as_bytes())
+        let message_for = |message: &str| {
+            oom_event_message(
+                format!("3,1042,77023301,-;{message}\n SUBSYSTEM=memory\n").as_bytes(),
+            )
         };
         let rest = "total-vm:4kB, anon-rss:4kB, UID:0 pgtables:4kB oom_score_adj:0";
         assert_eq!(
-            victim_of(&format!("Out of memory: Killed process 4242 (a (b)) {rest}")).as_deref(),
+            message_for(&format!("Out of memory: Killed process 4242 (a (b)) {rest}")).as_deref(),
             Some("System OOM encountered, victim process: a (b), pid: 4242")
         );
         assert_eq!(
-            victim_of(&format!("Memory cgroup out of memory: Killed process 4242 (a) {rest}")),
+            message_for(&format!("Memory cgroup out of memory: Killed process 4242 (a) {rest}")),
             None
         );
-        assert_eq!(victim_of("eth0: link up"), None);
+        assert_eq!(message_for("eth0: link up"), None);
     }
 }

@@ -10,22 +10,21 @@ use kontiki_client::events::EventType;
 use serde::Deserialize;
 
 use super::{
-    back_off, config,
+    backoff, config, dns,
     enums::WaitingReason,
     log_links,
-    model::{self, Failure, Observed, Waiting},
-    names,
+    model::{self, Observed, StartFailure, Waiting},
     plan::Action,
-    stopping::Ended,
+    stopping::ExitedContainers,
     worker::Worker,
 };
 use crate::runtime::RuntimeError;
 
 /// Delay before rechecking network readiness.
-const NETWORK_RETRY: Duration = Duration::from_millis(200);
+const NETWORK_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Why a container did not start.
-pub(super) struct NotStarted {
+pub(super) struct LaunchError {
     pub(super) reason: WaitingReason,
     pub(super) message: String,
     /// The reason and message to report during the backoff, if they differ.
@@ -34,8 +33,8 @@ pub(super) struct NotStarted {
     pub(super) retry_after: Option<Duration>,
 }
 
-impl From<super::pull::NoImage> for NotStarted {
-    fn from(error: super::pull::NoImage) -> Self {
+impl From<super::pull::ImageError> for LaunchError {
+    fn from(error: super::pull::ImageError) -> Self {
         Self {
             reason: error.reason,
             message: error.message,
@@ -45,7 +44,7 @@ impl From<super::pull::NoImage> for NotStarted {
     }
 }
 
-impl NotStarted {
+impl LaunchError {
     pub(super) fn new(reason: WaitingReason, message: impl Into<String>) -> Self {
         Self { reason, message: message.into(), waiting: None, retry_after: None }
     }
@@ -60,28 +59,28 @@ struct RuntimeClass {
 
 impl Worker {
     /// Runs all container stops concurrently, then the other actions in order.
-    pub(super) async fn act(&self, pod: &Pod, actions: &[Action], observed: &Observed) {
-        let ended = Ended::default();
+    pub(super) async fn execute_actions(&self, pod: &Pod, actions: &[Action], observed: &Observed) {
+        let exited = ExitedContainers::default();
         let stops = actions
             .iter()
             .filter_map(|action| if let Action::Stop(stop) = action { Some(stop) } else { None });
-        futures::future::join_all(stops.map(|stop| self.stop(pod, stop, observed, &ended))).await;
+        futures::future::join_all(stops.map(|stop| self.stop(pod, stop, observed, &exited))).await;
         for action in actions {
-            self.one(pod, action, observed).await;
+            self.execute_action(pod, action, observed).await;
         }
     }
 
-    async fn one(&self, pod: &Pod, action: &Action, observed: &Observed) {
+    async fn execute_action(&self, pod: &Pod, action: &Action, observed: &Observed) {
         let runtime = &self.options.runtime;
-        let done = match action {
+        let result = match action {
             Action::RunSandbox { attempt } => return self.run_sandbox(pod, *attempt).await,
             Action::Start { sandbox, container, attempt } => {
                 // Box this large future, so that idle workers do not hold its memory.
                 return Box::pin(self.start(pod, sandbox, container, *attempt, observed)).await;
             }
-            Action::ReleaseResources => return self.drivers.release(pod).await,
+            Action::ReleaseResources => return self.resource_managers.release(pod).await,
             Action::Resize { containers } => return self.resize(pod, containers, observed).await,
-            // Handled by `act`.
+            // Handled by `execute_actions`.
             Action::Stop(_) => return,
             Action::StopSandbox { id } => {
                 return self.record_teardown(pod, id, runtime.stop_sandbox(id).await);
@@ -97,7 +96,7 @@ impl Worker {
                 removed
             }
         };
-        if let Err(error) = done {
+        if let Err(error) = result {
             tracing::warn!(
                 pod = model::describe(pod),
                 ?action,
@@ -111,11 +110,11 @@ impl Worker {
 
     fn record_teardown(&self, pod: &Pod, id: &str, result: Result<(), RuntimeError>) {
         let Err(error) = result else {
-            self.memory.lock().teardown.record_success(id);
+            self.state.lock().teardown.record_success(id);
             return;
         };
         let failures = self
-            .memory
+            .state
             .lock()
             .teardown
             .record_failure(Timestamp::now(), rand::random_range(0.75..1.0));
@@ -142,7 +141,7 @@ impl Worker {
         {
             let message = format!("network is not ready: {error}");
             let is_repeated = self
-                .memory
+                .state
                 .lock()
                 .failures
                 .get("")
@@ -155,16 +154,16 @@ impl Worker {
                     &message,
                 );
             }
-            self.fail("", "", NotStarted::new(WaitingReason::NetworkNotReady, message));
+            self.record_failure("", "", LaunchError::new(WaitingReason::NetworkNotReady, message));
             return;
         }
-        if let Err(error) = Box::pin(self.drivers.claims.prepare(pod)).await {
+        if let Err(error) = Box::pin(self.resource_managers.claims.prepare(pod)).await {
             let message = format!("Failed to prepare dynamic resources: {error}");
             self.event(pod, EventType::Warning, "FailedPrepareDynamicResources", &message);
-            self.fail(
+            self.record_failure(
                 "",
                 "",
-                NotStarted::new(WaitingReason::FailedPrepareDynamicResources, message),
+                LaunchError::new(WaitingReason::FailedPrepareDynamicResources, message),
             );
             return;
         }
@@ -172,39 +171,39 @@ impl Worker {
             let message = "Pod sandbox changed, it will be killed and re-created.";
             self.event(pod, EventType::Normal, "SandboxChanged", message);
         }
-        for omission in names::resolv_conf(&self.options, pod).omissions() {
+        for omission in dns::resolv_conf(&self.options, pod).omissions() {
             self.event(pod, EventType::Warning, "DNSConfigForming", &omission);
         }
         let handler = match (self.options.admit_ports)(pod).await {
             Ok(()) => self.runtime_handler(pod).await,
             Err(error) => Err(anyhow!("{error}")),
         };
-        let made = match handler
+        let created = match handler
             .and_then(|handler| config::sandbox(&self.options, pod, attempt, handler))
         {
             Ok(sandbox) => {
                 let runtime = Arc::clone(&self.options.runtime);
-                self.make(async move { runtime.run_sandbox(sandbox).await })
+                self.run_to_completion(async move { runtime.run_sandbox(sandbox).await })
                     .await
                     .map_err(anyhow::Error::from)
             }
             Err(error) => Err(error),
         };
-        self.pods.started.count_pod(pod, made.is_err());
-        match made {
+        self.pods.counters.count_pod(pod, created.is_err());
+        match created {
             Ok(_) => {
-                self.memory.lock().failures.remove("");
+                self.state.lock().failures.remove("");
             }
             Err(error) => {
                 let message = format!("Failed to create pod sandbox: {error:#}");
                 self.event(pod, EventType::Warning, "FailedCreatePodSandBox", &message);
                 let retry_after = Some(Duration::from_secs(2));
-                self.fail(
+                self.record_failure(
                     "",
                     "",
-                    NotStarted {
+                    LaunchError {
                         retry_after,
-                        ..NotStarted::new(WaitingReason::FailedCreatePodSandBox, message)
+                        ..LaunchError::new(WaitingReason::FailedCreatePodSandBox, message)
                     },
                 );
             }
@@ -213,15 +212,15 @@ impl Worker {
 
     /// Runs a runtime create call in a separate task, so that it completes even if pod deletion
     /// cancels the caller. Only fully created objects can be listed and removed.
-    pub(super) async fn make(
+    pub(super) async fn run_to_completion(
         &self,
-        work: impl Future<Output = Result<String, RuntimeError>> + Send + 'static,
+        call: impl Future<Output = Result<String, RuntimeError>> + Send + 'static,
     ) -> Result<String, RuntimeError> {
         let failed = |error: tokio::task::JoinError| RuntimeError::Failed {
             operation: "make",
             message: error.to_string(),
         };
-        self.pending_creates.spawn(work).await.map_err(failed)?
+        self.pending_creates.spawn(call).await.map_err(failed)?
     }
 
     /// The handler of the pod's RuntimeClass. A failed lookup is an error, so that a pod never runs
@@ -241,46 +240,46 @@ impl Worker {
     }
 
     /// Records a failure. The next attempt with the same image is made after its backoff.
-    fn fail(&self, name: &str, image: &str, error: NotStarted) {
-        let mut memory = self.memory.lock();
-        let before = memory.failures.get(name).filter(|failure| failure.image == image);
-        let times = before.map_or(1, |failure| failure.times.saturating_add(1));
-        let wait = error.retry_after.unwrap_or_else(|| match error.reason {
-            WaitingReason::NetworkNotReady => NETWORK_RETRY,
-            WaitingReason::ErrImagePull => back_off::DEFAULT.delay_after(times),
+    fn record_failure(&self, name: &str, image: &str, error: LaunchError) {
+        let mut state = self.state.lock();
+        let previous = state.failures.get(name).filter(|failure| failure.image == image);
+        let count = previous.map_or(1, |failure| failure.count.saturating_add(1));
+        let delay = error.retry_after.unwrap_or_else(|| match error.reason {
+            WaitingReason::NetworkNotReady => NETWORK_RETRY_DELAY,
+            WaitingReason::ErrImagePull => backoff::DEFAULT.delay_after(count),
             // A fixed delay: the missing dependency may appear at any time, and a retry puts no
             // load on a registry.
-            _ => back_off::RETRY,
+            _ => backoff::DEPENDENCY_RETRY_DELAY,
         });
         let retry_at = Timestamp::now()
-            .checked_add(SignedDuration::try_from(wait).unwrap_or_default())
+            .checked_add(SignedDuration::try_from(delay).unwrap_or_default())
             .unwrap_or(Timestamp::MAX);
         let waiting = error.waiting.unwrap_or_else(|| Waiting::new(error.reason, &error.message));
         let image = image.to_owned();
-        let failure = Failure {
+        let failure = StartFailure {
             image,
             reason: error.reason,
             message: error.message,
             retry_at,
-            times,
+            count,
             waiting,
         };
-        memory.failures.insert(name.to_owned(), failure);
+        state.failures.insert(name.to_owned(), failure);
     }
 
     async fn start(&self, pod: &Pod, sandbox: &str, name: &str, attempt: u32, observed: &Observed) {
         let Some(spec) = model::container(pod, name) else { return };
         match Box::pin(self.try_start(pod, sandbox, &spec, attempt, observed)).await {
             Ok(()) => {
-                let mut memory = self.memory.lock();
-                memory.failures.remove(name);
-                memory.count_restart(pod, &spec, observed);
+                let mut state = self.state.lock();
+                state.failures.remove(name);
+                state.count_restart(pod, &spec, observed);
             }
             Err(error) => {
                 // An error with its own delay is a wait, which must not count as a failed start at
                 // each poll.
                 if error.retry_after.is_none() {
-                    self.pods.started.count_container(pod, name, true);
+                    self.pods.counters.count_container(pod, name, true);
                 }
                 tracing::debug!(
                     pod = model::describe(pod),
@@ -289,7 +288,7 @@ impl Worker {
                     error.message,
                     "cannot start a container"
                 );
-                self.fail(name, spec.image.as_deref().unwrap_or_default(), error);
+                self.record_failure(name, spec.image.as_deref().unwrap_or_default(), error);
             }
         }
     }
@@ -301,7 +300,7 @@ impl Worker {
             return;
         };
         let log = container.log_path.clone();
-        let links = log_links::folder(&self.options.logs);
+        let links = log_links::directory_path(&self.options.logs);
         let unlinked = log_links::remove(&links, pod, &container.name, id);
         let removed =
             tokio::task::spawn_blocking(move || crate::log_rotation::remove(&log).and(unlinked));
@@ -313,6 +312,8 @@ impl Worker {
 
 /// Whether the pod's status in the API shows that a container has run.
 fn has_run(pod: &Pod) -> bool {
-    let all = model::containers(pod).iter().chain(model::init_containers(pod));
-    all.into_iter().any(|container| model::known_restarts(pod, &container.name).is_some())
+    let containers = model::containers(pod).iter().chain(model::init_containers(pod));
+    containers
+        .into_iter()
+        .any(|container| model::reported_restart_count(pod, &container.name).is_some())
 }

@@ -11,8 +11,8 @@ use super::{
     config,
     enums::QosClass,
     model::{self, Termination},
+    predicates::tolerations,
     resize::{self, Amount, NodeResources},
-    selection::tolerations,
 };
 use crate::{
     eviction::rank::is_critical,
@@ -44,69 +44,71 @@ pub const INSUFFICIENT_RESOURCE_PREFIX: &str = "OutOf";
 /// pods that entered before it. Otherwise, a batch of pods that together exceed the node's capacity
 /// would all be rejected.
 #[derive(Default)]
-pub struct Entered(HashSet<String>);
+pub struct AdmittedPods(HashSet<String>);
 
-impl Entered {
-    /// Records that `pod` has entered admission. Returns the other non-terminated pods in `all`
+impl AdmittedPods {
+    /// Records that `pod` has entered admission. Returns the other non-terminated pods in `pods`
     /// that have entered or started.
-    pub fn enter(&mut self, pod: &Pod, mut all: Vec<Arc<Pod>>) -> Vec<Arc<Pod>> {
-        self.0.retain(|uid| all.iter().any(|there| model::uid(there) == uid));
+    #[deprecated(note = "enter=>begin_admission")]
+    pub fn enter(&mut self, pod: &Pod, mut pods: Vec<Arc<Pod>>) -> Vec<Arc<Pod>> {
+        self.0.retain(|uid| pods.iter().any(|other| model::uid(other) == uid));
         self.0.insert(model::uid(pod).to_owned());
-        let has_place =
+        let is_admitted =
             |other: &Pod| self.0.contains(model::uid(other)) || model::start_time(other).is_some();
-        all.retain(|other| {
-            model::uid(other) != model::uid(pod) && has_place(other) && !model::is_over(other)
+        pods.retain(|other| {
+            model::uid(other) != model::uid(pod) && is_admitted(other) && !model::is_terminal(other)
         });
-        all
+        pods
     }
 
     /// Stops counting a rejected pod, even before its status reaches the API.
+    #[deprecated(note = "leave=>record_rejection")]
     pub fn leave(&mut self, pod: &Pod) {
         self.0.remove(model::uid(pod));
     }
 }
 
-fn refusal(reason: &str, message: impl Into<String>) -> Option<Termination> {
+fn reject(reason: &str, message: impl Into<String>) -> Option<Termination> {
     Some(Termination {
         reason: reason.to_owned(),
         message: message.into(),
-        refused: true,
+        is_rejected: true,
         ..Termination::default()
     })
 }
 
 /// The rejection for a pod whose devices, CPUs or memory cannot be allocated.
-pub fn lacking(lack: AdmissionError) -> Termination {
+pub fn allocation_rejection(error: AdmissionError) -> Termination {
     Termination {
-        reason: lack.reason.to_owned(),
-        message: lack.message,
-        refused: true,
+        reason: error.reason.to_owned(),
+        message: error.message,
+        is_rejected: true,
         ..Termination::default()
     }
 }
 
 /// The rejection for a critical pod if preemption cannot free enough of the `missing` resources.
-pub fn without_victims(missing: &str) -> Termination {
-    let why = format!(
+pub fn preemption_rejection(missing: &str) -> Termination {
+    let cause = format!(
         "error finding a set of pods to preempt: no set of running pods found to reclaim \
          resources: {missing}"
     );
     let message = format!(
-        "Unexpected error while attempting to recover from admission failure: preemption: {why}"
+        "Unexpected error while attempting to recover from admission failure: preemption: {cause}"
     );
     Termination {
         reason: "UnexpectedAdmissionError".to_owned(),
         message,
-        refused: true,
+        is_rejected: true,
         ..Termination::default()
     }
 }
 
 /// The rejection for a pod whose volumes exceed their driver's attach limit.
-pub fn beyond_attachments(volumes: &[&str]) -> Termination {
-    let all = volumes.join(" ");
+pub fn attach_limit_rejection(volumes: &[&str]) -> Termination {
+    let names = volumes.join(" ");
     let lists = format!(
-        "unmounted volumes=[{all}], unattached volumes=[{all}], failed to process volumes=[]"
+        "unmounted volumes=[{names}], unattached volumes=[{names}], failed to process volumes=[]"
     );
     let message = format!(
         "Node has reached its volume attachment limit, rejecting pod. {lists}: context deadline \
@@ -115,30 +117,32 @@ pub fn beyond_attachments(volumes: &[&str]) -> Termination {
     Termination {
         reason: "VolumeAttachmentLimitExceeded".to_owned(),
         message,
-        refused: true,
+        is_rejected: true,
         ..Termination::default()
     }
 }
 
 /// The pod's ports that set `hostPort`.
 fn host_ports(pod: &Pod) -> impl Iterator<Item = &ContainerPort> {
-    model::ports(pod).filter(|port| port.host_port.is_some_and(|number| number > 0))
+    model::ports(pod).filter(|port| port.host_port.is_some_and(|host_port| host_port > 0))
 }
 
 /// Whether two host ports conflict.
-fn collide(one: &ContainerPort, other: &ContainerPort) -> bool {
+fn ports_conflict(left: &ContainerPort, right: &ContainerPort) -> bool {
     let protocol = |port: &ContainerPort| port.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
-    let every =
+    let is_wildcard =
         |address: &Option<String>| matches!(address.as_deref(), None | Some("" | "0.0.0.0"));
-    one.host_port == other.host_port
-        && protocol(one) == protocol(other)
-        && (every(&one.host_ip) || every(&other.host_ip) || one.host_ip == other.host_ip)
+    left.host_port == right.host_port
+        && protocol(left) == protocol(right)
+        && (is_wildcard(&left.host_ip)
+            || is_wildcard(&right.host_ip)
+            || left.host_ip == right.host_ip)
 }
 
 /// Rejects all pods during node shutdown, and non-critical pods under node pressure.
-pub fn refuse_for_health(pod: &Pod, health: &Health) -> Option<Termination> {
+pub fn check_node_health(pod: &Pod, health: &Health) -> Option<Termination> {
     if health.shutting_down {
-        return refusal("NodeShutdown", "Pod was rejected as the node is shutting down.");
+        return reject("NodeShutdown", "Pod was rejected as the node is shutting down.");
     }
     if health.pressures.is_empty() || is_critical(pod) {
         return None;
@@ -152,23 +156,25 @@ pub fn refuse_for_health(pod: &Pod, health: &Health) -> Option<Termination> {
         return None;
     }
     let conditions: Vec<_> = health.pressures.iter().map(|pressure| pressure.condition()).collect();
-    refusal("Evicted", format!("The node had condition: [{}]. ", conditions.join(" ")))
+    reject("Evicted", format!("The node had condition: [{}]. ", conditions.join(" ")))
 }
 
 /// Rejects a pod that sets sysctls in a host namespace, or unsafe ones that are not in `allowed`. A
 /// trailing `*`, as in `net.*`, matches by prefix.
-pub fn refuse_for_sysctls(pod: &Pod, allowed: &[String]) -> Option<Termination> {
+pub fn check_sysctls(pod: &Pod, allowed: &[String]) -> Option<Termination> {
     let spec = pod.spec.as_ref()?;
     for sysctl in spec.security_context.as_ref()?.sysctls.iter().flatten() {
         let name = sysctl.name.replace('/', ".");
-        let fits = |pattern: &String| match pattern.strip_suffix('*') {
-            Some(start) => name.starts_with(start),
+        let matches_pattern = |pattern: &String| match pattern.strip_suffix('*') {
+            Some(prefix) => name.starts_with(prefix),
             None => name == *pattern,
         };
-        let shared = (name.starts_with("net.") && model::host_network(pod))
+        let is_host_namespace = (name.starts_with("net.") && model::host_network(pod))
             || (name.starts_with("kernel.") && spec.host_ipc == Some(true));
-        if shared || !(SAFE_SYSCTLS.contains(&name.as_str()) || allowed.iter().any(fits)) {
-            return refusal(
+        if is_host_namespace
+            || !(SAFE_SYSCTLS.contains(&name.as_str()) || allowed.iter().any(matches_pattern))
+        {
+            return reject(
                 "SysctlForbidden",
                 format!("forbidden sysctl: {:?} not allowlisted", sysctl.name),
             );
@@ -178,65 +184,69 @@ pub fn refuse_for_sysctls(pod: &Pod, allowed: &[String]) -> Option<Termination> 
 }
 
 /// Rejects a pod that requires an AppArmor profile if AppArmor is disabled on the node.
-pub fn refuse_for_apparmor(pod: &Pod, is_enabled: impl FnOnce() -> bool) -> Option<Termination> {
-    let mut all = model::init_containers(pod).iter().chain(model::containers(pod));
-    let is_wanted = all.any(|spec| config::apparmor(pod, spec).is_some());
+pub fn check_apparmor(pod: &Pod, is_enabled: impl FnOnce() -> bool) -> Option<Termination> {
+    let mut containers = model::init_containers(pod).iter().chain(model::containers(pod));
+    let is_requested = containers.any(|spec| config::apparmor(pod, spec).is_some());
     let message = "Cannot enforce AppArmor: AppArmor is not enabled on the host";
-    if is_wanted && !is_enabled() { refusal("AppArmor", message) } else { None }
+    if is_requested && !is_enabled() { reject("AppArmor", message) } else { None }
 }
 
 /// Checks a pod's OS, the pod limit, resource requests and host ports. `others` are the node's
 /// other active pods.
-pub fn refuse(
+pub fn check_fit(
     pod: &Pod,
-    room: &NodeResources,
+    node_resources: &NodeResources,
     others: &[Arc<Pod>],
     pods_max: u64,
 ) -> Option<Termination> {
-    let pods_here = u64::try_from(others.len()).unwrap_or(u64::MAX);
+    let pod_count = u64::try_from(others.len()).unwrap_or(u64::MAX);
     let spec = pod.spec.as_ref()?;
-    if spec.os.as_ref().is_some_and(|system| system.name != "linux") {
-        return refusal(
+    if spec.os.as_ref().is_some_and(|os_name| os_name.name != "linux") {
+        return reject(
             "PodOSNotSupported",
             "Failed to admit pod as the OS field doesn't match node OS",
         );
     }
     let label = pod.metadata.labels.as_ref().and_then(|labels| labels.get("kubernetes.io/os"));
-    if label.is_some_and(|system| system != "linux") {
+    if label.is_some_and(|os_name| os_name != "linux") {
         let message =
             "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";
-        return refusal("PodOSSelectorNodeLabelDoesNotMatch", message);
+        return reject("PodOSSelectorNodeLabelDoesNotMatch", message);
     }
-    if pods_here >= pods_max {
+    if pod_count >= pods_max {
         let message = format!(
-            "Node didn't have enough resource: pods, requested: 1, used: {pods_here}, capacity: \
+            "Node didn't have enough resource: pods, requested: 1, used: {pod_count}, capacity: \
              {pods_max}"
         );
-        return refusal(&format!("{INSUFFICIENT_RESOURCE_PREFIX}pods"), message);
+        return reject(&format!("{INSUFFICIENT_RESOURCE_PREFIX}pods"), message);
     }
     let Amount { cpu, memory } = resize::requested(pod);
-    let list = [
-        ("cpu", cpu, room.used.cpu, room.allocatable.cpu),
-        ("memory", memory, room.used.memory, room.allocatable.memory),
+    let resources = [
+        ("cpu", cpu, node_resources.used.cpu, node_resources.allocatable.cpu),
+        ("memory", memory, node_resources.used.memory, node_resources.allocatable.memory),
     ];
-    let scarce = list
-        .into_iter()
-        .find(|(_, wanted, used, all)| *wanted > 0 && used.saturating_add(*wanted) > *all);
-    let Some((name, wanted, used, all)) = scarce else { return refuse_for_ports(pod, others) };
+    let insufficient = resources.into_iter().find(|(_, requested, used, capacity)| {
+        *requested > 0 && used.saturating_add(*requested) > *capacity
+    });
+    let Some((name, requested, used, capacity)) = insufficient else {
+        return check_host_ports(pod, others);
+    };
     let message = format!(
-        "Node didn't have enough resource: {name}, requested: {wanted}, used: {used}, capacity: \
-         {all}"
+        "Node didn't have enough resource: {name}, requested: {requested}, used: {used}, capacity: \
+         {capacity}"
     );
-    refusal(&format!("{INSUFFICIENT_RESOURCE_PREFIX}{name}"), message)
+    reject(&format!("{INSUFFICIENT_RESOURCE_PREFIX}{name}"), message)
 }
 
 /// Rejects a pod whose host port conflicts with another pod's.
-pub fn refuse_for_ports(pod: &Pod, others: &[Arc<Pod>]) -> Option<Termination> {
-    let taken: Vec<&ContainerPort> = others.iter().flat_map(|other| host_ports(other)).collect();
-    let collides = host_ports(pod).any(|port| taken.iter().any(|other| collide(port, other)));
-    let why =
+pub fn check_host_ports(pod: &Pod, others: &[Arc<Pod>]) -> Option<Termination> {
+    let used_ports: Vec<&ContainerPort> =
+        others.iter().flat_map(|other| host_ports(other)).collect();
+    let collides =
+        host_ports(pod).any(|port| used_ports.iter().any(|other| ports_conflict(port, other)));
+    let cause =
         "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
-    if collides { refusal("NodePorts", why) } else { None }
+    if collides { reject("NodePorts", cause) } else { None }
 }
 
 #[cfg(test)]
@@ -248,14 +258,14 @@ mod tests {
 
     #[test]
     fn pod_is_rejected_for_wrong_os_or_insufficient_resources() {
-        let room = NodeResources {
+        let node_resources = NodeResources {
             allocatable: Amount { cpu: 1000, memory: 1 << 30 },
             used: Amount { cpu: 600, memory: 0 },
             ..NodeResources::default()
         };
-        let with = |sysctl: &str, cpu: &str, system: &str, host_network: bool| {
+        let pod_with = |sysctl: &str, cpu: &str, os_name: &str, host_network: bool| {
             let spec = json!({
-                "os": {"name": system}, "hostNetwork": host_network,
+                "os": {"name": os_name}, "hostNetwork": host_network,
                 "securityContext": {"sysctls": [{"name": sysctl, "value": "1"}]},
                 "containers": [{"name": "a", "resources": {"requests": {"cpu": cpu}}}],
             });
@@ -263,18 +273,20 @@ mod tests {
         };
         let safe = "kernel.shm_rmid_forced";
         let cases = [
-            (with(safe, "400m", "linux", false), 5, None),
-            (with("kernel/shm_rmid_forced", "400m", "linux", false), 5, None),
-            (with(safe, "401m", "linux", false), 5, Some("OutOfcpu")),
-            (with(safe, "9223372036854775807m", "linux", false), 5, Some("OutOfcpu")),
-            (with(safe, "1m", "windows", false), 5, Some("PodOSNotSupported")),
-            (with(safe, "1m", "linux", false), 110, Some("OutOfpods")),
+            (pod_with(safe, "400m", "linux", false), 5, None),
+            (pod_with("kernel/shm_rmid_forced", "400m", "linux", false), 5, None),
+            (pod_with(safe, "401m", "linux", false), 5, Some("OutOfcpu")),
+            (pod_with(safe, "9223372036854775807m", "linux", false), 5, Some("OutOfcpu")),
+            (pod_with(safe, "1m", "windows", false), 5, Some("PodOSNotSupported")),
+            (pod_with(safe, "1m", "linux", false), 110, Some("OutOfpods")),
         ];
-        for (pod, here, wanted) in cases {
-            let others: Vec<_> = (0..here).map(|_| Arc::new(Pod::default())).collect();
+        for (pod, pod_count, expected) in cases {
+            let others: Vec<_> = (0..pod_count).map(|_| Arc::new(Pod::default())).collect();
             assert_eq!(
-                refuse(&pod, &room, &others, 110).map(|ended| ended.reason).as_deref(),
-                wanted,
+                check_fit(&pod, &node_resources, &others, 110)
+                    .map(|termination| termination.reason)
+                    .as_deref(),
+                expected,
                 "{:?}",
                 pod.spec
             );
@@ -283,17 +295,18 @@ mod tests {
 
     #[test]
     fn apparmor_profile_requires_apparmor_on_the_node() {
-        let refused = |of_pod: &str, own: &str, is_enabled: bool| {
+        let rejection = |pod_profile: &str, container_profile: &str, is_enabled: bool| {
             let profile = |kind: &str| {
                 if kind.is_empty() { json!({}) } else { json!({"appArmorProfile": {"type": kind}}) }
             };
-            let containers = json!([{"name": "a", "securityContext": profile(own)}]);
-            let pod =
-                json!({"spec": {"securityContext": profile(of_pod), "containers": containers}});
-            refuse_for_apparmor(&serde_json::from_value(pod).unwrap(), || is_enabled)
-                .map(|ended| ended.reason)
+            let containers = json!([{"name": "a", "securityContext": profile(container_profile)}]);
+            let pod = json!({
+                "spec": {"securityContext": profile(pod_profile), "containers": containers},
+            });
+            check_apparmor(&serde_json::from_value(pod).unwrap(), || is_enabled)
+                .map(|termination| termination.reason)
         };
-        for (of_pod, own, is_refused) in [
+        for (pod_profile, container_profile, is_refused) in [
             ("", "", false),
             ("", "Unconfined", false),
             ("RuntimeDefault", "", true),
@@ -301,37 +314,39 @@ mod tests {
             ("", "Localhost", true),
         ] {
             assert_eq!(
-                refused(of_pod, own, false),
+                rejection(pod_profile, container_profile, false),
                 is_refused.then(|| "AppArmor".to_owned()),
-                "{of_pod} {own}"
+                "{pod_profile} {container_profile}"
             );
-            assert_eq!(refused(of_pod, own, true), None);
+            assert_eq!(rejection(pod_profile, container_profile, true), None);
         }
     }
 
     #[test]
     fn only_safe_and_allowlisted_sysctls_are_admitted() {
-        let refused = |sysctl: &str, host_network: bool, allowed: &[String]| {
+        let rejection = |sysctl: &str, host_network: bool, allowed: &[String]| {
             let security = json!({"sysctls": [{"name": sysctl, "value": "1"}]});
             let spec =
                 json!({"hostNetwork": host_network, "securityContext": security, "containers": []});
-            refuse_for_sysctls(&serde_json::from_value(json!({"spec": spec})).unwrap(), allowed)
+            check_sysctls(&serde_json::from_value(json!({"spec": spec})).unwrap(), allowed)
                 .is_some()
         };
         assert!(
-            !refused("kernel/shm_rmid_forced", false, &[])
-                && !refused("net.ipv4.tcp_syncookies", false, &[])
+            !rejection("kernel/shm_rmid_forced", false, &[])
+                && !rejection("net.ipv4.tcp_syncookies", false, &[])
         );
         assert!(
-            refused("net.ipv4.tcp_syncookies", true, &[]) && refused("kernel.msgmax", false, &[])
+            rejection("net.ipv4.tcp_syncookies", true, &[])
+                && rejection("kernel.msgmax", false, &[])
         );
         let allowed = ["kernel.msg*".to_owned(), "net.core.somaxconn".to_owned()];
         assert!(
-            !refused("kernel.msgmax", false, &allowed)
-                && !refused("net.core.somaxconn", false, &allowed)
+            !rejection("kernel.msgmax", false, &allowed)
+                && !rejection("net.core.somaxconn", false, &allowed)
         );
         assert!(
-            refused("kernel.sem", false, &allowed) && refused("net.core.somaxconn", true, &allowed)
+            rejection("kernel.sem", false, &allowed)
+                && rejection("net.core.somaxconn", true, &allowed)
         );
     }
 
@@ -340,7 +355,7 @@ mod tests {
         let pod =
             |spec: serde_json::Value| serde_json::from_value::<Pod>(json!({"spec": spec})).unwrap();
         let plain = pod(json!({"containers": [{"name": "a"}]}));
-        let asking = pod(
+        let requesting = pod(
             json!({"containers": [{"name": "a", "resources": {"requests": {"memory": "1Mi"}}}]}),
         );
         let critical = pod(json!({"priority": 2_000_000_000, "containers": [{"name": "a"}]}));
@@ -353,12 +368,12 @@ mod tests {
                 pressures: pressures.iter().copied().collect(),
                 ..Health::default()
             };
-            refuse_for_health(pod, &health).map(|ended| ended.reason)
+            check_node_health(pod, &health).map(|termination| termination.reason)
         };
         let evicted = Some("Evicted".to_owned());
         for (pod, memory, disk) in [
             (&plain, &evicted, &evicted),
-            (&asking, &None, &evicted),
+            (&requesting, &None, &evicted),
             (&critical, &None, &None),
             (&tolerating, &None, &evicted),
         ] {
@@ -371,7 +386,8 @@ mod tests {
         }
         let both =
             Health { pressures: [Pressure::Disk, Pressure::Memory].into(), ..Health::default() };
-        let error_text = refuse_for_health(&asking, &both).map(|ended| ended.message);
+        let error_text =
+            check_node_health(&requesting, &both).map(|termination| termination.message);
         assert_eq!(
             error_text.as_deref(),
             Some("The node had condition: [MemoryPressure DiskPressure]. ")
@@ -380,24 +396,26 @@ mod tests {
 
     #[test]
     fn conflicting_host_port_is_rejected() {
-        let with = |port: serde_json::Value| {
+        let pod_with = |port: serde_json::Value| {
             let spec = json!({"containers": [{"name": "a", "ports": [port]}]});
             serde_json::from_value::<Pod>(json!({"spec": spec})).unwrap()
         };
-        let room = NodeResources {
+        let node_resources = NodeResources {
             allocatable: Amount { cpu: 1000, memory: 1 << 30 },
             ..NodeResources::default()
         };
-        let others =
-            [Arc::new(with(json!({"containerPort": 80, "hostPort": 8080, "hostIP": "10.0.0.1"})))];
-        for (port, refused) in [
+        let others = [Arc::new(pod_with(
+            json!({"containerPort": 80, "hostPort": 8080, "hostIP": "10.0.0.1"}),
+        ))];
+        for (port, rejection) in [
             (json!({"containerPort": 1, "hostPort": 8080}), true),
             (json!({"containerPort": 1, "hostPort": 8080, "hostIP": "10.0.0.2"}), false),
             (json!({"containerPort": 1, "hostPort": 8080, "protocol": "UDP"}), false),
             (json!({"containerPort": 8080}), false),
         ] {
-            let reason = refuse(&with(port.clone()), &room, &others, 110).map(|ended| ended.reason);
-            assert_eq!(reason.as_deref(), refused.then_some("NodePorts"), "{port}");
+            let reason = check_fit(&pod_with(port.clone()), &node_resources, &others, 110)
+                .map(|termination| termination.reason);
+            assert_eq!(reason.as_deref(), rejection.then_some("NodePorts"), "{port}");
         }
     }
 
@@ -409,8 +427,8 @@ mod tests {
         let others = [Arc::new(pod(json!({"containers": [{"name": "a", "ports": ports}]})))];
         for (policy, is_refused) in [(None, false), (Some("Always"), true)] {
             let init = json!([{"name": "i", "restartPolicy": policy, "ports": ports}]);
-            let asking = pod(json!({"initContainers": init, "containers": [{"name": "a"}]}));
-            assert_eq!(refuse_for_ports(&asking, &others).is_some(), is_refused, "{policy:?}");
+            let requesting = pod(json!({"initContainers": init, "containers": [{"name": "a"}]}));
+            assert_eq!(check_host_ports(&requesting, &others).is_some(), is_refused, "{policy:?}");
         }
     }
 
@@ -421,18 +439,19 @@ mod tests {
                 json!({"metadata": {"uid": uid}, "spec": {"containers": []}, "status": status});
             Arc::new(serde_json::from_value::<Pod>(pod).unwrap())
         };
-        let begun = |phase: &str| json!({"phase": phase, "startTime": "2026-01-01T00:00:00Z"});
+        let started = |phase: &str| json!({"phase": phase, "startTime": "2026-01-01T00:00:00Z"});
         let [a, b, c] = ["a", "b", "c"].map(|uid| pod(uid, json!({"phase": "Pending"})));
-        let mut all = vec![pod("runs", begun("Running")), pod("over", begun("Failed"))];
-        all.extend([&a, &b, &c].map(Arc::clone));
+        let mut pods = vec![pod("runs", started("Running")), pod("over", started("Failed"))];
+        pods.extend([&a, &b, &c].map(Arc::clone));
         let reason = |others: &[Arc<Pod>]| {
-            refuse(&a, &NodeResources::default(), others, 2).map(|ended| ended.reason)
+            check_fit(&a, &NodeResources::default(), others, 2)
+                .map(|termination| termination.reason)
         };
-        let mut entered = Entered::default();
-        assert_eq!(reason(&entered.enter(&a, all.clone())), None);
-        assert_eq!(reason(&entered.enter(&b, all.clone())).as_deref(), Some("OutOfpods"));
-        entered.leave(&b);
-        let others = entered.enter(&c, all);
+        let mut admitted = AdmittedPods::default();
+        assert_eq!(reason(&admitted.enter(&a, pods.clone())), None);
+        assert_eq!(reason(&admitted.enter(&b, pods.clone())).as_deref(), Some("OutOfpods"));
+        admitted.leave(&b);
+        let others = admitted.enter(&c, pods);
         assert_eq!(others.iter().map(|other| model::uid(other)).collect::<Vec<_>>(), ["runs", "a"]);
     }
 }

@@ -11,13 +11,13 @@ use tokio::sync::watch;
 use super::{
     admission, config,
     enums::{Phase, WaitingReason},
-    model::{self, Failure, Observed, Termination},
+    model::{self, Observed, StartFailure, Termination},
+    predicates,
     resize::{self, Allocation, Amount, NodeResources, PendingReason},
-    selection,
     worker::{Desired, Worker},
 };
 use crate::{
-    apparmor, eviction::rank::is_critical, metrics, node::own::Node, runtime::ContainerState,
+    apparmor, eviction::rank::is_critical, metrics, node::watcher::Node, runtime::ContainerState,
     volumes,
 };
 
@@ -26,110 +26,115 @@ impl Worker {
     pub(super) async fn admit(&self, pod: &Pod, desired: &mut watch::Receiver<Desired>) {
         let others = self.pods.enter(pod);
         let observed = self.observe(model::uid(pod)).await;
-        let known = model::start_time(pod).is_some() || !observed.sandboxes.is_empty();
-        if known || model::is_deleted(pod) || model::phase(pod) != Phase::Pending {
+        let has_run = model::start_time(pod).is_some() || !observed.sandboxes.is_empty();
+        if has_run || model::is_deleted(pod) || model::phase(pod) != Phase::Pending {
             return;
         }
-        let room = self.node_resources(&others);
-        let unwell = admission::refuse_for_health(pod, &self.health.now());
-        let refused = || admission::refuse(pod, &room, &others, self.options.capacity.pods);
-        let sysctls =
-            || admission::refuse_for_sysctls(pod, &self.options.configuration.unsafe_sysctls);
-        let profiles = || admission::refuse_for_apparmor(pod, apparmor::is_enabled);
-        let mut refused = unwell.or_else(sysctls).or_else(profiles).or_else(refused);
-        let mismatch = self.mismatch(pod).await;
+        let node_resources = self.node_resources(&others);
+        let health_rejection = admission::check_node_health(pod, &self.health.current());
+        let rejection =
+            || admission::check_fit(pod, &node_resources, &others, self.options.capacity.pods);
+        let sysctl_rejection =
+            || admission::check_sysctls(pod, &self.options.configuration.unsafe_sysctls);
+        let apparmor_rejection = || admission::check_apparmor(pod, apparmor::is_enabled);
+        let mut rejection = health_rejection
+            .or_else(sysctl_rejection)
+            .or_else(apparmor_rejection)
+            .or_else(rejection);
+        let node_mismatch = self.node_mismatch(pod).await;
         if is_critical(pod)
-            && mismatch.is_none()
-            && refused.as_ref().is_some_and(|refused| {
-                refused.reason.starts_with(admission::INSUFFICIENT_RESOURCE_PREFIX)
+            && node_mismatch.is_none()
+            && rejection.as_ref().is_some_and(|rejection| {
+                rejection.reason.starts_with(admission::INSUFFICIENT_RESOURCE_PREFIX)
             })
         {
-            refused = self.preempt(pod, &others, &room, desired).await;
+            rejection = self.preempt(pod, &others, &node_resources, desired).await;
             if desired.borrow().is_terminating() {
                 return;
             }
         }
-        refused = refused.or(mismatch);
-        if refused.is_none()
-            && let Err(lack) = self.drivers.admit(pod).await
+        rejection = rejection.or(node_mismatch);
+        if rejection.is_none()
+            && let Err(error) = self.resource_managers.admit(pod).await
         {
-            refused = Some(admission::lacking(lack));
+            rejection = Some(admission::allocation_rejection(error));
         }
-        if let Some(refused) = refused {
-            self.reject(pod, refused);
+        if let Some(rejection) = rejection {
+            self.reject(pod, rejection);
         }
     }
 
     /// Marks a pod as rejected and records the event.
-    pub(super) fn reject(&self, pod: &Pod, refused: Termination) {
+    pub(super) fn reject(&self, pod: &Pod, rejection: Termination) {
         self.pods.leave(pod);
-        metrics::rejected(&refused.reason);
-        self.event(pod, EventType::Warning, &refused.reason, &refused.message);
-        let message = format!("Pod was rejected: {}", refused.message);
-        self.memory.lock().ended = Some(Termination { message, ..refused });
+        metrics::rejected(&rejection.reason);
+        self.event(pod, EventType::Warning, &rejection.reason, &rejection.message);
+        let message = format!("Pod was rejected: {}", rejection.message);
+        self.state.lock().termination = Some(Termination { message, ..rejection });
     }
 
     /// Checks that the pod matches the node. The cached Node may be stale, so a mismatch is
     /// confirmed against the API.
-    async fn mismatch(&self, pod: &Pod) -> Option<Termination> {
-        selection::refuse(pod, &self.own.now())?;
+    async fn node_mismatch(&self, pod: &Pod) -> Option<Termination> {
+        predicates::check_node_match(pod, &self.node_watcher.current())?;
         let node: Node = self.options.client.get(NODES, "", &self.options.node_name).await.ok()?;
-        selection::refuse(pod, &node)
+        predicates::check_node_match(pod, &node)
     }
 
     /// The node's other non-terminated pods.
+    #[deprecated(note = "others=>other_active_pods")]
     fn others(&self, pod: &Pod) -> Vec<Arc<Pod>> {
         let active =
-            |other: &Arc<Pod>| model::uid(other) != model::uid(pod) && !model::is_over(other);
+            |other: &Arc<Pod>| model::uid(other) != model::uid(pod) && !model::is_terminal(other);
         self.pods.list().into_iter().filter(active).collect()
     }
 
     fn node_resources(&self, others: &[Arc<Pod>]) -> NodeResources {
         let capacity = self.options.allocatable();
-        let whole = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+        let to_i64 = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         let add = |sum: Amount, pod: &Arc<Pod>| {
-            let own = resize::requested(pod);
+            let requests = resize::requested(pod);
             Amount {
-                cpu: sum.cpu.saturating_add(own.cpu),
-                memory: sum.memory.saturating_add(own.memory),
+                cpu: sum.cpu.saturating_add(requests.cpu),
+                memory: sum.memory.saturating_add(requests.memory),
             }
         };
         let allocatable =
-            Amount { cpu: whole(capacity.cpu_millis), memory: whole(capacity.memory_bytes) };
+            Amount { cpu: to_i64(capacity.cpu_millis), memory: to_i64(capacity.memory_bytes) };
         NodeResources {
             allocatable,
             used: others.iter().fold(Amount::default(), add),
-            cpu_is_fixed: false,
+            has_exclusive_cpus: false,
         }
     }
 
     /// Watches the objects that the pod references.
     pub(super) fn watch_references(&self, pod: &Pod) {
-        self.objects.follow(model::uid(pod), &volumes::objects::references(pod), &self.user);
+        self.objects.follow(model::uid(pod), &volumes::objects::references(pod), &self.subscriber);
     }
 
     /// Clears failures caused by missing dependencies, so that they are retried immediately.
     pub(super) fn clear_config_failures(&self) {
-        let missing = |failure: &Failure| {
+        let is_missing_dependency = |failure: &StartFailure| {
             matches!(
                 failure.reason,
                 WaitingReason::CreateContainerConfigError | WaitingReason::ContainerCreating
             )
         };
-        self.memory.lock().failures.retain(|_, failure| !missing(failure));
+        self.state.lock().failures.retain(|_, failure| !is_missing_dependency(failure));
     }
 
     /// Allocates the pod's requested resources if they fit. Returns the pod with its allocated
     /// resources, which its containers run with.
     pub(super) fn allocate(&self, pod: &Pod, observed: &Observed) -> Pod {
-        let room = || NodeResources {
-            cpu_is_fixed: self.drivers.cpu_manager.has(model::uid(pod)),
+        let node_resources = || NodeResources {
+            has_exclusive_cpus: self.resource_managers.cpu_manager.has(model::uid(pod)),
             ..self.node_resources(&self.others(pod))
         };
-        let before = self.memory.lock().allocation.clone();
-        let next = before.grant(pod, room);
-        let mut memory = self.memory.lock();
-        if next.pending != memory.allocation.pending
+        let before = self.state.lock().allocation.clone();
+        let next = before.try_allocate(pod, node_resources);
+        let mut state = self.state.lock();
+        if next.pending != state.allocation.pending
             && let Some(pending) = &next.pending
         {
             let reason = match pending.reason {
@@ -146,9 +151,9 @@ impl Worker {
                 &format!("Pod resize started: {}", resize::summary(pod, None)),
             );
         }
-        memory.allocation = next;
-        let given = memory.allocation.apply(pod);
-        memory
+        state.allocation = next;
+        let allocated_pod = state.allocation.apply(pod);
+        state
             .actuated
             .retain(|id, _| observed.containers.iter().any(|container| container.id == *id));
         for container in observed
@@ -156,19 +161,21 @@ impl Worker {
             .iter()
             .filter(|container| container.state == ContainerState::Running)
         {
-            if !memory.actuated.contains_key(&container.id)
-                && let Some(spec) = model::container(&given, &container.name)
+            if !state.actuated.contains_key(&container.id)
+                && let Some(spec) = model::container(&allocated_pod, &container.name)
             {
                 // Started before the kubelet restarted, so assume the resources from the pod's
                 // status.
-                let resources = Allocation::known(pod).containers.remove(&container.name);
-                let own = resources.or_else(|| spec.resources.clone()).unwrap_or_default();
-                memory.actuated.insert(container.id.clone(), resize::effective(&given, &own));
-                memory.group_limits.get_or_insert_with(|| {
-                    config::pod_resources(&Allocation::known(pod).apply(pod))
+                let resources = Allocation::from_status(pod).containers.remove(&container.name);
+                let actuated = resources.or_else(|| spec.resources.clone()).unwrap_or_default();
+                state
+                    .actuated
+                    .insert(container.id.clone(), resize::effective(&allocated_pod, &actuated));
+                state.pod_cgroup_limits.get_or_insert_with(|| {
+                    config::pod_resources(&Allocation::from_status(pod).apply(pod))
                 });
             }
         }
-        given
+        allocated_pod
     }
 }

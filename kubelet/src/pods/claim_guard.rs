@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 use kontiki_client::events::EventType;
 
 use super::{
-    actions::NotStarted,
+    actions::LaunchError,
     claim_users::{self, ClaimUse, Conflict, Owner},
     enums::WaitingReason,
     model,
@@ -23,15 +23,15 @@ use crate::{
 };
 
 /// The reason of the event for a pod that waits.
-const REASON: &str = "VolumeInUse";
+const EVENT_REASON: &str = "VolumeInUse";
 /// The waiting reason of its containers. Tools take any other reason for a failure.
 const WAITING_REASON: WaitingReason = WaitingReason::ContainerCreating;
 /// Mean interval between checks.
-const RETRY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Why a pod may not start on its claims yet.
 #[derive(Debug, thiserror::Error)]
-enum Busy {
+enum ClaimInUse {
     /// Includes the UID, because a StatefulSet's pod has the name of the pod that it replaces.
     #[error(
         "waiting for the terminating pod {pod} ({uid}) to stop using persistentvolumeclaim \
@@ -55,24 +55,24 @@ impl Worker {
         pod: &Pod,
         spec: &ContainerSpec,
         storage: &StorageIds,
-    ) -> Result<(), NotStarted> {
-        let has_run = |name: &str| self.memory.lock().next_attempts.contains_key(name);
+    ) -> Result<(), LaunchError> {
+        let has_run = |name: &str| self.state.lock().next_attempts.contains_key(name);
         let claims = claim_users::required(pod, &spec.name, has_run, storage);
         if claims.is_empty() {
             return Ok(());
         }
-        let Err(busy) = self.ensure_free(pod, &claims).await else { return Ok(()) };
-        let message = busy.to_string();
+        let Err(in_use) = self.ensure_free(pod, &claims).await else { return Ok(()) };
+        let message = in_use.to_string();
         let is_reported =
-            self.memory.lock().failures.values().any(|failure| failure.message == message);
+            self.state.lock().failures.values().any(|failure| failure.message == message);
         if !is_reported {
-            self.event(pod, EventType::Warning, REASON, &message);
+            self.event(pod, EventType::Warning, EVENT_REASON, &message);
         }
-        let retry_after = Some(RETRY.mul_f64(rand::random_range(0.75..1.25)));
-        Err(NotStarted { retry_after, ..NotStarted::new(WAITING_REASON, message) })
+        let retry_after = Some(POLL_INTERVAL.mul_f64(rand::random_range(0.75..1.25)));
+        Err(LaunchError { retry_after, ..LaunchError::new(WAITING_REASON, message) })
     }
 
-    async fn ensure_free(&self, pod: &Pod, claims: &[ClaimUse]) -> Result<(), Busy> {
+    async fn ensure_free(&self, pod: &Pod, claims: &[ClaimUse]) -> Result<(), ClaimInUse> {
         let runtime = &self.options.runtime;
         // List the pods first: a pod that is terminating by now creates no container that the later
         // lists could miss.
@@ -103,9 +103,13 @@ impl Worker {
         let Some(Conflict { claim, sandbox, .. }) = first else { return Ok(()) };
         let claim = claim.to_owned();
         if sandbox.pod_namespace == model::namespace(pod) {
-            Err(Busy::Claim { claim, pod: sandbox.pod_name.clone(), uid: sandbox.pod_uid.clone() })
+            Err(ClaimInUse::Claim {
+                claim,
+                pod: sandbox.pod_name.clone(),
+                uid: sandbox.pod_uid.clone(),
+            })
         } else {
-            Err(Busy::Volume { claim })
+            Err(ClaimInUse::Volume { claim })
         }
     }
 }

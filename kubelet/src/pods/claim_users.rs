@@ -51,7 +51,7 @@ fn key(text: &str) -> String {
     hex::encode(&Sha256::digest(text)[..KEY_BYTES])
 }
 
-fn claims_of(pod: &Pod, spec: &ContainerSpec, storage: &StorageIds) -> Vec<ClaimUse> {
+fn container_claims(pod: &Pod, spec: &ContainerSpec, storage: &StorageIds) -> Vec<ClaimUse> {
     let pod_volumes =
         pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let claim_use = |(volume_name, is_read_only): (&String, bool)| {
@@ -73,7 +73,7 @@ fn claims_of(pod: &Pod, spec: &ContainerSpec, storage: &StorageIds) -> Vec<Claim
 /// The value of a new container's [`LABEL`]; `None` if it has too many claims for a label.
 pub fn label(pod: &Pod, spec: &ContainerSpec, storage: &StorageIds) -> Option<String> {
     let mut keys: Vec<String> =
-        claims_of(pod, spec, storage).into_iter().flat_map(|claim| claim.keys).collect();
+        container_claims(pod, spec, storage).into_iter().flat_map(|claim| claim.keys).collect();
     keys.sort_unstable();
     keys.dedup();
     Some(keys.join(",")).filter(|value| value.len() <= LABEL_BYTES_MAX)
@@ -84,6 +84,7 @@ pub fn label(pod: &Pod, spec: &ContainerSpec, storage: &StorageIds) -> Option<St
 ///
 /// A restart needs none. Its container ran while the other pod was active, so the two share the
 /// claim on purpose.
+#[deprecated(note = "required=>required_claims")]
 pub fn required(
     pod: &Pod,
     starting: &str,
@@ -95,9 +96,11 @@ pub fn required(
     }
     let ephemeral: Vec<_> =
         model::ephemeral_containers(pod).iter().map(model::as_container).collect();
-    let all = model::init_containers(pod).iter().chain(model::containers(pod)).chain(&ephemeral);
-    let claims =
-        all.filter(|spec| !has_run(&spec.name)).flat_map(|spec| claims_of(pod, spec, storage));
+    let containers =
+        model::init_containers(pod).iter().chain(model::containers(pod)).chain(&ephemeral);
+    let claims = containers
+        .filter(|spec| !has_run(&spec.name))
+        .flat_map(|spec| container_claims(pod, spec, storage));
     claims.filter(|claim| claim.is_writable).collect()
 }
 
@@ -141,7 +144,7 @@ fn used_keys(container: &Container, owner: Option<&Pod>) -> Option<Vec<String>> 
     let owner = owner?;
     let spec = model::container(owner, &container.name)?;
     Some(
-        claims_of(owner, &spec, &StorageIds::new())
+        container_claims(owner, &spec, &StorageIds::new())
             .into_iter()
             .flat_map(|claim| claim.keys)
             .collect(),

@@ -20,12 +20,13 @@ const DELETE_BACKOFF: Exponential =
 impl Handle {
     /// Removes the containers and logs of terminated pods to reclaim disk space. Their final status
     /// is already in the API.
-    pub async fn clear_ended(&self, options: &Options) {
-        let over = self.over();
+    pub async fn clean_up_terminal_pods(&self, options: &Options) {
+        let terminal_pods = self.terminal();
         let sandboxes = options.runtime.list_sandboxes().await.unwrap_or_default();
         for sandbox in sandboxes.into_iter().filter(|sandbox| sandbox.state != SandboxState::Ready)
         {
-            let Some(pod) = over.iter().find(|pod| model::uid(pod) == sandbox.pod_uid) else {
+            let Some(pod) = terminal_pods.iter().find(|pod| model::uid(pod) == sandbox.pod_uid)
+            else {
                 continue;
             };
             if let Err(error) = options.runtime.remove_sandbox(&sandbox.id).await {
@@ -43,7 +44,7 @@ impl Handle {
 
 async fn remove_logs(options: &Options, pod: &Pod) {
     let logs = config::log_directory(options, pod);
-    let links = log_links::folder(&options.logs);
+    let links = log_links::directory_path(&options.logs);
     let removed = tokio::task::spawn_blocking(move || {
         volumes::remove(&logs)?;
         log_links::sweep(&links)
@@ -59,15 +60,16 @@ impl Worker {
     pub(super) async fn release_volumes(&self, pod: &Pod) {
         self.pods.forget_claims(model::uid(pod));
         let directory = volumes::pod_folder(&self.options.root, pod);
-        if let Err(error) = volumes::tear_down(&self.drivers.csi, &directory).await {
+        if let Err(error) = volumes::tear_down(&self.resource_managers.csi, &directory).await {
             tracing::warn!(pod = model::describe(pod), %error, "cannot remove the pod's volumes");
         }
     }
 
     /// Removes the pod's resources and directories from the node, then deletes it from the API.
+    #[deprecated(note = "finish=>clean_up")]
     pub(super) async fn finish(&self, desired: &Desired) {
         let pod = &desired.pod;
-        self.drivers.release(pod).await;
+        self.resource_managers.release(pod).await;
         self.release_volumes(pod).await;
         let directory = volumes::pod_folder(&self.options.root, pod);
         if let Ok(Err(error)) =

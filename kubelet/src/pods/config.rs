@@ -16,9 +16,10 @@ use k8s_openapi::{
 use kontiki_api::quantity::Quantity;
 
 use super::{
+    dns,
     enums::QosClass,
-    model, names,
-    resize::{is_limited, pod_level, sized},
+    model,
+    resize::{is_limited, pod_level, resource_fields},
 };
 use crate::{
     Options, anonymous_volumes,
@@ -31,18 +32,18 @@ use crate::{
 };
 
 /// The container label that records the spec's image at creation time.
-pub const IMAGE: &str = "io.kontiki.container.image";
+pub const IMAGE_LABEL: &str = "io.kontiki.container.image";
 
 /// The CFS period, in microseconds.
 const CPU_PERIOD: u64 = 100_000;
 
 /// The largest valid UID. Larger values include `(uid_t) -1`, which the kernel treats as
 /// "unchanged", leaving the process as root.
-const USER_MAX: i64 = 2_147_483_647;
+const UID_MAX: i64 = 2_147_483_647;
 
 /// Computes the pod's QoS class from its requests and limits.
 pub fn qos_class(pod: &Pod) -> QosClass {
-    match kontiki_api::kinds::pod::resources::qos_class(&sized(pod)) {
+    match kontiki_api::kinds::pod::resources::qos_class(&resource_fields(pod)) {
         "Guaranteed" => QosClass::Guaranteed,
         "BestEffort" => QosClass::BestEffort,
         _ => QosClass::Burstable,
@@ -50,17 +51,17 @@ pub fn qos_class(pod: &Pod) -> QosClass {
 }
 
 /// The parent cgroup of all pods, and its Burstable and BestEffort QoS cgroups.
-pub const GROUPS: [&str; 3] = ["kubepods", "kubepods/burstable", "kubepods/besteffort"];
+pub const QOS_CGROUPS: [&str; 3] = ["kubepods", "kubepods/burstable", "kubepods/besteffort"];
 
 /// The pod's cgroup, relative to the node's cgroup root.
 pub fn cgroup(pod: &Pod) -> String {
-    let [all, burstable, best_effort] = GROUPS;
-    let group = match qos_class(pod) {
+    let [guaranteed, burstable, best_effort] = QOS_CGROUPS;
+    let parent = match qos_class(pod) {
         QosClass::Burstable => burstable,
         QosClass::BestEffort => best_effort,
-        QosClass::Guaranteed => all,
+        QosClass::Guaranteed => guaranteed,
     };
-    format!("{group}/pod{}", model::uid(pod))
+    format!("{parent}/pod{}", model::uid(pod))
 }
 
 pub fn log_directory(options: &Options, pod: &Pod) -> PathBuf {
@@ -89,10 +90,10 @@ pub fn sandbox(
         labels: pod.metadata.labels.clone().unwrap_or_default(),
         annotations: pod.metadata.annotations.clone().unwrap_or_default(),
         privileged: has_privileged_container(pod),
-        host_pid: processes(pod) == Processes::Node,
-        hostname: names::kernel_hostname(options, pod)?,
+        host_pid: pid_namespace_mode(pod) == Processes::Node,
+        hostname: dns::kernel_hostname(options, pod)?,
         host_network: model::host_network(pod),
-        resolv_conf: names::resolv_conf(options, pod).to_string(),
+        resolv_conf: dns::resolv_conf(options, pod).to_string(),
         log_directory: log_directory(options, pod),
         cgroup_parent: cgroup(pod),
         sysctls: sysctls.iter().map(|sysctl| (sysctl.name.clone(), sysctl.value.clone())).collect(),
@@ -101,7 +102,7 @@ pub fn sandbox(
             ..pod_resources(pod)
         },
         host_ipc: pod.spec.as_ref().and_then(|spec| spec.host_ipc).unwrap_or(false),
-        share_processes: processes(pod) == Processes::Pod,
+        share_processes: pid_namespace_mode(pod) == Processes::Pod,
         own_users: pod.spec.as_ref().is_some_and(|spec| spec.host_users == Some(false)),
         host_ports: host_ports(pod),
         runtime_handler,
@@ -122,20 +123,20 @@ fn host_ports(pod: &Pod) -> Vec<HostPort> {
     if model::host_network(pod) {
         return Vec::new();
     }
-    let number = |port: i32| u16::try_from(port).ok().filter(|port| *port > 0);
-    let one = |port: &ContainerPort| {
+    let valid_port = |port: i32| u16::try_from(port).ok().filter(|port| *port > 0);
+    let to_host_port = |port: &ContainerPort| {
         Some(HostPort {
             protocol: port.protocol.as_deref().unwrap_or("TCP").to_lowercase(),
             address: port.host_ip.as_deref().and_then(|address| address.parse().ok()),
-            host_port: port.host_port.and_then(number)?,
-            pod_port: number(port.container_port)?,
+            host_port: port.host_port.and_then(valid_port)?,
+            pod_port: valid_port(port.container_port)?,
         })
     };
-    model::ports(pod).filter_map(one).collect()
+    model::ports(pod).filter_map(to_host_port).collect()
 }
 
-/// The PID namespace mode of a pod's containers.
-pub fn processes(pod: &Pod) -> Processes {
+/// Derived from `hostPID` and `shareProcessNamespace`.
+pub fn pid_namespace_mode(pod: &Pod) -> Processes {
     let spec = pod.spec.as_ref();
     if spec.and_then(|spec| spec.host_pid).unwrap_or(false) {
         return Processes::Node;
@@ -152,11 +153,11 @@ fn amount(list: &Option<BTreeMap<String, QuantityText>>, name: &str) -> Option<Q
 }
 
 fn shares(request: Option<Quantity>) -> u64 {
-    weight(request.map_or(0, Quantity::milli))
+    milli_cpu_to_shares(request.map_or(0, Quantity::milli))
 }
 
 /// Converts a CPU request in millicores to CPU shares.
-pub fn weight(millis: i64) -> u64 {
+pub fn milli_cpu_to_shares(millis: i64) -> u64 {
     (u64::try_from(millis).unwrap_or(0).saturating_mul(1024) / 1000).clamp(2, 262_144)
 }
 
@@ -168,7 +169,7 @@ fn quota(limit: Quantity) -> i64 {
 /// The limits of the pod's cgroup: the pod-level limits, or the sum of the container limits if
 /// every container has one.
 pub fn pod_resources(pod: &Pod) -> Resources {
-    let spec = sized(pod);
+    let spec = resource_fields(pod);
     let requests = kontiki_api::kinds::pod::resources::pod_requests(&spec);
     let limits = kontiki_api::kinds::pod::resources::pod_limits(&spec);
     let limited = |name: &str| is_limited(pod, name);
@@ -183,12 +184,13 @@ pub fn pod_resources(pod: &Pod) -> Resources {
 }
 
 /// Extracts the huge page limits, keyed by page size in bytes.
+#[deprecated(note = "pages=>huge_page_limits")]
 fn pages<'a>(limits: impl Iterator<Item = (&'a String, Quantity)>) -> Pages {
     let bytes = |amount: Quantity| u64::try_from(amount.whole()).ok();
-    let one = |(name, limit): (&String, Quantity)| {
+    let to_entry = |(name, limit): (&String, Quantity)| {
         Some((bytes(name.strip_prefix(PREFIX)?.parse().ok()?)?, bytes(limit)?))
     };
-    limits.filter_map(one).collect()
+    limits.filter_map(to_entry).collect()
 }
 
 /// The pod-level limit for a resource.
@@ -203,11 +205,13 @@ pub fn resources(
     memory_capacity: u64,
 ) -> Resources {
     let empty = ResourceRequirements::default();
-    let own = requirements.unwrap_or(&empty);
-    let limit = |name: &str| amount(&own.limits, name).or_else(|| pod_level_limit(pod, name));
+    let container_resources = requirements.unwrap_or(&empty);
+    let limit = |name: &str| {
+        amount(&container_resources.limits, name).or_else(|| pod_level_limit(pod, name))
+    };
     let cpu_limit = limit("cpu");
-    let of_pod = pod_level(pod).limits;
-    let all = [&of_pod, &own.limits].into_iter();
+    let pod_limits = pod_level(pod).limits;
+    let limit_lists = [&pod_limits, &container_resources.limits].into_iter();
     let is_critical = pod
         .spec
         .as_ref()
@@ -216,13 +220,18 @@ pub fn resources(
     let class = if is_critical { QosClass::Guaranteed } else { qos_class(pod) };
     Resources {
         // A missing CPU request defaults to the limit.
-        cpu_shares: Some(shares(amount(&own.requests, "cpu").or(cpu_limit))),
+        cpu_shares: Some(shares(amount(&container_resources.requests, "cpu").or(cpu_limit))),
         cpu_quota: cpu_limit.map(quota),
         cpu_period: cpu_limit.map(|_| CPU_PERIOD),
         memory_limit: limit("memory").map(|limit| limit.whole()),
-        oom_score_adj: Some(oom_score(class, memory_share(pod, own), memory_capacity)),
+        oom_score_adj: Some(oom_score(
+            class,
+            effective_memory_request(pod, container_resources),
+            memory_capacity,
+        )),
         pages: pages(
-            all.flat_map(|list| list.iter().flatten())
+            limit_lists
+                .flat_map(|list| list.iter().flatten())
                 .filter_map(|(name, limit)| Some((name, limit.0.parse().ok()?))),
         ),
         ..Resources::default()
@@ -231,28 +240,34 @@ pub fn resources(
 
 /// The container's `oom_score_adj`. A sidecar's is capped at the highest score of the regular
 /// containers.
-fn oom_score_of(pod: &Pod, spec: &ContainerSpec, memory_capacity: u64) -> Option<i32> {
+fn container_oom_score(pod: &Pod, spec: &ContainerSpec, memory_capacity: u64) -> Option<i32> {
     let score = |spec: &ContainerSpec| {
         resources(pod, spec.resources.as_ref(), memory_capacity).oom_score_adj
     };
-    let is_beside = model::is_sidecar(spec)
+    let is_sidecar = model::is_sidecar(spec)
         && model::init_containers(pod).iter().any(|init| init.name == spec.name);
-    let others = model::containers(pod).iter().filter(|_| is_beside).filter_map(score);
+    let others = model::containers(pod).iter().filter(|_| is_sidecar).filter_map(score);
     score(spec).into_iter().chain(others.max()).min()
 }
 
 /// The container's memory request, plus an equal share of the pod-level request that exceeds the
 /// containers' total.
-fn memory_share(pod: &Pod, own: &ResourceRequirements) -> Option<Quantity> {
-    let own = amount(&own.requests, "memory");
-    let Some(whole) = amount(&pod_level(pod).requests, "memory") else { return own };
-    let spec = sized(pod);
-    let named = kontiki_api::kinds::pod::resources::of_containers(&spec, "requests")
+fn effective_memory_request(
+    pod: &Pod,
+    container_request: &ResourceRequirements,
+) -> Option<Quantity> {
+    let container_request = amount(&container_request.requests, "memory");
+    let Some(pod_request) = amount(&pod_level(pod).requests, "memory") else {
+        return container_request;
+    };
+    let spec = resource_fields(pod);
+    let containers_total = kontiki_api::kinds::pod::resources::of_containers(&spec, "requests")
         .get("memory")
-        .map_or(0, |all| all.whole());
+        .map_or(0, |total| total.whole());
     let containers = model::containers(pod).len() + model::init_containers(pod).len();
-    let share = (whole.whole() - named) / i64::try_from(containers.max(1)).unwrap_or(1);
-    Some(Quantity::from_whole(own.map_or(0, Quantity::whole) + share))
+    let share =
+        (pod_request.whole() - containers_total) / i64::try_from(containers.max(1)).unwrap_or(1);
+    Some(Quantity::from_whole(container_request.map_or(0, Quantity::whole) + share))
 }
 
 /// <https://kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction/#node-out-of-memory-behavior>
@@ -263,14 +278,14 @@ fn oom_score(class: QosClass, request: Option<Quantity>, memory_capacity: u64) -
         QosClass::Burstable => {
             let request =
                 request.and_then(|request| u64::try_from(request.whole()).ok()).unwrap_or(0);
-            let part = 1000 * u128::from(request) / u128::from(memory_capacity.max(1));
-            1000 - i32::try_from(part).unwrap_or(1000).clamp(1, 998)
+            let per_mille = 1000 * u128::from(request) / u128::from(memory_capacity.max(1));
+            1000 - i32::try_from(per_mille).unwrap_or(1000).clamp(1, 998)
         }
     }
 }
 
 /// Inputs to a container's configuration that do not come directly from its spec.
-pub struct Parts {
+pub struct ContainerInputs {
     /// The image reference that the runtime returned.
     pub image: String,
     pub environment: Vec<(String, String)>,
@@ -289,17 +304,26 @@ pub struct Parts {
 
 /// The effective seccomp profile: the container's, else the pod's, else the node's default.
 pub fn seccomp(options: &Options, pod: &Pod, spec: &ContainerSpec) -> Seccomp {
-    let of_pod = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
-    let own = spec.security_context.as_ref().and_then(|own| own.seccomp_profile.as_ref());
-    let profile = own.or_else(|| of_pod.and_then(|own| own.seccomp_profile.as_ref()));
-    seccomp_of(profile, options.configuration.seccomp_default, &options.root.join("seccomp"))
+    let pod_setting = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
+    let container_profile = spec
+        .security_context
+        .as_ref()
+        .and_then(|container_profile| container_profile.seccomp_profile.as_ref());
+    let profile = container_profile.or_else(|| {
+        pod_setting.and_then(|container_profile| container_profile.seccomp_profile.as_ref())
+    });
+    resolve_seccomp(profile, options.configuration.seccomp_default, &options.root.join("seccomp"))
 }
 
-fn seccomp_of(profile: Option<&SeccompProfile>, by_default: bool, directory: &Path) -> Seccomp {
+fn resolve_seccomp(
+    profile: Option<&SeccompProfile>,
+    use_runtime_default: bool,
+    directory: &Path,
+) -> Seccomp {
     match profile.map(|profile| (profile.type_.as_str(), profile.localhost_profile.as_deref())) {
         Some(("RuntimeDefault", _)) => Seccomp::RuntimeDefault,
         Some(("Localhost", Some(name))) => Seccomp::Localhost(directory.join(name)),
-        None if by_default => Seccomp::RuntimeDefault,
+        None if use_runtime_default => Seccomp::RuntimeDefault,
         _ => Seccomp::Unconfined,
     }
 }
@@ -311,9 +335,12 @@ pub fn apparmor<'a>(pod: &'a Pod, spec: &'a ContainerSpec) -> Option<&'a AppArmo
 }
 
 fn requested_apparmor<'a>(pod: &'a Pod, spec: &'a ContainerSpec) -> Option<&'a AppArmorProfile> {
-    let of_pod = || pod.spec.as_ref()?.security_context.as_ref()?.app_armor_profile.as_ref();
-    let own = spec.security_context.as_ref().and_then(|own| own.app_armor_profile.as_ref());
-    own.or_else(of_pod)
+    let pod_setting = || pod.spec.as_ref()?.security_context.as_ref()?.app_armor_profile.as_ref();
+    let container_profile = spec
+        .security_context
+        .as_ref()
+        .and_then(|container_profile| container_profile.app_armor_profile.as_ref());
+    container_profile.or_else(pod_setting)
 }
 
 /// Fails if the container would violate `runAsNonRoot`.
@@ -338,10 +365,10 @@ pub fn verify_run_as_non_root(pod: &Pod, spec: &ContainerSpec, image_user: &str)
     let user = image_user.split(':').next().unwrap_or_default();
     match user.parse::<i64>() {
         Ok(0) => bail!("container has runAsNonRoot and image will run as root {subject}"),
-        Ok(1..=USER_MAX) => Ok(()),
+        Ok(1..=UID_MAX) => Ok(()),
         Ok(uid) => bail!(
             "container has runAsNonRoot and image has an invalid user id ({uid}). (Must be \
-             1-({USER_MAX})): must be between 0 and {USER_MAX}, inclusive {subject}"
+             1-({UID_MAX})): must be between 0 and {UID_MAX}, inclusive {subject}"
         ),
         Err(_) if user.is_empty() => {
             bail!("container has runAsNonRoot and image will run as root {subject}")
@@ -354,16 +381,16 @@ pub fn verify_run_as_non_root(pod: &Pod, spec: &ContainerSpec, image_user: &str)
 }
 
 /// Builds the container configuration.
-pub fn container(pod: &Pod, spec: &ContainerSpec, parts: Parts) -> ContainerConfig {
+pub fn container(pod: &Pod, spec: &ContainerSpec, inputs: ContainerInputs) -> ContainerConfig {
     let security = spec.security_context.clone().unwrap_or_default();
     let pod_security =
         pod.spec.as_ref().and_then(|spec| spec.security_context.clone()).unwrap_or_default();
     let capabilities = security.capabilities.unwrap_or_default();
-    let expand = |words: &Option<Vec<String>>| -> Vec<String> {
-        words
+    let expand = |arguments: &Option<Vec<String>>| -> Vec<String> {
+        arguments
             .iter()
             .flatten()
-            .map(|word| super::environment::expand(word, &parts.environment))
+            .map(|argument| super::environment::expand(argument, &inputs.environment))
             .collect()
     };
     let labels = [
@@ -371,7 +398,7 @@ pub fn container(pod: &Pod, spec: &ContainerSpec, parts: Parts) -> ContainerConf
         ("io.kubernetes.pod.namespace", model::namespace(pod)),
         ("io.kubernetes.pod.uid", model::uid(pod)),
         ("io.kubernetes.container.name", &spec.name),
-        (IMAGE, spec.image.as_deref().unwrap_or_default()),
+        (IMAGE_LABEL, spec.image.as_deref().unwrap_or_default()),
     ];
     let is_legacy =
         anonymous_volumes::legacy_container(pod).is_some_and(|legacy| legacy.name == spec.name);
@@ -382,15 +409,15 @@ pub fn container(pod: &Pod, spec: &ContainerSpec, parts: Parts) -> ContainerConf
     supplemental_groups.extend(pod_security.fs_group);
     ContainerConfig {
         name: spec.name.clone(),
-        attempt: parts.attempt,
+        attempt: inputs.attempt,
         command: expand(&spec.command),
         args: expand(&spec.args),
         working_dir: spec.working_dir.clone().unwrap_or_default(),
         labels: labels.map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
-        log_path: log_path(&spec.name, parts.attempt),
+        log_path: log_path(&spec.name, inputs.attempt),
         resources: Resources {
-            oom_score_adj: oom_score_of(pod, spec, parts.memory_capacity),
-            ..resources(pod, spec.resources.as_ref(), parts.memory_capacity)
+            oom_score_adj: container_oom_score(pod, spec, inputs.memory_capacity),
+            ..resources(pod, spec.resources.as_ref(), inputs.memory_capacity)
         },
         run_as_user: security.run_as_user.or(pod_security.run_as_user),
         run_as_group: security.run_as_group.or(pod_security.run_as_group),
@@ -403,10 +430,10 @@ pub fn container(pod: &Pod, spec: &ContainerSpec, parts: Parts) -> ContainerConf
         tty: spec.tty.unwrap_or(false),
         stdin: spec.stdin.unwrap_or(false),
         stdin_once: spec.stdin_once.unwrap_or(false),
-        processes: parts.processes,
+        processes: inputs.processes,
         unmasked_proc: security.proc_mount.as_deref() == Some("Unmasked"),
         merge_image_groups: pod_security.supplemental_groups_policy.as_deref() != Some("Strict"),
-        seccomp: parts.seccomp,
+        seccomp: inputs.seccomp,
         apparmor: apparmor(pod, spec)
             .and_then(|profile| profile.localhost_profile.clone())
             .unwrap_or_default(),
@@ -414,12 +441,12 @@ pub fn container(pod: &Pod, spec: &ContainerSpec, parts: Parts) -> ContainerConf
         apparmor_unconfined: requested_apparmor(pod, spec)
             .is_some_and(|profile| profile.type_ == "Unconfined"),
         stop_signal: stop_signal.unwrap_or_default(),
-        image: parts.image,
-        env: parts.environment,
-        mounts: parts.mounts,
+        image: inputs.image,
+        env: inputs.environment,
+        mounts: inputs.mounts,
         image_mounts: Vec::new(),
-        devices: parts.devices,
-        cdi_devices: parts.cdi_devices,
+        devices: inputs.devices,
+        cdi_devices: inputs.cdi_devices,
     }
 }
 
@@ -444,13 +471,13 @@ mod tests {
             "requests": {"cpu": "250m", "memory": "64Mi"},
             "limits": {"cpu": "500m", "memory": "128Mi"},
         }));
-        let own = model::containers(&pod)[0].resources.as_ref();
-        let found = resources(&pod, own, 1 << 30);
+        let requirements = model::containers(&pod)[0].resources.as_ref();
+        let actual = resources(&pod, requirements, 1 << 30);
         assert_eq!(
-            (found.cpu_shares, found.cpu_quota, found.memory_limit),
+            (actual.cpu_shares, actual.cpu_quota, actual.memory_limit),
             (Some(256), Some(50_000), Some(128 << 20))
         );
-        assert_eq!(found.oom_score_adj, Some(1000 - 62));
+        assert_eq!(actual.oom_score_adj, Some(1000 - 62));
         assert_eq!(cgroup(&pod), "kubepods/burstable/podu");
         assert_eq!(pod_resources(&pod).cpu_quota, Some(50_000));
     }
@@ -464,28 +491,30 @@ mod tests {
             )
             .unwrap()
         };
-        let refusal = |security, user: &str| {
+        let violation = |security, user: &str| {
             let pod = pod(security);
             let result = verify_run_as_non_root(&pod, &model::containers(&pod)[0], user);
             result.err().map(|error| error.to_string())
         };
-        let must_not = json!({"runAsNonRoot": true});
-        assert_eq!(refusal(json!({}), ""), None);
-        assert_eq!(refusal(must_not.clone(), "1000:0"), None);
-        let wanted =
+        let non_root = json!({"runAsNonRoot": true});
+        assert_eq!(violation(json!({}), ""), None);
+        assert_eq!(violation(non_root.clone(), "1000:0"), None);
+        let expected =
             "container has runAsNonRoot and image will run as root (pod: \"p_n(u)\", container: a)";
-        assert_eq!(refusal(must_not.clone(), "").as_deref(), Some(wanted));
-        assert_eq!(refusal(must_not.clone(), "2147483647"), None);
+        assert_eq!(violation(non_root.clone(), "").as_deref(), Some(expected));
+        assert_eq!(violation(non_root.clone(), "2147483647"), None);
         assert!(
-            refusal(must_not.clone(), "4294967295")
+            violation(non_root.clone(), "4294967295")
                 .unwrap()
                 .contains("image has an invalid user id (4294967295)")
         );
         assert!(
-            refusal(must_not, "nginx").unwrap().contains("non-numeric user (nginx), cannot verify")
+            violation(non_root, "nginx")
+                .unwrap()
+                .contains("non-numeric user (nginx), cannot verify")
         );
         assert!(
-            refusal(json!({"runAsNonRoot": true, "runAsUser": 0}), "5")
+            violation(json!({"runAsNonRoot": true, "runAsUser": 0}), "5")
                 .unwrap()
                 .starts_with("container's runAsUser breaks")
         );
@@ -493,21 +522,21 @@ mod tests {
 
     #[test]
     fn seccomp_profile_resolves_under_the_kubelet_directory_or_defaults() {
-        let of = |profile: Option<(&str, &str)>, by_default| {
+        let resolve = |profile: Option<(&str, &str)>, use_runtime_default| {
             let profile = profile.map(|(kind, name)| SeccompProfile {
                 type_: kind.to_owned(),
                 localhost_profile: Some(name.to_owned()).filter(|name| !name.is_empty()),
             });
-            seccomp_of(profile.as_ref(), by_default, Path::new("/k/seccomp"))
+            resolve_seccomp(profile.as_ref(), use_runtime_default, Path::new("/k/seccomp"))
         };
         assert_eq!(
-            of(Some(("Localhost", "a/b.json")), false),
+            resolve(Some(("Localhost", "a/b.json")), false),
             Seccomp::Localhost("/k/seccomp/a/b.json".into())
         );
-        assert_eq!(of(Some(("RuntimeDefault", "")), false), Seccomp::RuntimeDefault);
-        assert_eq!(of(Some(("Unconfined", "")), true), Seccomp::Unconfined);
+        assert_eq!(resolve(Some(("RuntimeDefault", "")), false), Seccomp::RuntimeDefault);
+        assert_eq!(resolve(Some(("Unconfined", "")), true), Seccomp::Unconfined);
         assert_eq!(
-            (of(None, false), of(None, true)),
+            (resolve(None, false), resolve(None, true)),
             (Seccomp::Unconfined, Seccomp::RuntimeDefault)
         );
     }
@@ -515,12 +544,15 @@ mod tests {
     #[test]
     fn huge_page_limits_are_set_only_when_specified() {
         let limits = json!({"cpu": "1", "hugepages-2Mi": "8Mi", "hugepages-1Gi": "1Gi"});
-        let asking = pod(json!({"limits": limits}));
-        let own = model::containers(&asking)[0].resources.as_ref();
-        let wanted = Pages::from([(2 << 20, 8 << 20), (1 << 30, 1 << 30)]);
+        let requesting = pod(json!({"limits": limits}));
+        let requirements = model::containers(&requesting)[0].resources.as_ref();
+        let expected = Pages::from([(2 << 20, 8 << 20), (1 << 30, 1 << 30)]);
         assert_eq!(
-            (&resources(&asking, own, 1 << 30).pages, &pod_resources(&asking).pages),
-            (&wanted, &wanted)
+            (
+                &resources(&requesting, requirements, 1 << 30).pages,
+                &pod_resources(&requesting).pages
+            ),
+            (&expected, &expected)
         );
         assert!(pod_resources(&pod(json!({}))).pages.is_empty());
     }
@@ -541,7 +573,7 @@ mod tests {
         });
         let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
         let score =
-            |name: &str| oom_score_of(&pod, &model::container(&pod, name).unwrap(), 1 << 30);
+            |name: &str| container_oom_score(&pod, &model::container(&pod, name).unwrap(), 1 << 30);
         assert_eq!(
             ["beside", "first", "a", "b"].map(score),
             [Some(875), Some(999), Some(875), Some(750)]
@@ -557,9 +589,9 @@ mod tests {
     #[test]
     fn best_effort_pod_gets_minimum_shares_and_maximum_oom_score() {
         let pod = pod(json!({}));
-        let found = resources(&pod, None, 1 << 30);
+        let actual = resources(&pod, None, 1 << 30);
         assert_eq!(
-            (found.cpu_shares, found.cpu_quota, found.oom_score_adj),
+            (actual.cpu_shares, actual.cpu_quota, actual.oom_score_adj),
             (Some(2), None, Some(1000))
         );
         assert_eq!(cgroup(&pod), "kubepods/besteffort/podu");

@@ -11,6 +11,7 @@ use super::{enums::ContainerType, model};
 
 /// Identifies a counter by its metric name and labels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[deprecated(note = "Key=>CounterKey")]
 pub struct Key {
     /// Name of the metric without its prefix.
     pub metric: &'static str,
@@ -21,18 +22,18 @@ pub struct Key {
 }
 
 /// The start and termination counters. Each is created on its first increment.
-pub struct Started {
+pub struct StartCounters {
     counts: Mutex<BTreeMap<Key, u64>>,
-    since: Timestamp,
+    kubelet_started_at: Timestamp,
 }
 
-impl Default for Started {
+impl Default for StartCounters {
     fn default() -> Self {
-        Self { counts: Mutex::default(), since: Timestamp::now() }
+        Self { counts: Mutex::default(), kubelet_started_at: Timestamp::now() }
     }
 }
 
-impl Started {
+impl StartCounters {
     fn add(&self, metric: &'static str, kind: &'static str) {
         *self.counts.lock().entry(Key { metric, kind, exit_code: None }).or_default() += 1;
     }
@@ -40,7 +41,7 @@ impl Started {
     /// Counts an attempt to create a pod's sandbox.
     pub fn count_pod(&self, pod: &Pod, failed: bool) {
         self.add("started_pods_total", "");
-        if has_own_users(pod) {
+        if has_user_namespace(pod) {
             self.add("started_user_namespaced_pods_total", "");
         }
         if failed {
@@ -56,15 +57,15 @@ impl Started {
             return;
         }
         self.add("started_containers_errors_total", kind);
-        if has_own_users(pod) {
+        if has_user_namespace(pod) {
             self.add("started_user_namespaced_pods_errors_total", "");
         }
     }
 
     /// Counts a container termination, unless `finished_at` (nanoseconds since the epoch) precedes
     /// the kubelet's start.
-    pub fn count_end(&self, pod: &Pod, name: &str, exit_code: i32, finished_at: i64) {
-        if !self.is_older(finished_at) {
+    pub fn count_termination(&self, pod: &Pod, name: &str, exit_code: i32, finished_at: i64) {
+        if !self.precedes_kubelet_start(finished_at) {
             let key = Key {
                 metric: "terminated_containers_total",
                 kind: kind(pod, name),
@@ -74,9 +75,9 @@ impl Started {
         }
     }
 
-    /// Whether `at` (nanoseconds since the epoch) precedes the kubelet's start.
-    pub fn is_older(&self, at: i64) -> bool {
-        i128::from(at) < self.since.as_nanosecond()
+    /// Whether `timestamp` (nanoseconds since the epoch) precedes the kubelet's start.
+    pub fn precedes_kubelet_start(&self, timestamp: i64) -> bool {
+        i128::from(timestamp) < self.kubelet_started_at.as_nanosecond()
     }
 
     /// A snapshot of all counters.
@@ -86,14 +87,14 @@ impl Started {
 }
 
 fn kind(pod: &Pod, container: &str) -> &'static str {
-    match model::list_of(pod, container) {
+    match model::container_type(pod, container) {
         ContainerType::Init => "init_container",
         ContainerType::Ephemeral => "ephemeral_container",
         ContainerType::Regular => "container",
     }
 }
 
-fn has_own_users(pod: &Pod) -> bool {
+fn has_user_namespace(pod: &Pod) -> bool {
     pod.spec.as_ref().is_some_and(|spec| spec.host_users == Some(false))
 }
 
@@ -112,11 +113,11 @@ mod tests {
             "containers": [{"name": "c"}],
         });
         let pod: Pod = serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
-        let started = Started::default();
-        started.count_pod(&pod, false);
-        started.count_container(&pod, "i", false);
-        started.count_container(&pod, "c", true);
-        let wanted = [
+        let counters = StartCounters::default();
+        counters.count_pod(&pod, false);
+        counters.count_container(&pod, "i", false);
+        counters.count_container(&pod, "c", true);
+        let expected = [
             ("started_containers_errors_total", "container", 1),
             ("started_containers_total", "container", 1),
             ("started_containers_total", "init_container", 1),
@@ -124,17 +125,17 @@ mod tests {
             ("started_user_namespaced_pods_errors_total", "", 1),
             ("started_user_namespaced_pods_total", "", 1),
         ];
-        let list = started.list();
+        let list = counters.list();
         assert_eq!(
             list.iter().map(|(key, count)| (key.metric, key.kind, *count)).collect::<Vec<_>>(),
-            wanted
+            expected
         );
-        started.count_end(&pod, "c", 139, i64::MAX);
-        started.count_end(&pod, "c", 139, 1);
+        counters.count_termination(&pod, "c", 139, i64::MAX);
+        counters.count_termination(&pod, "c", 139, 1);
         let key =
             Key { metric: "terminated_containers_total", kind: "container", exit_code: Some(139) };
         assert!(
-            started.list().contains(&(key, 1)),
+            counters.list().contains(&(key, 1)),
             "terminations before the kubelet started are not counted"
         );
     }

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 use kontiki_backoff::Exponential;
 
 use super::{
-    back_off::{self, LONG_RUN},
+    backoff::{self, RESET_AFTER},
     model::{Observed, WorkerState},
     plan::is_outdated,
     resize,
@@ -17,53 +17,60 @@ use super::{
 use crate::runtime::Container;
 
 /// The duration between two timestamps in nanoseconds since the epoch.
-fn between(from: i64, to: i64) -> Duration {
+fn duration_between(from: i64, to: i64) -> Duration {
     Duration::from_nanos(u64::try_from(to.saturating_sub(from)).unwrap_or(0))
 }
 
 /// Whether a container ran long enough to reset its backoff. False if it failed to start.
-fn ran_long(container: &Container) -> bool {
-    container.started_at > 0 && between(container.started_at, container.finished_at) > LONG_RUN
+fn ran_long_enough_to_reset(container: &Container) -> bool {
+    container.started_at > 0
+        && duration_between(container.started_at, container.finished_at) > RESET_AFTER
 }
 
 /// Whether the container's image or resources have changed, which resets the backoff.
-fn is_changed(pod: &Pod, spec: &ContainerSpec, newest: &Container, memory: &WorkerState) -> bool {
-    let wanted = resize::effective(pod, &spec.resources.clone().unwrap_or_default());
+fn is_changed(pod: &Pod, spec: &ContainerSpec, newest: &Container, state: &WorkerState) -> bool {
+    let desired = resize::effective(pod, &spec.resources.clone().unwrap_or_default());
     is_outdated(spec, newest)
-        || memory.actuated.get(&newest.id).is_some_and(|has| !resize::alike(has, &wanted))
+        || state
+            .actuated
+            .get(&newest.id)
+            .is_some_and(|actuated| !resize::same_cpu_and_memory(actuated, &desired))
 }
 
 /// The restart delay, measured from the container's exit.
-pub fn wait(
+pub fn restart_delay(
     pod: &Pod,
     spec: &ContainerSpec,
     newest: &Container,
     observed: &Observed,
-    memory: &WorkerState,
+    state: &WorkerState,
 ) -> Duration {
-    let max = memory.restart_wait_max.unwrap_or(back_off::DEFAULT.max);
-    let restarts = memory.restarts.get(&spec.name).copied().unwrap_or(0);
-    let wait = Exponential { max, ..back_off::DEFAULT }.delay_after(restarts);
+    let max = state.restart_wait_max.unwrap_or(backoff::DEFAULT.max);
+    let restarts = state.restarts.get(&spec.name).copied().unwrap_or(0);
+    let delay = Exponential { max, ..backoff::DEFAULT }.delay_after(restarts);
     // For a kubelet-initiated restart, skip the backoff if that much time has already passed since
     // the previous instance exited.
-    let has_waited = |before: &Container| between(before.finished_at, newest.finished_at) >= wait;
-    let is_free = if memory.replaced.contains(&newest.id) {
-        observed.before_newest(&spec.name).is_none_or(has_waited)
+    let has_waited =
+        |previous: &Container| duration_between(previous.finished_at, newest.finished_at) >= delay;
+    let skips_backoff = if state.stopped_for_restart.contains(&newest.id) {
+        observed.previous(&spec.name).is_none_or(has_waited)
     } else {
-        ran_long(newest)
+        ran_long_enough_to_reset(newest)
     };
-    if is_free || is_changed(pod, spec, newest, memory) { Duration::ZERO } else { wait }
+    if skips_backoff || is_changed(pod, spec, newest, state) { Duration::ZERO } else { delay }
 }
 
 impl WorkerState {
     /// Records a restart, which determines the next backoff.
     pub fn count_restart(&mut self, pod: &Pod, spec: &ContainerSpec, observed: &Observed) {
         let Some(newest) = observed.newest(&spec.name) else { return };
-        let is_replaced = self.replaced.contains(&newest.id);
-        let is_new_try = is_changed(pod, spec, newest, self) || ran_long(newest) && !is_replaced;
-        let before = self.restarts.get(&spec.name).copied().filter(|_| !is_new_try).unwrap_or(0);
-        let has_ended_before = !is_replaced || observed.before_newest(&spec.name).is_some();
-        self.restarts.insert(spec.name.clone(), before.saturating_add(has_ended_before.into()));
+        let was_stopped_for_restart = self.stopped_for_restart.contains(&newest.id);
+        let resets_backoff = is_changed(pod, spec, newest, self)
+            || ran_long_enough_to_reset(newest) && !was_stopped_for_restart;
+        let previous =
+            self.restarts.get(&spec.name).copied().filter(|_| !resets_backoff).unwrap_or(0);
+        let has_exited_before = !was_stopped_for_restart || observed.previous(&spec.name).is_some();
+        self.restarts.insert(spec.name.clone(), previous.saturating_add(has_exited_before.into()));
     }
 }
 
@@ -84,34 +91,34 @@ mod tests {
 
     /// Simulates container runs, given as start and end times in seconds. Returns the backoff after
     /// each.
-    fn waits(runs: &[(i64, i64)], is_replaced: bool) -> Vec<u64> {
+    fn delays(runs: &[(i64, i64)], was_stopped_for_restart: bool) -> Vec<u64> {
         let pod = pod("1");
-        let mut memory = WorkerState::default();
+        let mut state = WorkerState::default();
         let mut observed = Observed::default();
         let spec = &model::containers(&pod)[0];
-        let mut waits = Vec::new();
+        let mut delays = Vec::new();
         for (attempt, (from, to)) in (0..).zip(runs) {
             let run = ended("a", attempt, from * SECOND, to * SECOND);
-            memory.replaced.extend(is_replaced.then(|| run.id.clone()));
+            state.stopped_for_restart.extend(was_stopped_for_restart.then(|| run.id.clone()));
             observed.containers.push(run.clone());
-            waits.push(wait(&pod, spec, &run, &observed, &memory).as_secs());
-            memory.count_restart(&pod, spec, &observed);
+            delays.push(restart_delay(&pod, spec, &run, &observed, &state).as_secs());
+            state.count_restart(&pod, spec, &observed);
         }
-        waits
+        delays
     }
 
     #[test]
     fn backoff_resets_after_a_long_run() {
         let soon = [(1, 2), (3, 4), (15, 16), (40, 41)];
-        assert_eq!(waits(&soon, false), [0, 10, 20, 40]);
+        assert_eq!(delays(&soon, false), [0, 10, 20, 40]);
         let late = [(1, 2), (3, 4), (15, 616), (617, 618), (700, 701)];
         assert_eq!(
-            waits(&late, false),
+            delays(&late, false),
             [0, 10, 0, 10, 20],
             "a run longer than ten minutes resets the backoff"
         );
         assert_eq!(
-            waits(&[(0, 1_700_000_000), (0, 1_700_000_001)], false),
+            delays(&[(0, 1_700_000_000), (0, 1_700_000_001)], false),
             [0, 10],
             "one that could not be started ran for no time"
         );
@@ -120,27 +127,27 @@ mod tests {
     #[test]
     fn kubelet_initiated_restarts_back_off_only_when_frequent() {
         assert_eq!(
-            waits(&[(1, 31), (31, 61), (61, 91), (91, 121), (121, 151)], true),
+            delays(&[(1, 31), (31, 61), (61, 91), (91, 121), (121, 151)], true),
             [0, 0, 0, 0, 40]
         );
-        assert_eq!(waits(&[(1, 4), (4, 7), (7, 10)], true), [0, 0, 10]);
+        assert_eq!(delays(&[(1, 4), (4, 7), (7, 10)], true), [0, 0, 10]);
     }
 
     #[test]
     fn resource_change_resets_the_backoff() {
         let before = pod("1");
         let after = pod("2");
-        let mut memory =
+        let mut state =
             WorkerState { restarts: [("a".to_owned(), 5)].into(), ..WorkerState::default() };
         let run = ended("a", 5, SECOND, 2 * SECOND);
         let observed = Observed { containers: vec![run.clone()], ..Observed::default() };
         let resources = model::containers(&before)[0].resources.clone().unwrap();
-        memory.actuated.insert(run.id.clone(), resize::effective(&before, &resources));
-        let wait = |pod: &Pod, memory: &WorkerState| {
-            wait(pod, &model::containers(pod)[0], &run, &observed, memory).as_secs()
+        state.actuated.insert(run.id.clone(), resize::effective(&before, &resources));
+        let delay = |pod: &Pod, state: &WorkerState| {
+            restart_delay(pod, &model::containers(pod)[0], &run, &observed, state).as_secs()
         };
-        assert_eq!((wait(&before, &memory), wait(&after, &memory)), (160, 0));
-        memory.count_restart(&after, &model::containers(&after)[0], &observed);
-        assert_eq!(memory.restarts["a"], 1);
+        assert_eq!((delay(&before, &state), delay(&after, &state)), (160, 0));
+        state.count_restart(&after, &model::containers(&after)[0], &observed);
+        assert_eq!(state.restarts["a"], 1);
     }
 }

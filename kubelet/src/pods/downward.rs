@@ -13,34 +13,34 @@ use crate::cgroups::Capacity;
 
 /// The default limits for containers that set none, by resource, in milli-units.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Amounts(BTreeMap<&'static str, i128>);
+pub struct DefaultLimits(BTreeMap<&'static str, i128>);
 
-impl From<Capacity> for Amounts {
+impl From<Capacity> for DefaultLimits {
     fn from(node: Capacity) -> Self {
-        let whole = |amount: u64| i128::from(amount) * 1000;
+        let to_milli = |amount: u64| i128::from(amount) * 1000;
         Self(BTreeMap::from([
             ("cpu", i128::from(node.cpu_millis)),
-            ("memory", whole(node.memory_bytes)),
-            ("ephemeral-storage", whole(node.ephemeral_storage_bytes)),
+            ("memory", to_milli(node.memory_bytes)),
+            ("ephemeral-storage", to_milli(node.ephemeral_storage_bytes)),
         ]))
     }
 }
 
-impl Amounts {
+impl DefaultLimits {
     /// Bytes of memory.
     pub fn memory(&self) -> Option<i64> {
         i64::try_from(self.0.get("memory")? / 1000).ok()
     }
 
     /// Overrides the defaults with the pod-level limits, where set.
-    pub fn of(&self, pod: &Pod) -> Self {
-        let own = |(name, node): (&&'static str, &i128)| {
+    pub fn for_pod(&self, pod: &Pod) -> Self {
+        let effective_limit = |(name, node): (&&'static str, &i128)| {
             let limit = config::pod_level_limit(pod, name)
                 .map(|limit| i128::from(limit.milli()))
                 .filter(|limit| *limit > 0);
             (*name, limit.unwrap_or(*node))
         };
-        Self(self.0.iter().map(own).collect())
+        Self(self.0.iter().map(effective_limit).collect())
     }
 }
 
@@ -51,7 +51,7 @@ pub fn field_value(pod: &Pod, path: &str) -> Result<String> {
     let subscript =
         |prefix: &str| path.strip_prefix(prefix).and_then(|rest| rest.strip_suffix("']"));
     let lines = |entries: &Option<BTreeMap<String, String>>| {
-        let lines = entries.iter().flatten().map(|(key, value)| format!("{key}={}", quoted(value)));
+        let lines = entries.iter().flatten().map(|(key, value)| format!("{key}={}", quote(value)));
         lines.collect::<Vec<_>>().join("\n")
     };
     if let Some(key) = subscript("metadata.labels['") {
@@ -83,8 +83,8 @@ pub fn field_value(pod: &Pod, path: &str) -> Result<String> {
 }
 
 /// Quotes a string with Go escapes, which readers of label and annotation files expect.
-fn quoted(text: &str) -> String {
-    let mut whole = String::from('"');
+fn quote(text: &str) -> String {
+    let mut quoted = String::from('"');
     for character in text.chars() {
         let escape = match character {
             '"' | '\\' => Some(character),
@@ -97,43 +97,46 @@ fn quoted(text: &str) -> String {
             '\r' => Some('r'),
             _ => None,
         };
-        let number = u32::from(character);
-        whole.push_str(&match escape {
+        let code_point = u32::from(character);
+        quoted.push_str(&match escape {
             Some(escape) => format!("\\{escape}"),
-            None if is_shown(character) => character.to_string(),
-            None if number < 0x80 => format!("\\x{number:02x}"),
-            None if number < 0x1_0000 => format!("\\u{number:04x}"),
-            None => format!("\\U{number:08x}"),
+            None if is_printable(character) => character.to_string(),
+            None if code_point < 0x80 => format!("\\x{code_point:02x}"),
+            None if code_point < 0x1_0000 => format!("\\u{code_point:04x}"),
+            None => format!("\\U{code_point:08x}"),
         });
     }
-    whole + "\""
+    quoted + "\""
 }
 
 /// Whether a character is printable, including combining marks.
-fn is_shown(character: char) -> bool {
+fn is_printable(character: char) -> bool {
     // `escape_debug` leaves a combining mark unescaped only after another character.
     matches!(character, ' '..='~') || format!("a{character}").escape_debug().count() == 2
 }
 
 /// A request or limit in units of the divisor, rounded up. A missing limit defaults to the value in
-/// `most`.
+/// `defaults`.
+#[deprecated(note = "amount=>resource_value")]
 pub fn amount(
     container: &ContainerSpec,
     resource: &str,
     divisor: Option<&str>,
-    most: &Amounts,
+    defaults: &DefaultLimits,
 ) -> Result<String> {
     let (list, name) = resource
         .split_once('.')
         .with_context(|| format!("unsupported container resource : {resource}"))?;
     let is_limit = list == "limits";
-    let own = container
-        .resources
-        .as_ref()
-        .and_then(|own| if is_limit { own.limits.as_ref() } else { own.requests.as_ref() });
-    let amount = own.and_then(|own| own.get(name)).and_then(|text| text.0.parse::<Quantity>().ok());
-    let own = amount.map(|amount| i128::from(amount.milli())).filter(|amount| *amount != 0);
-    let milli = own.or_else(|| most.0.get(name).copied().filter(|_| is_limit)).unwrap_or(0);
+    let declared = container.resources.as_ref().and_then(|declared| {
+        if is_limit { declared.limits.as_ref() } else { declared.requests.as_ref() }
+    });
+    let amount = declared
+        .and_then(|declared| declared.get(name))
+        .and_then(|text| text.0.parse::<Quantity>().ok());
+    let declared = amount.map(|amount| i128::from(amount.milli())).filter(|amount| *amount != 0);
+    let milli =
+        declared.or_else(|| defaults.0.get(name).copied().filter(|_| is_limit)).unwrap_or(0);
     let divisor = divisor
         .filter(|divisor| !matches!(*divisor, "" | "0"))
         .and_then(|text| text.parse::<Quantity>().ok());
@@ -162,10 +165,10 @@ mod tests {
             "resources": {"limits": {"memory": "256Mi"}},
         });
         let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
-        let value = |resource: &str, divisor: &str, most: &Amounts| {
-            amount(&model::containers(&pod)[0], resource, Some(divisor), most).unwrap()
+        let value = |resource: &str, divisor: &str, defaults: &DefaultLimits| {
+            amount(&model::containers(&pod)[0], resource, Some(divisor), defaults).unwrap()
         };
-        let node = Amounts::from(node);
+        let node = DefaultLimits::from(node);
         assert_eq!(value("limits.cpu", "1", &node), "2");
         assert_eq!(value("limits.cpu", "1m", &node), "1500");
         assert_eq!(value("requests.memory", "1Mi", &node), "64");
@@ -173,7 +176,7 @@ mod tests {
         assert_eq!(value("limits.memory", "1Mi", &node), "1024");
         assert_eq!(value("limits.ephemeral-storage", "1Gi", &node), "5");
         assert_eq!(
-            value("limits.memory", "1Mi", &node.of(&pod)),
+            value("limits.memory", "1Mi", &node.for_pod(&pod)),
             "256",
             "the pod-level limit overrides the node's allocatable memory"
         );
@@ -185,8 +188,11 @@ mod tests {
         let annotations = json!({"json": text, "name": "Zo\u{65}\u{308} \u{2764}\u{fe0f}"});
         let pod: Pod =
             serde_json::from_value(json!({"metadata": {"annotations": annotations}})).unwrap();
-        let wanted = r#"json="{\"a\": 'b'}\n\t\x1b\u200d\U000e0001""#;
+        let expected = r#"json="{\"a\": 'b'}\n\t\x1b\u200d\U000e0001""#;
         let name = "name=\"Zo\u{65}\u{308} \u{2764}\u{fe0f}\"";
-        assert_eq!(field_value(&pod, "metadata.annotations").unwrap(), format!("{wanted}\n{name}"));
+        assert_eq!(
+            field_value(&pod, "metadata.annotations").unwrap(),
+            format!("{expected}\n{name}")
+        );
     }
 }

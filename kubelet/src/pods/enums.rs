@@ -93,6 +93,8 @@ pub enum WaitingReason {
     ErrImageNeverPull,
     ErrImagePull,
     ImagePullBackOff,
+    /// The container has anonymous volumes, but its pod has no storage for them. `kontiki compose
+    /// up` then adds it.
     AnonymousVolumesRequired,
     CreateContainerConfigError,
     CreateContainerError,
@@ -102,7 +104,7 @@ pub enum WaitingReason {
 }
 
 impl WaitingReason {
-    pub const fn as_str(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::ContainerCreating => "ContainerCreating",
             Self::PodInitializing => "PodInitializing",

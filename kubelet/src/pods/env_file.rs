@@ -18,15 +18,16 @@ pub fn read(volume: &Path, path: &str) -> Option<String> {
 }
 
 /// Looks up `key` in `NAME='value'` lines. Values may span lines, and `#` starts a comment.
+#[deprecated(note = "value=>look_up")]
 pub fn value(text: &str, key: &str) -> Result<Option<String>> {
     let mut rest = text;
     while !rest.is_empty() {
-        let here = rest.trim_start_matches([' ', '\t']);
-        let error = |what: &str| {
-            let line = text[..text.len() - here.len()].matches('\n').count() + 1;
-            anyhow!("invalid environment variable format at line {line}: {what}")
+        let entry = rest.trim_start_matches([' ', '\t']);
+        let error = |problem: &str| {
+            let line = text[..text.len() - entry.len()].matches('\n').count() + 1;
+            anyhow!("invalid environment variable format at line {line}: {problem}")
         };
-        let (line, after) = here.split_once('\n').unwrap_or((here, ""));
+        let (line, after) = entry.split_once('\n').unwrap_or((entry, ""));
         rest = after;
         if line.trim_end().is_empty() || line.starts_with('#') {
             continue;
@@ -45,11 +46,11 @@ pub fn value(text: &str, key: &str) -> Result<Option<String>> {
         if !value.starts_with('\'') {
             return Err(error("value must be enclosed in single quotes"));
         }
-        let (value, after) = here[name.len() + "='".len()..]
+        let (value, after) = entry[name.len() + "='".len()..]
             .split_once('\'')
             .ok_or_else(|| error("unclosed single quote"))?;
-        let (end, after) = after.split_once('\n').unwrap_or((after, ""));
-        if !end.trim().is_empty() && !end.trim().starts_with('#') {
+        let (trailer, after) = after.split_once('\n').unwrap_or((after, ""));
+        if !trailer.trim().is_empty() && !trailer.trim().starts_with('#') {
             return Err(error("unexpected content after closing quote"));
         }
         if name == key {
@@ -70,14 +71,14 @@ mod tests {
     #[test]
     fn values_are_single_quoted_and_may_span_lines() {
         let text = "# colours\n\n A='blue' # sea\nB='one\ntwo'\nC= 'x'\nD=''\n";
-        for (key, wanted) in [
+        for (key, expected) in [
             ("A", Some("blue")),
             ("B", Some("one\ntwo")),
             ("C", None),
             ("D", Some("")),
             ("E", None),
         ] {
-            assert_eq!(value(text, key).unwrap().as_deref(), wanted, "{key}");
+            assert_eq!(value(text, key).unwrap().as_deref(), expected, "{key}");
         }
         for (text, line) in
             [("A", 1), ("\nA ='x'", 2), ("A='1'\nB=2", 2), ("A='x", 1), ("A='x\n' y", 1)]
@@ -91,22 +92,22 @@ mod tests {
 
     #[test]
     fn only_regular_files_inside_the_volume_are_read() {
-        let place = tempfile::tempdir().unwrap();
-        let volume = place.path().join("volume");
+        let directory = tempfile::tempdir().unwrap();
+        let volume = directory.path().join("volume");
         fs::create_dir(&volume).unwrap();
-        fs::write(place.path().join("secret"), "hidden").unwrap();
+        fs::write(directory.path().join("secret"), "hidden").unwrap();
         fs::write(volume.join("file"), "said").unwrap();
         symlink("../secret", volume.join("out")).unwrap();
         symlink("/file", volume.join("in")).unwrap();
         nix::unistd::mkfifo(&volume.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
-        for (path, wanted) in [
+        for (path, expected) in [
             ("file", Some("said")),
             ("in", Some("said")),
             ("out", None),
             ("pipe", None),
             ("none", None),
         ] {
-            assert_eq!(read(&volume, path).as_deref(), wanted, "{path}");
+            assert_eq!(read(&volume, path).as_deref(), expected, "{path}");
         }
     }
 }

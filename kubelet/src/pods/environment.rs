@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::{
-    downward::{self, Amounts, field_value},
+    downward::{self, DefaultLimits, field_value},
     env_file, model,
 };
 
@@ -25,7 +25,7 @@ pub struct Sources {
     pub pod_ips: Vec<IpAddr>,
     pub host_ips: Vec<IpAddr>,
     /// The node's allocatable resources.
-    pub allocatable: Amounts,
+    pub allocatable: DefaultLimits,
 }
 
 /// The fields of a Service that its environment variables need.
@@ -67,22 +67,24 @@ pub struct ServicePort {
 /// The Service discovery environment variables, named as in Kubernetes.
 /// <https://kubernetes.io/docs/tutorials/services/connect-applications-service/#environment-variables>
 pub fn services<'a>(
-    all: impl Iterator<Item = &'a Service>,
+    all_services: impl Iterator<Item = &'a Service>,
     namespace: &str,
-    links: bool,
+    enable_service_links: bool,
 ) -> Vec<(String, String)> {
-    let mut chosen: BTreeMap<&str, &Service> = BTreeMap::new();
-    for service in all.filter(|service| !matches!(service.spec.cluster_ip.as_str(), "" | "None")) {
+    let mut selected: BTreeMap<&str, &Service> = BTreeMap::new();
+    for service in
+        all_services.filter(|service| !matches!(service.spec.cluster_ip.as_str(), "" | "None"))
+    {
         let metadata = &service.metadata;
-        let master = metadata.namespace == "default" && metadata.name == "kubernetes";
-        if links && metadata.namespace == namespace {
-            chosen.insert(&metadata.name, service);
-        } else if master {
-            chosen.entry(&metadata.name).or_insert(service);
+        let is_api_service = metadata.namespace == "default" && metadata.name == "kubernetes";
+        if enable_service_links && metadata.namespace == namespace {
+            selected.insert(&metadata.name, service);
+        } else if is_api_service {
+            selected.entry(&metadata.name).or_insert(service);
         }
     }
     let mut variables = Vec::new();
-    for service in chosen.values() {
+    for service in selected.values() {
         let prefix = service.metadata.name.to_uppercase().replace('-', "_");
         let address = &service.spec.cluster_ip;
         let mut set = |name: String, value: String| variables.push((name, value));
@@ -111,7 +113,7 @@ pub fn services<'a>(
 }
 
 /// A ConfigMap's `data`. Its `binaryData` is available only to volumes.
-pub fn texts_of(config_map: &Value) -> BTreeMap<String, String> {
+pub fn config_map_data(config_map: &Value) -> BTreeMap<String, String> {
     let entries = config_map["data"].as_object().into_iter().flatten();
     entries.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
 }
@@ -126,9 +128,10 @@ pub struct References {
 pub fn references(spec: &ContainerSpec) -> References {
     let mut config_maps = Vec::new();
     let mut secrets = Vec::new();
-    for from in spec.env_from.iter().flatten() {
-        config_maps.extend(from.config_map_ref.as_ref().map(|reference| reference.name.clone()));
-        secrets.extend(from.secret_ref.as_ref().map(|reference| reference.name.clone()));
+    for env_from in spec.env_from.iter().flatten() {
+        config_maps
+            .extend(env_from.config_map_ref.as_ref().map(|reference| reference.name.clone()));
+        secrets.extend(env_from.secret_ref.as_ref().map(|reference| reference.name.clone()));
     }
     for source in spec.env.iter().flatten().filter_map(|variable| variable.value_from.as_ref()) {
         config_maps
@@ -156,61 +159,65 @@ pub fn build(
     sources: &Sources,
 ) -> Result<Vec<(String, String)>> {
     let mut environment = services;
-    let mut own: Vec<(String, String)> = Vec::new();
-    for from in spec.env_from.iter().flatten() {
-        let prefix = from.prefix.as_deref().unwrap_or_default();
-        let (found, what, name, optional) = if let Some(reference) = &from.config_map_ref {
+    let mut declared: Vec<(String, String)> = Vec::new();
+    for env_from in spec.env_from.iter().flatten() {
+        let prefix = env_from.prefix.as_deref().unwrap_or_default();
+        let (data, resource_name, name, optional) = if let Some(reference) =
+            &env_from.config_map_ref
+        {
             (
                 sources.config_maps.get(&reference.name),
                 "configmap",
                 &reference.name,
                 reference.optional,
             )
-        } else if let Some(reference) = &from.secret_ref {
+        } else if let Some(reference) = &env_from.secret_ref {
             (sources.secrets.get(&reference.name), "secret", &reference.name, reference.optional)
         } else {
             continue;
         };
-        match found {
-            Some(entries) => entries
-                .iter()
-                .for_each(|(key, value)| set(&mut own, format!("{prefix}{key}"), value.clone())),
+        match data {
+            Some(entries) => entries.iter().for_each(|(key, value)| {
+                set(&mut declared, format!("{prefix}{key}"), value.clone())
+            }),
             None if optional == Some(true) => {}
-            None => bail!("{what} \"{name}\" not found"),
+            None => bail!("{resource_name} \"{name}\" not found"),
         }
     }
     for variable in spec.env.iter().flatten() {
         let value = match &variable.value_from {
             None => {
-                let known =
-                    |name: &str| value_of(name, &own).or_else(|| value_of(name, &environment));
-                Some(expand_by(variable.value.as_deref().unwrap_or_default(), known))
+                let look_up = |name: &str| {
+                    look_up_variable(name, &declared)
+                        .or_else(|| look_up_variable(name, &environment))
+                };
+                Some(expand_with(variable.value.as_deref().unwrap_or_default(), look_up))
             }
-            Some(source) => from_source(pod, spec, source, sources)?,
+            Some(source) => resolve_value_from(pod, spec, source, sources)?,
         };
         if let Some(value) = value {
-            set(&mut own, variable.name.clone(), value);
+            set(&mut declared, variable.name.clone(), value);
         }
     }
-    for (name, value) in own {
+    for (name, value) in declared {
         set(&mut environment, name, value);
     }
     Ok(environment)
 }
 
 fn set(list: &mut Vec<(String, String)>, name: String, value: String) {
-    match list.iter_mut().find(|(known, _)| *known == name) {
-        Some((_, known)) => *known = value,
+    match list.iter_mut().find(|(existing, _)| *existing == name) {
+        Some((_, existing)) => *existing = value,
         None => list.push((name, value)),
     }
 }
 
 /// Formats addresses as a comma-separated list.
-fn texts(addresses: Option<&[IpAddr]>) -> String {
+fn join_addresses(addresses: Option<&[IpAddr]>) -> String {
     addresses.unwrap_or_default().iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-fn from_source(
+fn resolve_value_from(
     pod: &Pod,
     spec: &ContainerSpec,
     source: &EnvVarSource,
@@ -218,10 +225,10 @@ fn from_source(
 ) -> Result<Option<String>> {
     if let Some(field) = &source.field_ref {
         return match field.field_path.as_str() {
-            "status.podIP" => Ok(Some(texts(sources.pod_ips.get(..1)))),
-            "status.podIPs" => Ok(Some(texts(Some(&sources.pod_ips)))),
-            "status.hostIP" => Ok(Some(texts(sources.host_ips.get(..1)))),
-            "status.hostIPs" => Ok(Some(texts(Some(&sources.host_ips)))),
+            "status.podIP" => Ok(Some(join_addresses(sources.pod_ips.get(..1)))),
+            "status.podIPs" => Ok(Some(join_addresses(Some(&sources.pod_ips)))),
+            "status.hostIP" => Ok(Some(join_addresses(sources.host_ips.get(..1)))),
+            "status.hostIPs" => Ok(Some(join_addresses(Some(&sources.host_ips)))),
             path => field_value(pod, path).map(Some),
         };
     }
@@ -233,7 +240,7 @@ fn from_source(
             container,
             &resource.resource,
             divisor,
-            &sources.allocatable.of(pod),
+            &sources.allocatable.for_pod(pod),
         )
         .map(Some);
     }
@@ -253,30 +260,31 @@ fn from_source(
             value => Ok(value),
         };
     }
-    let (entries, key, what, name, optional) = if let Some(reference) = &source.config_map_key_ref {
-        (
-            sources.config_maps.get(&reference.name),
-            &reference.key,
-            "configmap",
-            &reference.name,
-            reference.optional,
-        )
-    } else if let Some(reference) = &source.secret_key_ref {
-        (
-            sources.secrets.get(&reference.name),
-            &reference.key,
-            "secret",
-            &reference.name,
-            reference.optional,
-        )
-    } else {
-        return Ok(None);
-    };
-    let kind = if what == "secret" { "Secret" } else { "ConfigMap" };
+    let (entries, key, resource_name, name, optional) =
+        if let Some(reference) = &source.config_map_key_ref {
+            (
+                sources.config_maps.get(&reference.name),
+                &reference.key,
+                "configmap",
+                &reference.name,
+                reference.optional,
+            )
+        } else if let Some(reference) = &source.secret_key_ref {
+            (
+                sources.secrets.get(&reference.name),
+                &reference.key,
+                "secret",
+                &reference.name,
+                reference.optional,
+            )
+        } else {
+            return Ok(None);
+        };
+    let kind = if resource_name == "secret" { "Secret" } else { "ConfigMap" };
     match (entries.map(|entries| entries.get(key)), optional) {
         (Some(Some(value)), _) => Ok(Some(value.clone())),
         (_, Some(true)) => Ok(None),
-        (None, _) => Err(anyhow!("{what} \"{name}\" not found")),
+        (None, _) => Err(anyhow!("{resource_name} \"{name}\" not found")),
         (Some(None), _) => {
             Err(anyhow!("couldn't find key {key} in {kind} {}/{name}", model::namespace(pod)))
         }
@@ -284,23 +292,23 @@ fn from_source(
 }
 
 /// Looks up a variable. The last definition wins.
-pub fn value_of<'a>(name: &str, variables: &'a [(String, String)]) -> Option<&'a str> {
-    variables.iter().rev().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
+pub fn look_up_variable<'a>(name: &str, variables: &'a [(String, String)]) -> Option<&'a str> {
+    variables.iter().rev().find(|(existing, _)| existing == name).map(|(_, value)| value.as_str())
 }
 
 /// Replaces `$(NAME)` with the variable's value. `$$` is a literal dollar sign, and unknown
 /// references are left unchanged.
 pub fn expand(text: &str, variables: &[(String, String)]) -> String {
-    expand_by(text, |name| value_of(name, variables))
+    expand_with(text, |name| look_up_variable(name, variables))
 }
 
 /// Like [`expand`], with a custom lookup function.
-pub fn expand_by<'a>(text: &str, mut value: impl FnMut(&str) -> Option<&'a str>) -> String {
+pub fn expand_with<'a>(text: &str, mut value: impl FnMut(&str) -> Option<&'a str>) -> String {
     let mut expanded = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some(at) = rest.find('$') {
-        expanded.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
+    while let Some(index) = rest.find('$') {
+        expanded.push_str(&rest[..index]);
+        rest = &rest[index + 1..];
         if let Some(after) = rest.strip_prefix('$') {
             expanded.push('$');
             rest = after;
@@ -337,8 +345,8 @@ mod tests {
             ("$(A", "$(A"),
             ("$A $(A)!", "$A 1!"),
         ];
-        for (text, wanted) in cases {
-            assert_eq!(expand(text, &variables), wanted, "{text}");
+        for (text, expected) in cases {
+            assert_eq!(expand(text, &variables), expected, "{text}");
         }
     }
 
@@ -371,10 +379,15 @@ mod tests {
             "couldn't find key k in ConfigMap n/c"
         );
         sources.config_maps.insert("c".into(), BTreeMap::from([("k".into(), "v".into())]));
-        let found: BTreeMap<_, _> =
+        let variables: BTreeMap<_, _> =
             build(&pod, spec, vec![], &sources).unwrap().into_iter().collect();
         assert_eq!(
-            (found["X"].as_str(), found["Y"].as_str(), found["Z"].as_str(), found["L"].as_str()),
+            (
+                variables["X"].as_str(),
+                variables["Y"].as_str(),
+                variables["Z"].as_str(),
+                variables["L"].as_str()
+            ),
             ("$(Y)", "v", "<v>", "web")
         );
     }
@@ -382,8 +395,11 @@ mod tests {
     #[test]
     fn config_map_binary_data_is_not_exposed_as_variables() {
         let config_map = json!({"data": {"mode": "fast"}, "binaryData": {"store": "AAEC"}});
-        assert_eq!(texts_of(&config_map), BTreeMap::from([("mode".to_owned(), "fast".to_owned())]));
-        assert!(texts_of(&json!({})).is_empty());
+        assert_eq!(
+            config_map_data(&config_map),
+            BTreeMap::from([("mode".to_owned(), "fast".to_owned())])
+        );
+        assert!(config_map_data(&json!({})).is_empty());
     }
 
     #[test]
@@ -396,17 +412,17 @@ mod tests {
             },
         };
         let all = [service("n", "my-web"), service("other", "x"), service("default", "kubernetes")];
-        let found: BTreeMap<_, _> = services(all.iter(), "n", true).into_iter().collect();
-        assert_eq!(found["MY_WEB_SERVICE_PORT_HTTP"], "80");
-        assert_eq!(found["KUBERNETES_PORT_80_TCP"], "tcp://10.96.0.9:80");
-        assert!(!found.contains_key("X_SERVICE_HOST"));
+        let variables: BTreeMap<_, _> = services(all.iter(), "n", true).into_iter().collect();
+        assert_eq!(variables["MY_WEB_SERVICE_PORT_HTTP"], "80");
+        assert_eq!(variables["KUBERNETES_PORT_80_TCP"], "tcp://10.96.0.9:80");
+        assert!(!variables.contains_key("X_SERVICE_HOST"));
         assert_eq!(services(all.iter(), "n", false).len(), 8);
-        let mut six = service("n", "six");
-        six.spec.cluster_ip = "fd00::9".into();
-        let found: BTreeMap<_, _> =
-            services(std::iter::once(&six), "n", true).into_iter().collect();
+        let mut ipv6 = service("n", "six");
+        ipv6.spec.cluster_ip = "fd00::9".into();
+        let variables: BTreeMap<_, _> =
+            services(std::iter::once(&ipv6), "n", true).into_iter().collect();
         assert_eq!(
-            (found["SIX_PORT"].as_str(), found["SIX_PORT_80_TCP_ADDR"].as_str()),
+            (variables["SIX_PORT"].as_str(), variables["SIX_PORT_80_TCP_ADDR"].as_str()),
             ("tcp://[fd00::9]:80", "fd00::9")
         );
     }

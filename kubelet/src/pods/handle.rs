@@ -22,7 +22,7 @@ use super::{
 pub struct Handle {
     pods: Pods,
     /// Termination requests, by pod UID.
-    ended: Arc<Mutex<HashMap<String, Termination>>>,
+    terminations: Arc<Mutex<HashMap<String, Termination>>>,
     /// UIDs of pods that are reported as not ready because the node is shutting down.
     withdrawn: Arc<Mutex<HashSet<String>>>,
     /// UIDs of pods that their workers are stopping for good, as after `activeDeadlineSeconds`. The
@@ -37,7 +37,7 @@ impl Handle {
     pub(super) fn new(pods: Pods, changed: Arc<Notify>) -> Self {
         Self {
             pods,
-            ended: Arc::default(),
+            terminations: Arc::default(),
             withdrawn: Arc::default(),
             stopping: Arc::default(),
             is_suspended: Arc::default(),
@@ -52,17 +52,17 @@ impl Handle {
 
     /// Pods that are not in a terminal phase.
     pub fn active(&self) -> Vec<Arc<Pod>> {
-        self.pods.list().into_iter().filter(|pod| !model::is_over(pod)).collect()
+        self.pods.list().into_iter().filter(|pod| !model::is_terminal(pod)).collect()
     }
 
     /// Pods in a terminal phase that still exist in the API.
-    pub fn over(&self) -> Vec<Arc<Pod>> {
-        self.pods.list().into_iter().filter(|pod| model::is_over(pod)).collect()
+    pub fn terminal(&self) -> Vec<Arc<Pod>> {
+        self.pods.list().into_iter().filter(|pod| model::is_terminal(pod)).collect()
     }
 
     /// Requests a node-initiated termination of a pod. The first request for a pod wins.
-    pub fn end(&self, uid: &str, ended: Termination) {
-        self.ended.lock().entry(uid.to_owned()).or_insert(ended);
+    pub fn terminate(&self, uid: &str, termination: Termination) {
+        self.terminations.lock().entry(uid.to_owned()).or_insert(termination);
         self.changed.notify_one();
     }
 
@@ -73,7 +73,7 @@ impl Handle {
     }
 
     /// Stops the workers from acting and reporting, for the rest of the kubelet's life. Pods that
-    /// [`Self::end`] terminates are exempt.
+    /// [`Self::terminate`] terminates are exempt.
     pub fn suspend(&self) {
         self.is_suspended.store(true, Ordering::SeqCst);
     }
@@ -87,20 +87,22 @@ impl Handle {
     }
 
     /// Whether the pod is terminal in the API or has been removed from it.
-    pub fn is_over(&self, pod: &Pod) -> bool {
+    pub fn is_terminated(&self, pod: &Pod) -> bool {
         let api = self.pods.api_pods();
-        let named = |known: &&Arc<Pod>| {
-            model::namespace(known) == model::namespace(pod)
-                && model::name(known) == model::name(pod)
+        let has_same_name = |listed: &&Arc<Pod>| {
+            model::namespace(listed) == model::namespace(pod)
+                && model::name(listed) == model::name(pod)
         };
         // A static pod appears in the API under its mirror pod's UID.
-        let same = |known: &Pod| model::is_static(pod) || model::uid(known) == model::uid(pod);
-        api.iter().find(named).is_none_or(|known| !same(known) || model::is_over(known))
+        let same = |listed: &Pod| model::is_static(pod) || model::uid(listed) == model::uid(pod);
+        api.iter()
+            .find(has_same_name)
+            .is_none_or(|listed| !same(listed) || model::is_terminal(listed))
     }
 
     /// The pod's termination request, if any.
-    pub(super) fn ended(&self, uid: &str) -> Option<Termination> {
-        self.ended.lock().get(uid).cloned()
+    pub(super) fn termination(&self, uid: &str) -> Option<Termination> {
+        self.terminations.lock().get(uid).cloned()
     }
 
     /// Records whether a worker is stopping its pod for good.
@@ -117,14 +119,14 @@ impl Handle {
     pub(super) fn is_terminating(&self, pod: &Pod) -> bool {
         let uid = model::uid(pod);
         model::is_deleted(pod)
-            || model::is_over(pod)
-            || self.ended(uid).is_some()
+            || model::is_terminal(pod)
+            || self.termination(uid).is_some()
             || self.stopping.lock().contains(uid)
     }
 
-    /// Drops the termination requests of pods for which `is_there` is false.
-    pub(super) fn keep(&self, mut is_there: impl FnMut(&str) -> bool) {
-        self.ended.lock().retain(|uid, _| is_there(uid));
-        self.stopping.lock().retain(|uid| is_there(uid));
+    /// Drops the termination requests of pods for which `exists` is false.
+    pub(super) fn retain(&self, mut exists: impl FnMut(&str) -> bool) {
+        self.terminations.lock().retain(|uid, _| exists(uid));
+        self.stopping.lock().retain(|uid| exists(uid));
     }
 }

@@ -17,6 +17,7 @@ use crate::{
 const HOOK_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The waiting message for a container whose hook failed.
+#[deprecated(note = "failure=>failure_message")]
 pub(super) fn failure(
     pod: &Pod,
     spec: &ContainerSpec,
@@ -42,6 +43,7 @@ pub(super) fn failure(
 
 impl Worker {
     /// Runs a hook in a running container.
+    #[deprecated(note = "hook=>run_hook")]
     pub(super) async fn hook(
         &self,
         spec: &ContainerSpec,
@@ -84,8 +86,8 @@ pub async fn run<F: Future<Output = Result<ExecResult, RuntimeError>>>(
             .map_err(|_| anyhow!("timed out"))?;
     }
     if let Some(sleep) = &handler.sleep {
-        let wanted = Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0));
-        tokio::time::sleep(wanted.min(timeout)).await;
+        let requested = Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0));
+        tokio::time::sleep(requested.min(timeout)).await;
     }
     Ok(())
 }

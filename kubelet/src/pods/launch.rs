@@ -18,17 +18,17 @@ use kontiki_client::events::EventType;
 use serde_json::Value;
 
 use super::{
-    actions::NotStarted,
-    admission, claim_users,
-    config::{self, Parts},
+    actions::LaunchError,
+    actuation, admission, claim_users,
+    config::{self, ContainerInputs},
     enums::WaitingReason,
     env_file,
     environment::{self, References, Sources},
-    hooks, limits, log_links,
+    hooks, log_links,
     model::{self, Observed, Waiting},
     mounts,
     plan::Stop,
-    stopping::Ended,
+    stopping::ExitedContainers,
     worker::Worker,
 };
 use crate::{
@@ -64,24 +64,29 @@ impl Worker {
         spec: &ContainerSpec,
         attempt: u32,
         observed: &Observed,
-    ) -> Result<(), NotStarted> {
+    ) -> Result<(), LaunchError> {
         // Setting up a volume can already write to it, to apply `fsGroup`.
         self.check_claims(pod, spec, &StorageIds::new()).await?;
-        let around = self.prepare_dependencies(pod, spec, self.addresses(pod, observed)).await?;
+        let dependencies =
+            self.prepare_dependencies(pod, spec, self.addresses(pod, observed)).await?;
         let image = if self.options.runtime.runs_processes(sandbox) {
             None
         } else {
-            Some(self.image(pod, spec).await.map_err(NotStarted::from)?)
+            Some(self.image(pod, spec).await.map_err(LaunchError::from)?)
         };
         // Check again, because a pull can take minutes and the claims' storage is known only now.
-        self.check_claims(pod, spec, &around.storage).await?;
-        let anonymous =
-            Box::pin(self.with_anonymous_volumes(pod, spec, image.as_deref(), &around.directories))
-                .await?;
-        let spec = anonymous.as_ref().unwrap_or(spec);
-        let processes = processes(pod, &spec.name, observed);
+        self.check_claims(pod, spec, &dependencies.storage).await?;
+        let spec_with_anonymous_volumes = Box::pin(self.with_anonymous_volumes(
+            pod,
+            spec,
+            image.as_deref(),
+            &dependencies.directories,
+        ))
+        .await?;
+        let spec = spec_with_anonymous_volumes.as_ref().unwrap_or(spec);
+        let processes = pid_namespace_mode(pod, &spec.name, observed);
         let config = self
-            .build_config(pod, spec, around, image, attempt, processes)
+            .build_config(pod, spec, dependencies, image, attempt, processes)
             .await
             .map_err(|error| {
                 let message = format!("{error:#}");
@@ -92,11 +97,11 @@ impl Worker {
                     "Failed",
                     &format!("Error: {message}"),
                 );
-                NotStarted::new(WaitingReason::CreateContainerConfigError, message)
+                LaunchError::new(WaitingReason::CreateContainerConfigError, message)
             })?;
         let log = config::log_directory(&self.options, pod).join(&config.log_path);
         let cpus = config.resources.cpus.clone();
-        if let Err(error) = self.raise_pod_limits(pod, sandbox).await {
+        if let Err(error) = self.update_pod_cgroup(pod, sandbox).await {
             // Retried after the running containers' limits have been lowered.
             tracing::debug!(pod = model::describe(pod), %error, "cannot update the pod's limits");
         }
@@ -104,11 +109,14 @@ impl Worker {
         if !self.launch(pod, spec, &id).await {
             return Ok(());
         }
-        self.drivers.cpu_manager.settle(&id, model::uid(pod), &spec.name, cpus.as_deref()).await;
-        self.note_limits(pod, spec, &id);
+        self.resource_managers
+            .cpu_manager
+            .settle(&id, model::uid(pod), &spec.name, cpus.as_deref())
+            .await;
+        self.record_actuated(pod, spec, &id);
         self.container_event(pod, spec, EventType::Normal, "Started", "Container started");
-        self.keep_logs(pod, spec, &id, log, attempt).await;
-        self.after_start(pod, spec, &id, observed).await;
+        self.set_up_logs(pod, spec, &id, log, attempt).await;
+        self.run_post_start_hook(pod, spec, &id, observed).await;
         Ok(())
     }
 
@@ -119,7 +127,7 @@ impl Worker {
         pod: &Pod,
         spec: &ContainerSpec,
         addresses: Vec<IpAddr>,
-    ) -> Result<Dependencies, NotStarted> {
+    ) -> Result<Dependencies, LaunchError> {
         if !model::host_network(pod)
             && !addresses.is_empty()
             && !(self.options.isolate)(pod, &addresses).await
@@ -127,9 +135,9 @@ impl Worker {
             let message =
                 "network is not ready: the node has not applied the pod's network policies yet";
             self.event(pod, EventType::Warning, WaitingReason::NetworkNotReady.as_str(), message);
-            return Err(NotStarted {
+            return Err(LaunchError {
                 waiting: Some(Waiting::new(WaitingReason::ContainerCreating, message)),
-                ..NotStarted::new(WaitingReason::NetworkNotReady, message)
+                ..LaunchError::new(WaitingReason::NetworkNotReady, message)
             });
         }
         let mut sources = self.sources(pod, spec, addresses.clone()).await?;
@@ -141,13 +149,13 @@ impl Worker {
             .iter()
             .for_each(|(reason, message)| self.event(pod, EventType::Warning, reason, message));
         if let Some((_, message)) = errors.into_iter().next() {
-            if self.drivers.csi.was_beyond_limit(model::uid(pod)) {
+            if self.resource_managers.csi.was_beyond_limit(model::uid(pod)) {
                 self.reject(
                     pod,
-                    admission::beyond_attachments(&volumes::missing(pod, &directories)),
+                    admission::attach_limit_rejection(&volumes::missing(pod, &directories)),
                 );
             }
-            return Err(NotStarted::new(WaitingReason::ContainerCreating, message));
+            return Err(LaunchError::new(WaitingReason::ContainerCreating, message));
         }
         for (volume, path) in environment::files(spec) {
             let text =
@@ -156,7 +164,7 @@ impl Worker {
         }
         self.pods.set_claim_directories(
             model::uid(pod),
-            volumes::claim_directories(pod, &directories, &self.drivers.csi),
+            volumes::claim_directories(pod, &directories, &self.resource_managers.csi),
         );
         let image_volumes = self.image_volumes(pod, &directory, &mut directories).await?;
         Ok(Dependencies { addresses, sources, directories, storage, image_volumes })
@@ -168,55 +176,55 @@ impl Worker {
         &self,
         pod: &Pod,
         spec: &ContainerSpec,
-        around: Dependencies,
+        dependencies: Dependencies,
         image: Option<String>,
         attempt: u32,
         processes: Processes,
     ) -> anyhow::Result<ContainerConfig> {
-        let Dependencies { addresses, sources, directories, storage, image_volumes } = around;
+        let Dependencies { addresses, sources, directories, storage, image_volumes } = dependencies;
         let status = match &image {
             Some(image) => self.options.images.image_status(image).await?,
             None => None,
         };
         let user = status.map(|image| image.user).unwrap_or_default();
         config::verify_run_as_non_root(pod, spec, &user)?;
-        let given = self.drivers.give(pod, spec).await?;
-        let own = self.environment(pod, spec, &sources)?;
-        let environment: Vec<_> = given.environment.into_iter().chain(own).collect();
-        let (own, image_mounts) = mounts::split(
+        let edits = self.resource_managers.prepare_container(pod, spec).await?;
+        let declared = self.environment(pod, spec, &sources)?;
+        let environment: Vec<_> = edits.environment.into_iter().chain(declared).collect();
+        let (declared, image_mounts) = mounts::split(
             spec,
             &image_volumes,
             self.has_recursive_read_only_mounts(),
             &environment,
         )?;
-        let mut seen = mounts::mounts(
+        let mut container_mounts = mounts::mounts(
             &self.options,
             pod,
-            &own,
+            &declared,
             attempt,
             &directories,
             &environment,
             &addresses,
         )?;
-        let blocks = mounts::devices(pod, spec, &directories)?;
-        let shown = |block: &Mount| {
+        let block_volumes = mounts::devices(pod, spec, &directories)?;
+        let to_device = |block: &Mount| {
             let permissions = if block.read_only { "r" } else { "" }.to_owned();
             Device { host_path: block.host_path.clone(), permissions, ..Device::default() }
         };
-        let devices = blocks.iter().map(shown).chain(given.devices).collect();
-        seen.extend(blocks.into_iter().chain(given.mounts));
-        let parts = Parts {
+        let devices = block_volumes.iter().map(to_device).chain(edits.devices).collect();
+        container_mounts.extend(block_volumes.into_iter().chain(edits.mounts));
+        let inputs = ContainerInputs {
             image: image.or_else(|| spec.image.clone()).unwrap_or_default(),
             environment,
-            mounts: seen,
+            mounts: container_mounts,
             devices,
-            cdi_devices: given.cdi_devices,
+            cdi_devices: edits.cdi_devices,
             attempt,
             memory_capacity: self.options.capacity.memory_bytes,
             processes,
             seccomp: config::seccomp(&self.options, pod, spec),
         };
-        let mut config = ContainerConfig { image_mounts, ..config::container(pod, spec, parts) };
+        let mut config = ContainerConfig { image_mounts, ..config::container(pod, spec, inputs) };
         config.labels.extend(
             claim_users::label(pod, spec, &storage)
                 .map(|value| (claim_users::LABEL.to_owned(), value)),
@@ -228,12 +236,13 @@ impl Worker {
     /// Adds the resource settings that come from the node: cpuset, NUMA nodes, OOM kill mode and
     /// swap.
     fn add_limits(&self, pod: &Pod, spec: &ContainerSpec, resources: &mut Resources) {
-        resources.cpus = self.drivers.cpu_manager.of(model::uid(pod), &spec.name);
-        resources.memory_nodes = self.drivers.memory.of(model::uid(pod), &spec.name);
+        resources.cpus = self.resource_managers.cpu_manager.of(model::uid(pod), &spec.name);
+        resources.memory_nodes =
+            self.resource_managers.memory_manager.of(model::uid(pod), &spec.name);
         resources.is_killed_singly = self.options.configuration.kills_singly;
         if self.options.configuration.limited_swap {
             resources.swap_limit =
-                limits::swap(pod, spec, self.options.capacity.memory_bytes, swap_space());
+                actuation::swap(pod, spec, self.options.capacity.memory_bytes, swap_space());
         }
     }
 
@@ -244,18 +253,21 @@ impl Worker {
         spec: &ContainerSpec,
         sandbox: &str,
         config: ContainerConfig,
-    ) -> Result<String, NotStarted> {
+    ) -> Result<String, LaunchError> {
         let runtime = Arc::clone(&self.options.runtime);
-        let place = sandbox.to_owned();
+        let sandbox_id = sandbox.to_owned();
         // The attempt and handler are placeholders: the runtime already has the real values for
         // this sandbox.
         let sandbox = config::sandbox(&self.options, pod, 0, String::new());
         let sandbox = sandbox.map_err(|error| {
-            NotStarted::new(WaitingReason::CreateContainerConfigError, format!("{error:#}"))
+            LaunchError::new(WaitingReason::CreateContainerConfigError, format!("{error:#}"))
         })?;
-        let made =
-            self.make(async move { runtime.create_container(&place, config, sandbox).await }).await;
-        let id = made.map_err(|error| {
+        let created = self
+            .run_to_completion(async move {
+                runtime.create_container(&sandbox_id, config, sandbox).await
+            })
+            .await;
+        let id = created.map_err(|error| {
             let message = error_message(error);
             self.container_event(
                 pod,
@@ -264,7 +276,7 @@ impl Worker {
                 "Failed",
                 &format!("Error: {message}"),
             );
-            NotStarted::new(WaitingReason::CreateContainerError, message)
+            LaunchError::new(WaitingReason::CreateContainerError, message)
         })?;
         self.container_event(pod, spec, EventType::Normal, "Created", "Container created");
         Ok(id)
@@ -272,13 +284,16 @@ impl Worker {
 
     /// Starts a created container. On failure it remains as terminated with `StartError`, and the
     /// restart policy applies.
+    #[deprecated(note = "launch=>start_created")]
     async fn launch(&self, pod: &Pod, spec: &ContainerSpec, id: &str) -> bool {
         let runtime = Arc::clone(&self.options.runtime);
         let starting = id.to_owned();
         let started = self
-            .make(async move { runtime.start_container(&starting).await.map(|()| starting) })
+            .run_to_completion(async move {
+                runtime.start_container(&starting).await.map(|()| starting)
+            })
             .await;
-        self.pods.started.count_container(pod, &spec.name, started.is_err());
+        self.pods.counters.count_container(pod, &spec.name, started.is_err());
         let Err(error) = started else { return true };
         self.container_event(
             pod,
@@ -291,7 +306,7 @@ impl Worker {
     }
 
     /// Links a running container's log for log collectors, and removes the logs of old attempts.
-    async fn keep_logs(
+    async fn set_up_logs(
         &self,
         pod: &Pod,
         spec: &ContainerSpec,
@@ -299,8 +314,8 @@ impl Worker {
         log: PathBuf,
         attempt: u32,
     ) {
-        let links = log_links::folder(&self.options.logs);
-        if let Err(error) = log_links::make(&links, pod, &spec.name, id, &log) {
+        let links = log_links::directory_path(&self.options.logs);
+        if let Err(error) = log_links::create(&links, pod, &spec.name, id, &log) {
             tracing::warn!(
                 pod = model::describe(pod),
                 %error,
@@ -309,7 +324,7 @@ impl Worker {
         }
         let remove = move || {
             let outlived = log_rotation::remove_outlived(log.parent().unwrap_or(&log), attempt)?;
-            log_links::remove_to(&links, &outlived)
+            log_links::remove_links_to(&links, &outlived)
         };
         if let Ok(Err(error)) = tokio::task::spawn_blocking(remove).await {
             tracing::warn!(
@@ -327,34 +342,45 @@ impl Worker {
         pod: &Pod,
         directory: &Path,
         directories: &mut VolumePaths,
-    ) -> Result<BTreeMap<String, String>, NotStarted> {
-        let mut left_to_runtime = BTreeMap::new();
+    ) -> Result<BTreeMap<String, String>, LaunchError> {
+        let mut runtime_mounted = BTreeMap::new();
         for volume in pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default()
         {
             let Some(source) = &volume.image else { continue };
             let reference = source.reference.as_deref().unwrap_or_default();
-            let at = directory.join("kubernetes.io~image").join(&volume.name);
+            let mount_point = directory.join("kubernetes.io~image").join(&volume.name);
             let image = self
-                .image_named(pod, None, reference, source.pull_policy.as_deref())
+                .ensure_image(pod, None, reference, source.pull_policy.as_deref())
                 .await
-                .map_err(NotStarted::from)?;
-            let mounted = self.options.images.mount_image(&image, &at).await.map_err(|error| {
-                let message =
-                    format!("MountVolume.SetUp failed for volume \"{}\" : {error}", volume.name);
-                self.event(pod, EventType::Warning, "FailedMount", &message);
-                NotStarted::new(WaitingReason::ContainerCreating, message)
-            })?;
+                .map_err(LaunchError::from)?;
+            let mounted =
+                self.options.images.mount_image(&image, &mount_point).await.map_err(|error| {
+                    let message = format!(
+                        "MountVolume.SetUp failed for volume \"{}\" : {error}",
+                        volume.name
+                    );
+                    self.event(pod, EventType::Warning, "FailedMount", &message);
+                    LaunchError::new(WaitingReason::ContainerCreating, message)
+                })?;
             match mounted {
-                ImageVolume::MountedOnNode => drop(directories.insert(volume.name.clone(), at)),
+                ImageVolume::MountedOnNode => {
+                    drop(directories.insert(volume.name.clone(), mount_point))
+                }
                 ImageVolume::MountedByRuntime => {
-                    left_to_runtime.insert(volume.name.clone(), image);
+                    runtime_mounted.insert(volume.name.clone(), image);
                 }
             }
         }
-        Ok(left_to_runtime)
+        Ok(runtime_mounted)
     }
 
-    async fn after_start(&self, pod: &Pod, spec: &ContainerSpec, id: &str, observed: &Observed) {
+    async fn run_post_start_hook(
+        &self,
+        pod: &Pod,
+        spec: &ContainerSpec,
+        id: &str,
+        observed: &Observed,
+    ) {
         let Some(handler) =
             spec.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.as_ref())
         else {
@@ -371,7 +397,7 @@ impl Worker {
                 "FailedPostStartHook",
                 "PostStartHook failed",
             );
-            self.memory
+            self.state
                 .lock()
                 .failed_hooks
                 .insert(id.to_owned(), hooks::failure(pod, spec, handler, &error));
@@ -382,7 +408,7 @@ impl Worker {
                 message: "FailedPostStartHook".to_owned(),
                 ..Stop::default()
             };
-            self.stop(pod, &stop, observed, &Ended::default()).await;
+            self.stop(pod, &stop, observed, &ExitedContainers::default()).await;
         }
     }
 
@@ -393,14 +419,17 @@ impl Worker {
         sources: &Sources,
     ) -> anyhow::Result<Vec<(String, String)>> {
         let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
-        let all = self.services.list();
-        let services =
-            environment::services(all.iter().map(AsRef::as_ref), model::namespace(pod), links);
+        let all_services = self.services.list();
+        let services = environment::services(
+            all_services.iter().map(AsRef::as_ref),
+            model::namespace(pod),
+            links,
+        );
         environment::build(pod, spec, services, sources)
     }
 
     /// The environment sources that need no API request.
-    fn known(&self, pod_ips: Vec<IpAddr>) -> Sources {
+    fn local_sources(&self, pod_ips: Vec<IpAddr>) -> Sources {
         let allocatable = self.options.allocatable().into();
         Sources {
             pod_ips,
@@ -417,18 +446,18 @@ impl Worker {
         pod: &Pod,
         spec: &ContainerSpec,
         pod_ips: Vec<IpAddr>,
-    ) -> Result<Sources, NotStarted> {
-        let mut sources = self.known(pod_ips);
+    ) -> Result<Sources, LaunchError> {
+        let mut sources = self.local_sources(pod_ips);
         let References { config_maps, secrets } = environment::references(spec);
         for (kind, names) in [(CONFIG_MAPS, config_maps), (SECRETS, secrets)] {
             for name in names {
-                let found: Result<Value, _> =
+                let result: Result<Value, _> =
                     self.options.client.get(kind, model::namespace(pod), &name).await;
-                let object = match found {
+                let object = match result {
                     Ok(object) => object,
                     Err(error) if error.is_not_found() => continue,
                     Err(error) => {
-                        return Err(NotStarted::new(
+                        return Err(LaunchError::new(
                             WaitingReason::CreateContainerConfigError,
                             error.to_string(),
                         ));
@@ -443,19 +472,20 @@ impl Worker {
                         volumes::secret_bytes(&object).into_iter().map(text).collect(),
                     );
                 } else {
-                    sources.config_maps.insert(name, environment::texts_of(&object));
+                    sources.config_maps.insert(name, environment::config_map_data(&object));
                 }
             }
         }
         Ok(sources)
     }
 
+    #[deprecated(note = "access=>volume_access")]
     pub(super) fn access(&self, is_refresh: bool) -> Access<'_> {
         Access {
             client: &self.options.client,
             tokens: &self.tokens,
             objects: &self.objects,
-            csi: &self.drivers.csi,
+            csi: &self.resource_managers.csi,
             is_refresh,
         }
     }
@@ -463,14 +493,14 @@ impl Worker {
     /// Brings the volumes of a running pod up to date.
     pub(super) async fn refresh_volumes(&self, pod: &Pod) {
         let observed = self.observe(model::uid(pod)).await;
-        let sources = self.known(self.addresses(pod, &observed));
+        let sources = self.local_sources(self.addresses(pod, &observed));
         let access = self.access(true);
         let directory = volumes::folder(&self.options.root, pod);
         let Prepared { directories, errors, .. } =
             volumes::prepare(&access, pod, &directory, &sources).await;
         self.pods.set_claim_directories(
             model::uid(pod),
-            volumes::claim_directories(pod, &directories, &self.drivers.csi),
+            volumes::claim_directories(pod, &directories, &self.resource_managers.csi),
         );
         errors
             .iter()
@@ -487,8 +517,8 @@ fn error_message(error: RuntimeError) -> String {
 }
 
 /// A container's PID namespace mode. An ephemeral container joins its target's namespace.
-fn processes(pod: &Pod, name: &str, observed: &Observed) -> Processes {
-    let own = config::processes(pod);
+fn pid_namespace_mode(pod: &Pod, name: &str, observed: &Observed) -> Processes {
+    let pod_mode = config::pid_namespace_mode(pod);
     let ephemeral =
         model::ephemeral_containers(pod).iter().find(|container| container.name == name);
     let target = ephemeral
@@ -498,7 +528,7 @@ fn processes(pod: &Pod, name: &str, observed: &Observed) -> Processes {
         .and_then(|target| observed.newest(target))
         .filter(|target| target.state == ContainerState::Running);
     match target {
-        Some(target) if own == Processes::Own => Processes::Of(target.id.clone()),
-        _ => own,
+        Some(target) if pod_mode == Processes::Own => Processes::Of(target.id.clone()),
+        _ => pod_mode,
     }
 }

@@ -18,21 +18,27 @@ use super::model;
 
 /// Maximum length of a file name.
 const NAME_BYTES_MAX: usize = 255;
-const END: &str = ".log";
+const SUFFIX: &str = ".log";
 
 /// The directory of the links, next to the pod log directory.
-pub fn folder(pod_logs: &Path) -> PathBuf {
+pub fn directory_path(pod_logs: &Path) -> PathBuf {
     crate::server::log_folder(pod_logs).join("containers")
 }
 
 fn link(directory: &Path, pod: &Pod, container: &str, id: &str) -> PathBuf {
     let name = format!("{}_{}_{container}-{id}", model::name(pod), model::namespace(pod));
-    let kept: String = name.chars().take(NAME_BYTES_MAX - END.len()).collect();
-    directory.join(kept + END)
+    let stem: String = name.chars().take(NAME_BYTES_MAX - SUFFIX.len()).collect();
+    directory.join(stem + SUFFIX)
 }
 
 /// Creates the link to a container's log. Idempotent.
-pub fn make(directory: &Path, pod: &Pod, container: &str, id: &str, log: &Path) -> io::Result<()> {
+pub fn create(
+    directory: &Path,
+    pod: &Pod,
+    container: &str,
+    id: &str,
+    log: &Path,
+) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     match symlink(log, link(directory, pod, container, id)) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
@@ -68,7 +74,7 @@ fn with_path(path: &Path, error: &io::Error) -> io::Error {
 }
 
 /// Removes all links that point to `logs`, regardless of their names.
-pub fn remove_to(directory: &Path, logs: &BTreeSet<PathBuf>) -> io::Result<()> {
+pub fn remove_links_to(directory: &Path, logs: &BTreeSet<PathBuf>) -> io::Result<()> {
     if logs.is_empty() {
         return Ok(());
     }
@@ -84,9 +90,9 @@ pub fn remove_to(directory: &Path, logs: &BTreeSet<PathBuf>) -> io::Result<()> {
 /// rotation.
 pub fn sweep(directory: &Path) -> io::Result<()> {
     for path in list(directory)? {
-        let is_lost = fs::read_link(&path)
+        let is_dangling = fs::read_link(&path)
             .is_ok_and(|log| log.parent().is_some_and(|directory| !directory.exists()));
-        if is_lost {
+        if is_dangling {
             unlink(&path)?;
         }
     }
@@ -103,10 +109,10 @@ mod tests {
     #[test]
     fn concurrent_sweeps_tolerate_links_that_are_already_gone() {
         let directory = tempfile::tempdir().unwrap();
-        for number in 0..2000 {
+        for index in 0..2000 {
             symlink(
                 directory.path().join("deleted/0.log"),
-                directory.path().join(format!("{number}.log")),
+                directory.path().join(format!("{index}.log")),
             )
             .unwrap();
         }
@@ -116,27 +122,30 @@ mod tests {
             }
         });
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
-        remove_to(&directory.path().join("missing"), &BTreeSet::from([PathBuf::from("0.log")]))
-            .unwrap();
+        remove_links_to(
+            &directory.path().join("missing"),
+            &BTreeSet::from([PathBuf::from("0.log")]),
+        )
+        .unwrap();
     }
 
     #[test]
     fn link_survives_rotation_and_is_removed_with_its_log() {
-        let place = tempfile::tempdir().unwrap();
-        let directory = folder(&place.path().join("pods"));
+        let root = tempfile::tempdir().unwrap();
+        let directory = directory_path(&root.path().join("pods"));
         let pod: Pod =
             serde_json::from_value(json!({"metadata": {"name": "web", "namespace": "shop"}}))
                 .unwrap();
         let log =
-            |container: &str| place.path().join("pods/shop_web_u").join(container).join("0.log");
+            |container: &str| root.path().join("pods/shop_web_u").join(container).join("0.log");
         for name in ["a", "b", "c"] {
             fs::create_dir_all(log(name).parent().unwrap()).unwrap();
             fs::write(log(name), name).unwrap();
-            make(&directory, &pod, name, "123", &log(name)).unwrap();
-            make(&directory, &pod, name, "123", &log(name)).unwrap();
+            create(&directory, &pod, name, "123", &log(name)).unwrap();
+            create(&directory, &pod, name, "123", &log(name)).unwrap();
         }
         assert_eq!(
-            fs::read_to_string(place.path().join("containers/web_shop_a-123.log")).unwrap(),
+            fs::read_to_string(root.path().join("containers/web_shop_a-123.log")).unwrap(),
             "a"
         );
         fs::remove_file(log("a")).unwrap();
@@ -144,14 +153,14 @@ mod tests {
         remove(&directory, &pod, "c", "123").unwrap();
         remove(&directory, &pod, "c", "123").unwrap();
         sweep(&directory).unwrap();
-        let left: Vec<_> =
+        let remaining: Vec<_> =
             fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         assert_eq!(
-            left,
+            remaining,
             ["web_shop_a-123.log"],
             "the link is kept because its log may be rotating"
         );
-        remove_to(&directory, &BTreeSet::from([log("a")])).unwrap();
+        remove_links_to(&directory, &BTreeSet::from([log("a")])).unwrap();
         assert_eq!(
             fs::read_dir(&directory).unwrap().count(),
             0,

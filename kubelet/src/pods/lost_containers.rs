@@ -21,22 +21,22 @@ impl Observed {
     ///
     /// Terminal pods are skipped, because their containers are removed deliberately.
     #[must_use]
-    pub fn recall(mut self, pod: &Pod) -> Self {
+    pub fn with_lost_containers(mut self, pod: &Pod) -> Self {
         let Some(status) = &pod.status else { return self };
-        if model::is_over(pod) {
+        if model::is_terminal(pod) {
             return self;
         }
-        let all = [
+        let status_lists = [
             &status.container_statuses,
             &status.init_container_statuses,
             &status.ephemeral_container_statuses,
         ];
-        let lost = all
+        let lost = status_lists
             .into_iter()
             .flatten()
             .flatten()
             .filter(|status| self.newest(&status.name).is_none());
-        let lost: Vec<_> = lost.filter_map(last_seen).collect();
+        let lost: Vec<_> = lost.filter_map(container_from_status).collect();
         self.containers.extend(lost);
         self
     }
@@ -45,7 +45,7 @@ impl Observed {
 impl WorkerState {
     /// Records when each lost container was first found missing. Its actual exit time is unknown,
     /// so this time is reported as `finishedAt`.
-    pub fn note_losses(&mut self, pod: &Pod, observed: &Observed, now: Timestamp) {
+    pub fn record_losses(&mut self, pod: &Pod, observed: &Observed, now: Timestamp) {
         let lists = pod.status.iter().flat_map(|status| {
             [
                 &status.container_statuses,
@@ -69,10 +69,10 @@ impl WorkerState {
             // Keep a time that was reported before the kubelet restarted.
             let states =
                 statuses.iter().flat_map(|status| [&status.state, &status.last_state]).flatten();
-            let end = states
+            let terminated = states
                 .filter_map(|state| state.terminated.as_ref())
-                .find(|end| has_id(&end.container_id, &lost.id));
-            let reported = end.and_then(|end| end.finished_at.clone());
+                .find(|terminated| has_id(&terminated.container_id, &lost.id));
+            let reported = terminated.and_then(|terminated| terminated.finished_at.clone());
             self.lost_at
                 .entry(lost.id.clone())
                 .or_insert(nanoseconds(Some(&reported.unwrap_or(Time(now)))).max(lost.started_at));
@@ -81,17 +81,19 @@ impl WorkerState {
 }
 
 /// Reconstructs a container from its status. Returns `None` if it has never run.
-pub fn last_seen(status: &ContainerStatus) -> Option<Container> {
+pub fn container_from_status(status: &ContainerStatus) -> Option<Container> {
     let id = runtime_id(status.container_id.as_deref()?)?;
     let states = [&status.state, &status.last_state].into_iter().flatten();
-    let mut ends = states.clone().filter_map(|state| state.terminated.as_ref());
-    let end = ends.find(|end| end.container_id.as_deref() == status.container_id.as_deref());
+    let mut terminations = states.clone().filter_map(|state| state.terminated.as_ref());
+    let terminated = terminations
+        .find(|terminated| terminated.container_id.as_deref() == status.container_id.as_deref());
     let running = states
         .filter_map(|state| state.running.as_ref())
         .find_map(|running| running.started_at.as_ref());
-    let started_at = nanoseconds(end.and_then(|end| end.started_at.as_ref()).or(running));
+    let started_at =
+        nanoseconds(terminated.and_then(|terminated| terminated.started_at.as_ref()).or(running));
     let lost = ContainerStateTerminated::default();
-    let reported = end.unwrap_or(&lost);
+    let reported = terminated.unwrap_or(&lost);
     Some(Container {
         id: id.to_owned(),
         // Matches no existing sandbox.
@@ -100,7 +102,7 @@ pub fn last_seen(status: &ContainerStatus) -> Option<Container> {
         attempt: u32::try_from(status.restart_count).unwrap_or(0),
         image: status.image.clone(),
         image_ref: status.image_id.clone(),
-        state: if end.is_some() { ContainerState::Exited } else { ContainerState::Unknown },
+        state: if terminated.is_some() { ContainerState::Exited } else { ContainerState::Unknown },
         created_at: started_at,
         started_at,
         finished_at: nanoseconds(reported.finished_at.as_ref()).max(started_at),

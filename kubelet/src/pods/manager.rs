@@ -21,29 +21,29 @@ use tokio::sync::{Notify, broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    anonymous,
-    drivers::Drivers,
+    anonymous_volumes,
     environment::Service,
     handle::Handle,
     model::{self, Termination},
     pod_list::Pods,
     qos_cgroups,
+    resource_managers::ResourceManagers,
     worker::{Desired, Shared, Worker, retry_runtime},
 };
 use crate::{
     Options,
     health::NodeHealth,
     images::access::ImageAccess,
-    node::own::OwnNode,
+    node::watcher::NodeWatcher,
     runtime::{RuntimeService, Sandbox},
-    static_pods::{self, SEEN, annotation},
+    static_pods::{self, SEEN_ANNOTATION, annotation},
     volumes::{self, Tokens, objects::Objects},
 };
 
 /// The termination grace period for orphaned containers.
 const ORPHAN_GRACE: Duration = Duration::from_secs(2);
 /// Interval between checks for sandboxes that belong to no pod.
-const ORPHAN_PERIOD: Duration = Duration::from_secs(5);
+const ORPHAN_CHECK_PERIOD: Duration = Duration::from_secs(5);
 /// How long static pods wait at startup for the API server, which provides their previous status
 /// and the Services for their environment variables.
 const STATIC_POD_DELAY: Duration = Duration::from_secs(3);
@@ -55,39 +55,40 @@ pub struct Manager {
     services: Reflector<Service>,
     changed: Arc<Notify>,
     /// Notified on pod changes, to update the QoS cgroups.
-    sizes: Arc<Notify>,
+    qos_changed: Arc<Notify>,
     recorder: Recorder,
     tokens: Arc<Tokens>,
     objects: Arc<Objects>,
     health: NodeHealth,
-    own: OwnNode,
-    drivers: Drivers,
+    node_watcher: NodeWatcher,
+    resource_managers: ResourceManagers,
     images: Arc<ImageAccess>,
     handle: Handle,
 }
 
+#[deprecated(note = "Running=>WorkerHandle")]
 struct Running {
     desired: watch::Sender<Desired>,
     wake: Arc<Notify>,
     task: tokio::task::JoinHandle<()>,
     /// Set once the pod is fully cleaned up on the node and that has been reported to the API.
-    is_gone: Arc<AtomicBool>,
+    is_cleaned_up: Arc<AtomicBool>,
 }
 
 impl Running {
     /// Whether cleanup is complete for a deleted pod that a finalizer keeps in the API.
-    fn is_done_with(&self, pod: &Arc<Pod>) -> bool {
+    fn has_cleaned_up(&self, pod: &Arc<Pod>) -> bool {
         model::is_deleted(pod)
-            && self.is_gone.load(Ordering::Acquire)
+            && self.is_cleaned_up.load(Ordering::Acquire)
             && Arc::ptr_eq(&self.desired.borrow().pod, pod)
     }
 
     /// Whether the worker is still running for a pod with the same namespace and name.
-    fn has_name_of(&self, pod: &Pod) -> bool {
-        let own = &self.desired.borrow().pod;
+    fn is_running_same_name(&self, pod: &Pod) -> bool {
+        let current = &self.desired.borrow().pod;
         !self.task.is_finished()
-            && model::namespace(own) == model::namespace(pod)
-            && model::name(own) == model::name(pod)
+            && model::namespace(current) == model::namespace(pod)
+            && model::name(current) == model::name(pod)
     }
 }
 
@@ -96,32 +97,42 @@ impl Manager {
     pub fn start(
         options: Options,
         health: NodeHealth,
-        own: &OwnNode,
-        drivers: Drivers,
+        node_watcher: &NodeWatcher,
+        resource_managers: ResourceManagers,
         images: ImageAccess,
         recorder: Recorder,
         cancel: CancellationToken,
     ) -> Self {
         let changed = Arc::new(Notify::new());
-        let mirrors = Arc::new(Notify::new());
-        let sizes = Arc::new(Notify::new());
-        let ring = {
-            let listeners = [&changed, &mirrors, &sizes].map(Arc::clone);
+        let mirrors_changed = Arc::new(Notify::new());
+        let qos_changed = Arc::new(Notify::new());
+        let notify_listeners = {
+            let listeners = [&changed, &mirrors_changed, &qos_changed].map(Arc::clone);
             move || listeners.iter().for_each(|listener| listener.notify_one())
         };
-        let notify = ring.clone();
-        let ours = ReflectorOptions {
+        let notify = notify_listeners.clone();
+        let node_pods = ReflectorOptions {
             field_selector: format!("spec.nodeName={}", options.node_name),
             ..Default::default()
         };
-        let api =
-            Reflector::start(options.client.clone(), PODS, ours, move |_| notify(), cancel.clone());
+        let api = Reflector::start(
+            options.client.clone(),
+            PODS,
+            node_pods,
+            move |_| notify(),
+            cancel.clone(),
+        );
         let directory = options.configuration.static_pods.clone();
-        let statics =
-            static_pods::start(directory, options.node_name.clone(), ring, cancel.clone());
-        let pods = Pods::new(api, statics, mirrors);
-        let all = ReflectorOptions::default();
-        let services = Reflector::start(options.client.clone(), SERVICES, all, |_| {}, cancel);
+        let statics = static_pods::start(
+            directory,
+            options.node_name.clone(),
+            notify_listeners,
+            cancel.clone(),
+        );
+        let pods = Pods::new(api, statics, mirrors_changed);
+        let all_services = ReflectorOptions::default();
+        let services =
+            Reflector::start(options.client.clone(), SERVICES, all_services, |_| {}, cancel);
         let objects = Arc::new(Objects::new(options.client.clone()));
         let handle = Handle::new(pods.clone(), Arc::clone(&changed));
         Self {
@@ -129,13 +140,13 @@ impl Manager {
             pods,
             services,
             changed,
-            sizes,
+            qos_changed,
             recorder,
             tokens: Arc::default(),
             objects,
             health,
-            own: own.clone(),
-            drivers,
+            node_watcher: node_watcher.clone(),
+            resource_managers,
             images: Arc::new(images),
             handle,
         }
@@ -166,29 +177,30 @@ impl Manager {
         // Stays `None` until the initial pod list arrives from the API server. Before that, every
         // existing sandbox would appear orphaned.
         let mut orphan_removal = None;
-        let mut orphan_check = tokio::time::interval(ORPHAN_PERIOD);
+        let mut orphan_check = tokio::time::interval(ORPHAN_CHECK_PERIOD);
         let mut credentials = stamps(&self.options.credential_files);
-        let mut sweep = tokio::time::interval(Duration::from_secs(1));
+        let mut credential_check = tokio::time::interval(Duration::from_secs(1));
         loop {
             if orphan_removal.is_none() && self.pods.is_synced() && self.services.is_synced() {
-                anonymous::retain_layers(&self.options, &self.pods).await;
-                let layers = anonymous::maintain_layers(self.options.clone(), self.pods.clone());
+                anonymous_volumes::retain_layers(&self.options, &self.pods).await;
+                let layers =
+                    anonymous_volumes::maintain_layers(self.options.clone(), self.pods.clone());
                 tokio::spawn(cancel.clone().run_until_cancelled_owned(layers));
                 orphan_removal = Some(tokio::spawn(remove_orphans(
                     self.options.clone(),
-                    self.drivers.clone(),
+                    self.resource_managers.clone(),
                     self.pods.clone(),
                 )));
-                let tiers = qos_cgroups::keep(
+                let qos_sync = qos_cgroups::run(
                     self.options.clone(),
                     self.pods.clone(),
-                    Arc::clone(&self.sizes),
+                    Arc::clone(&self.qos_changed),
                     self.recorder.clone(),
                 );
-                tokio::spawn(cancel.clone().run_until_cancelled_owned(tiers));
+                tokio::spawn(cancel.clone().run_until_cancelled_owned(qos_sync));
                 self.health.has_pods.send_replace(true);
             }
-            self.assign(&mut workers, orphan_removal.is_some(), &cancel);
+            self.sync_workers(&mut workers, orphan_removal.is_some(), &cancel);
             tokio::select! {
                 _ = synced(), if orphan_removal.is_none() => {}
                 () = self.changed.notified() => {}
@@ -197,13 +209,13 @@ impl Manager {
                     Err(broadcast::error::RecvError::Lagged(_)) => workers.values().for_each(|worker| worker.wake.notify_one()),
                     Err(broadcast::error::RecvError::Closed) => return,
                 },
-                () = self.drivers.devices.changed() => {
-                    let have = |uid: &&String| self.drivers.devices.has(uid);
-                    workers.keys().filter(have).for_each(|uid| workers[uid].wake.notify_one());
+                () = self.resource_managers.devices.changed() => {
+                    let has_allocation = |uid: &&String| self.resource_managers.devices.has(uid);
+                    workers.keys().filter(has_allocation).for_each(|uid| workers[uid].wake.notify_one());
                 }
-                () = self.drivers.claims.changed() => {
-                    let have = |uid: &&String| self.drivers.claims.has(uid);
-                    workers.keys().filter(have).for_each(|uid| workers[uid].wake.notify_one());
+                () = self.resource_managers.claims.changed() => {
+                    let has_allocation = |uid: &&String| self.resource_managers.claims.has(uid);
+                    workers.keys().filter(has_allocation).for_each(|uid| workers[uid].wake.notify_one());
                 }
                 _ = orphan_check.tick() => if orphan_removal.as_ref().is_some_and(|task| task.is_finished()) {
                     // Orphans can remain after a failed removal, or appear if the runtime finishes
@@ -212,11 +224,11 @@ impl Manager {
                     orphans.retain(|sandbox| !workers.contains_key(&sandbox.pod_uid));
                     if !orphans.is_empty() {
                         let runtime = Arc::clone(&self.options.runtime);
-                        let known = self.pods.list();
-                        orphan_removal = Some(tokio::spawn(async move { remove_sandboxes(&runtime, &orphans, &known).await }));
+                        let known_pods = self.pods.list();
+                        orphan_removal = Some(tokio::spawn(async move { remove_sandboxes(&runtime, &orphans, &known_pods).await }));
                     }
                 },
-                _ = sweep.tick() => {
+                _ = credential_check.tick() => {
                     let current = stamps(&self.options.credential_files);
                     if current != credentials {
                         credentials = current;
@@ -231,7 +243,7 @@ impl Manager {
 
     /// Sends each worker its current pod, and starts workers for new pods. Until `is_synced`, only
     /// static pods run.
-    fn assign(
+    fn sync_workers(
         &self,
         workers: &mut HashMap<String, Running>,
         is_synced: bool,
@@ -241,31 +253,35 @@ impl Manager {
         pods.retain(|pod| is_synced || model::is_static(pod));
         for pod in &pods {
             let uid = model::uid(pod);
-            let ended = self.handle.ended(uid);
+            let termination = self.handle.termination(uid);
             match workers.get(uid) {
                 Some(worker) if !worker.task.is_finished() => {
-                    worker.desired.send_if_modified(|desired| update(desired, pod, ended));
+                    worker
+                        .desired
+                        .send_if_modified(|desired| update_desired(desired, pod, termination));
                     if self.handle.is_withdrawn(uid) {
                         worker.wake.notify_one();
                     }
                 }
-                Some(worker) if worker.is_done_with(pod) => {}
+                Some(worker) if worker.has_cleaned_up(pod) => {}
                 // A changed manifest yields a new pod with the same name, which waits for the old
                 // one to terminate.
                 _ if model::is_static(pod)
-                    && workers.values().any(|worker| worker.has_name_of(pod)) => {}
+                    && workers.values().any(|worker| worker.is_running_same_name(pod)) => {}
                 _ => {
-                    workers
-                        .insert(uid.to_owned(), self.start_worker(Arc::clone(pod), ended, cancel));
+                    workers.insert(
+                        uid.to_owned(),
+                        self.start_worker(Arc::clone(pod), termination, cancel),
+                    );
                 }
             }
         }
-        let there: HashSet<&str> = pods.iter().map(|pod| model::uid(pod)).collect();
-        let is_there = |uid: &str| there.contains(uid);
-        self.handle.keep(is_there);
-        workers.retain(|uid, worker| !worker.task.is_finished() || is_there(uid));
+        let existing: HashSet<&str> = pods.iter().map(|pod| model::uid(pod)).collect();
+        let exists = |uid: &str| existing.contains(uid);
+        self.handle.retain(exists);
+        workers.retain(|uid, worker| !worker.task.is_finished() || exists(uid));
         for (uid, worker) in workers.iter() {
-            if !is_there(uid) {
+            if !exists(uid) {
                 worker
                     .desired
                     .send_if_modified(|desired| !std::mem::replace(&mut desired.removed, true));
@@ -276,10 +292,10 @@ impl Manager {
     fn start_worker(
         &self,
         pod: Arc<Pod>,
-        ended: Option<Termination>,
+        termination: Option<Termination>,
         cancel: &CancellationToken,
     ) -> Running {
-        let (desired, receiver) = watch::channel(Desired { pod, removed: false, ended });
+        let (desired, receiver) = watch::channel(Desired { pod, removed: false, termination });
         let wake = Arc::new(Notify::new());
         let shared = Shared {
             options: self.options.clone(),
@@ -288,64 +304,64 @@ impl Manager {
             pods: self.pods.clone(),
             objects: Arc::clone(&self.objects),
             health: self.health.clone(),
-            own: self.own.clone(),
-            drivers: self.drivers.clone(),
+            node_watcher: self.node_watcher.clone(),
+            resource_managers: self.resource_managers.clone(),
             images: Arc::clone(&self.images),
             handle: self.handle.clone(),
         };
         let worker = Worker::new(shared, self.recorder.clone(), Arc::clone(&wake));
-        let is_gone = Arc::clone(&worker.is_gone);
+        let is_cleaned_up = Arc::clone(&worker.is_cleaned_up);
         let task = tokio::spawn(Arc::new(worker).run(receiver, cancel.clone()));
-        Running { desired, wake, task, is_gone }
+        Running { desired, wake, task, is_cleaned_up }
     }
 }
 
 /// Updates a worker's desired state. Returns whether it changed.
-fn update(desired: &mut Desired, pod: &Arc<Pod>, ended: Option<Termination>) -> bool {
-    let since = |pod: &Pod| annotation(pod, SEEN).map(str::to_owned);
+fn update_desired(desired: &mut Desired, pod: &Arc<Pod>, termination: Option<Termination>) -> bool {
+    let first_seen = |pod: &Pod| annotation(pod, SEEN_ANNOTATION).map(str::to_owned);
     // If the manifest was removed and restored, the pod must terminate before it starts again.
-    desired.removed |= model::is_static(pod) && since(&desired.pod) != since(pod);
-    let changed = !Arc::ptr_eq(&desired.pod, pod) || desired.ended != ended;
+    desired.removed |= model::is_static(pod) && first_seen(&desired.pod) != first_seen(pod);
+    let changed = !Arc::ptr_eq(&desired.pod, pod) || desired.termination != termination;
     desired.pod = Arc::clone(pod);
-    desired.ended = ended;
+    desired.termination = termination;
     changed
 }
 
 /// Cleans up pods that were deleted while the kubelet was down: first their sandboxes, then their
 /// volumes.
-async fn remove_orphans(options: Options, drivers: Drivers, pods: Pods) {
+async fn remove_orphans(options: Options, resource_managers: ResourceManagers, pods: Pods) {
     // List resources before pods, so that a pod that arrives in between is not mistaken for an
     // orphan.
     let directories: Vec<_> =
         std::fs::read_dir(options.root.join("pods")).into_iter().flatten().flatten().collect();
     let sandboxes = retry_runtime(|| options.runtime.list_sandboxes()).await;
-    let known = pods.list();
-    remove_sandboxes(&options.runtime, &sandboxes, &known).await;
+    let known_pods = pods.list();
+    remove_sandboxes(&options.runtime, &sandboxes, &known_pods).await;
     // A driver that hangs must not delay the next attempt to remove a sandbox.
-    tokio::spawn(release_orphaned_resources(options, drivers, directories, known));
+    tokio::spawn(release_orphaned_resources(options, resource_managers, directories, known_pods));
 }
 
-/// Releases the devices, volumes and directories of all pods that are not in `known`.
+/// Releases the devices, volumes and directories of all pods that are not in `known_pods`.
 async fn release_orphaned_resources(
     options: Options,
-    drivers: Drivers,
+    resource_managers: ResourceManagers,
     directories: Vec<std::fs::DirEntry>,
-    known: Vec<Arc<Pod>>,
+    known_pods: Vec<Arc<Pod>>,
 ) {
-    let is_known = |uid: &str| known.iter().any(|pod| model::uid(pod) == uid);
-    drivers.devices.keep(is_known);
-    drivers.claims.keep(is_known).await;
-    drivers.memory.keep(is_known);
-    drivers.cpu_manager.keep(is_known).await;
-    let is_left =
+    let is_known = |uid: &str| known_pods.iter().any(|pod| model::uid(pod) == uid);
+    resource_managers.devices.keep(is_known);
+    resource_managers.claims.keep(is_known).await;
+    resource_managers.memory_manager.keep(is_known);
+    resource_managers.cpu_manager.keep(is_known).await;
+    let is_orphan =
         |directory: &std::fs::DirEntry| !directory.file_name().to_str().is_some_and(is_known);
-    let left = directories.into_iter().filter(is_left).map(|directory| {
-        let drivers = &drivers;
+    let cleanups = directories.into_iter().filter(is_orphan).map(|directory| {
+        let resource_managers = &resource_managers;
         let logs = options.logs.clone();
         let directory = directory.path();
         async move {
             // The directory removal below deletes or reports any leftovers.
-            let _ = volumes::tear_down(&drivers.csi, &directory).await;
+            let _ = volumes::tear_down(&resource_managers.csi, &directory).await;
             let remove = move || {
                 remove_logs(&logs, &directory)?;
                 volumes::remove(&directory)
@@ -359,33 +375,35 @@ async fn release_orphaned_resources(
             }
         }
     });
-    futures::future::join_all(left).await;
+    futures::future::join_all(cleanups).await;
 }
 
 /// Removes the logs of the pod with the directory `directory`. Other logs may share the `logs`
 /// directory.
 fn remove_logs(logs: &Path, directory: &Path) -> std::io::Result<()> {
     let uid = directory.file_name().unwrap_or_default().to_string_lossy();
-    let is_its = |entry: &std::fs::DirEntry| {
+    let belongs_to_pod = |entry: &std::fs::DirEntry| {
         entry.file_name().to_string_lossy().rsplit('_').next() == Some(&*uid)
     };
-    let mut own = std::fs::read_dir(logs).into_iter().flatten().flatten().filter(is_its);
-    own.try_for_each(|entry| std::fs::remove_dir_all(entry.path()))
+    let mut log_directories =
+        std::fs::read_dir(logs).into_iter().flatten().flatten().filter(belongs_to_pod);
+    log_directories.try_for_each(|entry| std::fs::remove_dir_all(entry.path()))
 }
 
 async fn remove_sandboxes(
     runtime: &Arc<dyn RuntimeService>,
     sandboxes: &[Sandbox],
-    known: &[Arc<Pod>],
+    known_pods: &[Arc<Pod>],
 ) {
     let containers = runtime.list_containers().await.unwrap_or_default();
     for sandbox in sandboxes
         .iter()
-        .filter(|sandbox| !known.iter().any(|pod| model::uid(pod) == sandbox.pod_uid))
+        .filter(|sandbox| !known_pods.iter().any(|pod| model::uid(pod) == sandbox.pod_uid))
     {
-        let inside = containers.iter().filter(|container| container.sandbox_id == sandbox.id);
+        let sandbox_containers =
+            containers.iter().filter(|container| container.sandbox_id == sandbox.id);
         futures::future::join_all(
-            inside.map(|container| runtime.stop_container(&container.id, ORPHAN_GRACE)),
+            sandbox_containers.map(|container| runtime.stop_container(&container.id, ORPHAN_GRACE)),
         )
         .await;
         let removed = async {
@@ -423,35 +441,36 @@ mod tests {
         let [pod, other] =
             [(); 2].map(|()| Arc::new(serde_json::from_value::<Pod>(deleted.clone()).unwrap()));
         let desired =
-            watch::channel(Desired { pod: Arc::clone(&pod), removed: false, ended: None }).0;
-        let is_gone = Arc::new(AtomicBool::new(false));
+            watch::channel(Desired { pod: Arc::clone(&pod), removed: false, termination: None }).0;
+        let is_cleaned_up = Arc::new(AtomicBool::new(false));
         let worker = Running {
             desired,
             wake: Arc::default(),
             task: tokio::spawn(async {}),
-            is_gone: Arc::clone(&is_gone),
+            is_cleaned_up: Arc::clone(&is_cleaned_up),
         };
         assert!(
-            !worker.is_done_with(&pod),
+            !worker.has_cleaned_up(&pod),
             "a worker that exits before cleanup completes must be replaced"
         );
-        is_gone.store(true, Ordering::Release);
-        assert!(worker.is_done_with(&pod) && !worker.is_done_with(&other));
+        is_cleaned_up.store(true, Ordering::Release);
+        assert!(worker.has_cleaned_up(&pod) && !worker.has_cleaned_up(&other));
     }
 
     #[test]
     fn static_pod_terminates_if_its_manifest_was_removed_and_restored() {
-        let pod = |seen: &str, version: Option<&str>| {
-            let annotations = serde_json::json!({static_pods::HASH: "1", SEEN: seen});
+        let pod = |seen_at: &str, version: Option<&str>| {
+            let annotations =
+                serde_json::json!({static_pods::HASH_ANNOTATION: "1", SEEN_ANNOTATION: seen_at});
             let metadata =
                 serde_json::json!({"annotations": annotations, "resourceVersion": version});
             Arc::new(
                 serde_json::from_value::<Pod>(serde_json::json!({"metadata": metadata})).unwrap(),
             )
         };
-        let check = |version, seen: &str, expected: bool| {
-            let mut desired = Desired { pod: pod("1", version), removed: false, ended: None };
-            assert!(update(&mut desired, &pod(seen, version), None));
+        let check = |version, seen_at: &str, expected: bool| {
+            let mut desired = Desired { pod: pod("1", version), removed: false, termination: None };
+            assert!(update_desired(&mut desired, &pod(seen_at, version), None));
             assert_eq!(desired.removed, expected);
         };
         check(None, "1", false);
@@ -466,7 +485,7 @@ mod tests {
             std::fs::create_dir_all(logs.path().join(name).join("c")).unwrap();
         }
         remove_logs(logs.path(), Path::new("/pods/u1")).unwrap();
-        let there = ["n_a_u1", "n_b_u2", "other"].map(|name| logs.path().join(name).exists());
-        assert_eq!(there, [false, true, true]);
+        let existing = ["n_a_u1", "n_b_u2", "other"].map(|name| logs.path().join(name).exists());
+        assert_eq!(existing, [false, true, true]);
     }
 }

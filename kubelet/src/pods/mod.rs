@@ -6,41 +6,41 @@
 //! after all its containers are gone.
 
 mod actions;
+mod actuation;
 mod admission;
 mod allocation;
-mod anonymous;
-pub mod back_off;
+mod anonymous_volumes;
+pub mod backoff;
 mod claim_guard;
 mod claim_users;
 mod cleanup;
 pub mod config;
 pub mod counters;
 mod crash_loop;
+mod dns;
 pub mod downward;
-mod drivers;
 pub mod enums;
 mod env_file;
 pub mod environment;
 mod handle;
 pub(crate) mod hooks;
 mod launch;
-mod limits;
 mod log_links;
 pub mod lost_containers;
 mod manager;
 pub mod model;
 mod mounts;
-mod names;
 pub mod plan;
 mod pod_list;
+mod predicates;
 mod preemption;
 mod probing;
 mod pull;
 mod qos_cgroups;
 mod reporter;
 pub(crate) mod resize;
+mod resource_managers;
 mod restart;
-mod selection;
 pub mod status;
 mod status_update;
 pub(crate) mod stopping;
@@ -49,4 +49,6 @@ mod teardown;
 mod termination_message;
 mod worker;
 
-pub use self::{drivers::Drivers, handle::Handle, manager::Manager, pod_list::Pods};
+pub use self::{
+    handle::Handle, manager::Manager, pod_list::Pods, resource_managers::ResourceManagers,
+};

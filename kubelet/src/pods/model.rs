@@ -20,9 +20,9 @@ use super::{
     teardown::Teardown,
 };
 use crate::{
-    probes::Verdicts,
+    probes::ProbeResults,
     runtime::{Container, ContainerState, Resources, Sandbox},
-    static_pods::{HASH, MIRROR, annotation},
+    static_pods::{HASH_ANNOTATION, MIRROR_ANNOTATION, annotation},
 };
 
 /// A pod's state in the container runtime.
@@ -35,7 +35,7 @@ pub struct Observed {
 
 impl WorkerState {
     /// Advances `next_attempts` past the observed containers.
-    pub fn count_runs(&mut self, observed: &Observed) {
+    pub fn advance_attempts(&mut self, observed: &Observed) {
         for container in observed
             .containers
             .iter()
@@ -47,9 +47,9 @@ impl WorkerState {
     }
 
     /// Initializes `next_attempts` from the restart counts in the pod's status.
-    pub fn count_known(&mut self, pod: &Pod) {
+    pub fn restore_attempts(&mut self, pod: &Pod) {
         for spec in containers(pod).iter().chain(init_containers(pod)) {
-            if let Some(restarts) = known_restarts(pod, &spec.name) {
+            if let Some(restarts) = reported_restart_count(pod, &spec.name) {
                 self.next_attempts.insert(spec.name.clone(), restarts + 1);
             }
         }
@@ -58,12 +58,12 @@ impl WorkerState {
 
 impl WorkerState {
     /// Drops the state of containers and sandboxes that have been removed.
-    pub fn forget_gone(&mut self, observed: &Observed) {
-        let is_there = |id: &str| observed.containers.iter().any(|container| container.id == id);
-        self.verdicts.retain(|id, _| is_there(id));
-        self.messages.retain(|id, _| is_there(id));
-        self.failed_hooks.retain(|id, _| is_there(id));
-        self.replaced.retain(|id| is_there(id));
+    pub fn prune_removed(&mut self, observed: &Observed) {
+        let exists = |id: &str| observed.containers.iter().any(|container| container.id == id);
+        self.probe_results.retain(|id, _| exists(id));
+        self.termination_messages.retain(|id, _| exists(id));
+        self.failed_hooks.retain(|id, _| exists(id));
+        self.stopped_for_restart.retain(|id| exists(id));
         self.teardown.retain(&observed.sandboxes);
     }
 }
@@ -78,7 +78,7 @@ impl Observed {
     }
 
     /// The previous instance of the named container.
-    pub fn before_newest(&self, name: &str) -> Option<&Container> {
+    pub fn previous(&self, name: &str) -> Option<&Container> {
         let newest = self.newest(name)?.attempt;
         let older = self
             .containers
@@ -103,7 +103,7 @@ impl Waiting {
 
 /// A failed attempt to start a container or sandbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
+pub struct StartFailure {
     /// The image in the container's spec at the time. Empty for a sandbox.
     pub image: String,
     pub reason: WaitingReason,
@@ -111,7 +111,7 @@ pub struct Failure {
     /// The earliest time of the next attempt.
     pub retry_at: Timestamp,
     /// The number of consecutive failures.
-    pub times: u32,
+    pub count: u32,
     /// The reason and message to report during the backoff.
     pub waiting: Waiting,
 }
@@ -124,7 +124,7 @@ pub struct Termination {
     pub reason: String,
     pub message: String,
     /// Whether the pod was rejected at admission.
-    pub refused: bool,
+    pub is_rejected: bool,
     /// An upper bound on the pod's termination grace period.
     pub grace: Option<Duration>,
     /// Whether this is a disruption caused by the node, which controllers may count differently
@@ -136,7 +136,7 @@ impl Termination {
     /// Whether the containers' exit codes determine the final phase. A pod that was rejected or
     /// exceeded its deadline always fails.
     pub fn may_succeed(&self) -> bool {
-        !self.refused && self.grace.is_some()
+        !self.is_rejected && self.grace.is_some()
     }
 }
 
@@ -146,12 +146,13 @@ pub struct WorkerState {
     /// See [`super::Handle::withdraw`].
     pub is_withdrawn: bool,
     /// Start failures by container name. The sandbox uses the empty name.
-    pub failures: BTreeMap<String, Failure>,
+    pub failures: BTreeMap<String, StartFailure>,
     /// Which sandboxes have released their addresses.
     pub teardown: Teardown,
     /// Restarts since the last long run, by container.
     pub restarts: BTreeMap<String, u32>,
     /// The maximum restart backoff, if configured.
+    #[deprecated(note = "restart_wait_max=>restart_backoff_max")]
     pub restart_wait_max: Option<Duration>,
     /// Each container's next attempt number, initialized from the API and updated from the runtime,
     /// so that restart counts survive the loss of containers in a power-off.
@@ -162,16 +163,16 @@ pub struct WorkerState {
     /// When containers were found to be lost, by container ID; in nanoseconds since the epoch.
     pub lost_at: BTreeMap<String, i64>,
     /// Probe results, by container ID.
-    pub verdicts: BTreeMap<String, Verdicts>,
+    pub probe_results: BTreeMap<String, ProbeResults>,
     /// Set when the kubelet itself terminated or rejected the pod.
-    pub ended: Option<Termination>,
+    pub termination: Option<Termination>,
     /// Termination messages, by container ID.
-    pub messages: BTreeMap<String, String>,
+    pub termination_messages: BTreeMap<String, String>,
     /// `postStart` hook errors, by the ID of the container that was stopped as a result.
     pub failed_hooks: BTreeMap<String, String>,
     /// IDs of containers that the kubelet stopped in order to restart them. Their exit codes do not
     /// indicate success or failure.
-    pub replaced: BTreeSet<String>,
+    pub stopped_for_restart: BTreeSet<String>,
     /// When the kubelet first observed the pod.
     pub start_time: Option<Timestamp>,
     /// Whether the pod arrived after the kubelet started and has not run yet.
@@ -182,12 +183,12 @@ pub struct WorkerState {
     /// container ID.
     pub actuated: BTreeMap<String, ResourceRequirements>,
     /// The limits applied to the pod's cgroup, if known.
-    pub group_limits: Option<Resources>,
+    pub pod_cgroup_limits: Option<Resources>,
     /// The error from the last attempt to actuate a resize.
     pub resize_error: Option<String>,
     /// IDs of the containers that an abandoned shutdown has left running. The kubelet exits then,
     /// so they are read only once.
-    pub half_stopped: Option<BTreeSet<String>>,
+    pub interrupted_by_shutdown: Option<BTreeSet<String>>,
     /// Whether the container of a Compose pod from 0.3.0 has a volume that only its image declares.
     /// `None` for other pods.
     pub has_image_volumes: Option<bool>,
@@ -200,15 +201,16 @@ pub fn describe(pod: &Pod) -> String {
 
 /// The object reference for events about the pod or one of its containers.
 pub fn reference(pod: &Pod, spec: Option<&ContainerSpec>) -> ObjectReference {
-    let part =
-        spec.map(|spec| format!("spec.{}{{{}}}", list_of(pod, &spec.name).spec_field(), spec.name));
+    let field_path = spec.map(|spec| {
+        format!("spec.{}{{{}}}", container_type(pod, &spec.name).spec_field(), spec.name)
+    });
     ObjectReference {
         api_version: "v1".to_owned(),
         kind: "Pod".to_owned(),
         namespace: namespace(pod).to_owned(),
         name: name(pod).to_owned(),
         uid: uid(pod).to_owned(),
-        field_path: part.unwrap_or_default(),
+        field_path: field_path.unwrap_or_default(),
     }
 }
 
@@ -241,9 +243,9 @@ pub fn is_sidecar(container: &ContainerSpec) -> bool {
 
 /// The ports of regular containers and sidecars. Other init containers are excluded.
 pub fn ports(pod: &Pod) -> impl Iterator<Item = &ContainerPort> {
-    let lasting =
+    let non_ephemeral =
         containers(pod).iter().chain(init_containers(pod).iter().filter(|init| is_sidecar(init)));
-    lasting.flat_map(|container| container.ports.iter().flatten())
+    non_ephemeral.flat_map(|container| container.ports.iter().flatten())
 }
 
 /// A container's requests in the pod's extended resource claim.
@@ -269,16 +271,16 @@ pub fn as_container(ephemeral: &EphemeralContainer) -> ContainerSpec {
 
 /// Finds a regular, init or ephemeral container by name.
 pub fn container<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, ContainerSpec>> {
-    let lasting =
+    let non_ephemeral =
         containers(pod).iter().chain(init_containers(pod)).find(|container| container.name == name);
     let ephemeral = || ephemeral_containers(pod).iter().find(|container| container.name == name);
-    lasting
+    non_ephemeral
         .map(Cow::Borrowed)
         .or_else(|| ephemeral().map(|container| Cow::Owned(as_container(container))))
 }
 
 /// The type of the named container; `Regular` if the pod has no such container.
-pub fn list_of(pod: &Pod, name: &str) -> ContainerType {
+pub fn container_type(pod: &Pod, name: &str) -> ContainerType {
     if init_containers(pod).iter().any(|container| container.name == name) {
         ContainerType::Init
     } else if ephemeral_containers(pod).iter().any(|container| container.name == name) {
@@ -308,8 +310,8 @@ pub fn host_network(pod: &Pod) -> bool {
 /// regardless of its annotations.
 pub fn is_static(pod: &Pod) -> bool {
     pod.metadata.resource_version.is_none()
-        && annotation(pod, HASH).is_some()
-        && annotation(pod, MIRROR).is_none()
+        && annotation(pod, HASH_ANNOTATION).is_some()
+        && annotation(pod, MIRROR_ANNOTATION).is_none()
 }
 
 /// Whether the pod has a deletion timestamp.
@@ -319,8 +321,8 @@ pub fn is_deleted(pod: &Pod) -> bool {
 
 /// The effective termination grace period, in seconds.
 pub fn grace_seconds(pod: &Pod) -> i64 {
-    let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
-    pod.metadata.deletion_grace_period_seconds.or(own).unwrap_or(30)
+    let from_spec = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
+    pod.metadata.deletion_grace_period_seconds.or(from_spec).unwrap_or(30)
 }
 
 /// `status.startTime`, once it has been reported to the API.
@@ -337,15 +339,16 @@ pub fn phase(pod: &Pod) -> Phase {
 }
 
 /// Whether the pod's phase in the API is terminal: its containers have exited and will not restart.
-pub fn is_over(pod: &Pod) -> bool {
+pub fn is_terminal(pod: &Pod) -> bool {
     phase(pod).is_terminal()
 }
 
 /// The container's restart count in the pod's status, or `None` if it has never run.
-pub fn known_restarts(pod: &Pod, container: &str) -> Option<u32> {
+pub fn reported_restart_count(pod: &Pod, container: &str) -> Option<u32> {
     let status = pod.status.as_ref()?;
-    let all = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
-    let found = all.into_iter().find(|status| status.name == container)?;
-    found.container_id.as_deref().filter(|id| !id.is_empty())?;
-    u32::try_from(found.restart_count).ok()
+    let statuses =
+        status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+    let container_status = statuses.into_iter().find(|status| status.name == container)?;
+    container_status.container_id.as_deref().filter(|id| !id.is_empty())?;
+    u32::try_from(container_status.restart_count).ok()
 }

@@ -12,8 +12,8 @@ use anyhow::{Context, Result, anyhow, bail};
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, VolumeDevice, VolumeMount};
 
 use super::{
-    environment::{expand_by, value_of},
-    names,
+    dns,
+    environment::{expand_with, look_up_variable},
 };
 use crate::{
     Options,
@@ -34,14 +34,17 @@ pub fn message_file(options: &Options, pod: &Pod, container: &str, attempt: u32)
 
 /// The mount's `subPath` or expanded `subPathExpr`. An unset or empty variable is an error, because
 /// it would expose more of the volume than intended.
-fn sub_path_of(mount: &VolumeMount, environment: &[(String, String)]) -> Result<Option<String>> {
+fn resolve_sub_path(
+    mount: &VolumeMount,
+    environment: &[(String, String)],
+) -> Result<Option<String>> {
     let expression = mount.sub_path_expr.as_deref().filter(|expression| !expression.is_empty());
     let Some(expression) = expression else {
         return Ok(mount.sub_path.clone().filter(|path| !path.is_empty()));
     };
     let mut missing = BTreeSet::new();
-    let path = expand_by(expression, |name| {
-        let value = value_of(name, environment).filter(|value| !value.is_empty());
+    let path = expand_with(expression, |name| {
+        let value = look_up_variable(name, environment).filter(|value| !value.is_empty());
         if value.is_none() {
             missing.insert(name.to_owned());
         }
@@ -77,11 +80,11 @@ pub fn split(
     has_recursive_read_only: bool,
     environment: &[(String, String)],
 ) -> Result<(ContainerSpec, Vec<ImageMount>)> {
-    let mut own = Vec::new();
+    let mut kubelet_mounts = Vec::new();
     let mut images = Vec::new();
     for mount in spec.volume_mounts.iter().flatten() {
         if let Some(image) = image_volumes.get(&mount.name) {
-            let sub_path = sub_path_of(mount, environment)?.unwrap_or_default();
+            let sub_path = resolve_sub_path(mount, environment)?.unwrap_or_default();
             images.push(ImageMount {
                 image: image.clone(),
                 sub_path,
@@ -90,10 +93,10 @@ pub fn split(
         } else {
             let recursive_read_only = is_recursive_read_only(mount, has_recursive_read_only)
                 .then(|| "Enabled".to_owned());
-            own.push(VolumeMount { recursive_read_only, ..mount.clone() });
+            kubelet_mounts.push(VolumeMount { recursive_read_only, ..mount.clone() });
         }
     }
-    Ok((ContainerSpec { volume_mounts: Some(own), ..spec.clone() }, images))
+    Ok((ContainerSpec { volume_mounts: Some(kubelet_mounts), ..spec.clone() }, images))
 }
 
 /// Builds the runtime mount for a volume at `host_path`.
@@ -146,63 +149,60 @@ pub fn mounts(
     addresses: &[IpAddr],
 ) -> Result<Vec<Mount>> {
     let mut mounts = Vec::new();
-    let own = volumes::pod_folder(&options.root, pod);
-    for (number, mount) in spec.volume_mounts.iter().flatten().enumerate() {
+    let pod_directory = volumes::pod_folder(&options.root, pod);
+    for (index, mount) in spec.volume_mounts.iter().flatten().enumerate() {
         let directory = directories
             .get(&mount.name)
             .with_context(|| format!("volume {} is not mounted", mount.name))?;
-        let mut seen = directory.clone();
-        if let Some(part) = sub_path_of(mount, environment)? {
-            seen = own
+        let mut source = directory.clone();
+        if let Some(relative_path) = resolve_sub_path(mount, environment)? {
+            source = pod_directory
                 .join(sub_path::FOLDER)
                 .join(&mount.name)
                 .join(&spec.name)
-                .join(number.to_string());
-            sub_path::mount_sub_path(directory, &part, &seen).map_err(|error| anyhow!(error))?;
+                .join(index.to_string());
+            sub_path::mount_sub_path(directory, &relative_path, &source)
+                .map_err(|error| anyhow!(error))?;
         }
-        mounts.push(volume(pod, mount, seen));
+        mounts.push(volume(pod, mount, source));
     }
-    fs::create_dir_all(&own)?;
+    fs::create_dir_all(&pod_directory)?;
     let file = |name: &str, contents: String| -> Result<PathBuf> {
-        let path = own.join(name);
+        let path = pod_directory.join(name);
         fs::write(&path, contents).with_context(|| format!("cannot write {}", path.display()))?;
         Ok(path)
     };
     let node_hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
     // As in Kubernetes, /etc/hosts stays writable even with a read-only root file system.
-    let is_root_read =
+    let is_root_read_only =
         spec.security_context.as_ref().and_then(|context| context.read_only_root_filesystem)
             == Some(true);
     let mut managed = vec![
         (
             "/etc/resolv.conf",
-            file("resolv.conf", names::resolv_conf(options, pod).to_string())?,
-            is_root_read,
+            file("resolv.conf", dns::resolv_conf(options, pod).to_string())?,
+            is_root_read_only,
         ),
         (
             "/etc/hostname",
-            file("hostname", names::kernel_hostname(options, pod)? + "\n")?,
-            is_root_read,
+            file("hostname", dns::kernel_hostname(options, pod)? + "\n")?,
+            is_root_read_only,
         ),
-        (
-            "/etc/hosts",
-            file("etc-hosts", names::hosts(options, pod, addresses, &node_hosts))?,
-            false,
-        ),
+        ("/etc/hosts", file("etc-hosts", dns::hosts(options, pod, addresses, &node_hosts))?, false),
     ];
     let message = message_file(options, pod, &spec.name, attempt);
-    let parent = message.parent().unwrap_or(&own);
-    let made = fs::create_dir_all(parent)
+    let parent = message.parent().unwrap_or(&pod_directory);
+    let created = fs::create_dir_all(parent)
         .and_then(|()| fs::write(&message, ""))
         .and_then(|()| fs::set_permissions(&message, fs::Permissions::from_mode(0o666)));
-    made.with_context(|| format!("cannot write {}", message.display()))?;
-    let at = spec.termination_message_path.as_deref().filter(|path| !path.is_empty());
-    managed.push((at.unwrap_or(TERMINATION_LOG), message, false));
-    for (at, host_path, read_only) in managed {
-        if !mounts.iter().any(|mount| mount.container_path.as_os_str() == at) {
+    created.with_context(|| format!("cannot write {}", message.display()))?;
+    let container_path = spec.termination_message_path.as_deref().filter(|path| !path.is_empty());
+    managed.push((container_path.unwrap_or(TERMINATION_LOG), message, false));
+    for (container_path, host_path, read_only) in managed {
+        if !mounts.iter().any(|mount| mount.container_path.as_os_str() == container_path) {
             mounts.push(Mount {
                 host_path,
-                container_path: at.into(),
+                container_path: container_path.into(),
                 read_only,
                 ..Mount::default()
             });
@@ -243,13 +243,15 @@ mod tests {
             ..VolumeMount::default()
         };
         assert_eq!(
-            sub_path_of(&mount("$(POD)/logs"), &environment).unwrap().as_deref(),
+            resolve_sub_path(&mount("$(POD)/logs"), &environment).unwrap().as_deref(),
             Some("web/logs")
         );
-        let why = "missing value for NONE, OTHER".to_owned();
+        let expected = "missing value for NONE, OTHER".to_owned();
         assert_eq!(
-            sub_path_of(&mount("$(OTHER)$(POD)$(NONE)"), &environment).unwrap_err().to_string(),
-            why,
+            resolve_sub_path(&mount("$(OTHER)$(POD)$(NONE)"), &environment)
+                .unwrap_err()
+                .to_string(),
+            expected,
             "an empty variable could expose the whole volume"
         );
     }
@@ -271,7 +273,7 @@ mod tests {
         let pod: Pod =
             serde_json::from_value(json!({"spec": {"containers": [], "volumes": volumes}}))
                 .unwrap();
-        let seen = |name: &str, read_only: Option<bool>| {
+        let read_only_flags = |name: &str, read_only: Option<bool>| {
             let recursive_read_only = Some("Enabled".to_owned());
             let mount = VolumeMount {
                 name: name.to_owned(),
@@ -279,15 +281,15 @@ mod tests {
                 recursive_read_only,
                 ..VolumeMount::default()
             };
-            let seen = volume(&pod, &mount, "/v".into());
-            (seen.read_only, seen.recursive_read_only)
+            let read_only_flags = volume(&pod, &mount, "/v".into());
+            (read_only_flags.read_only, read_only_flags.recursive_read_only)
         };
         for name in ["config", "secret", "api", "labels", "read", "share"] {
-            assert_eq!(seen(name, Some(false)), (true, false), "{name}");
+            assert_eq!(read_only_flags(name, Some(false)), (true, false), "{name}");
         }
         for name in ["claim", "empty", "path", "own"] {
             assert_eq!(
-                (seen(name, None), seen(name, Some(true))),
+                (read_only_flags(name, None), read_only_flags(name, Some(true))),
                 ((false, false), (true, true)),
                 "{name}"
             );

@@ -12,11 +12,11 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 
 pub use self::stops::Stop;
 use super::{
-    back_off, config, crash_loop,
+    backoff, config, crash_loop,
     enums::WaitingReason,
     model::{self, Observed, Waiting, WorkerState, is_sidecar},
     resize,
-    restart::{Round, may_restart, restarts, survives_probes, triggers_restart_all},
+    restart::{Round, may_restart, restarts, restarts_after_probe_failure, triggers_restart_all},
 };
 use crate::runtime::{Container, ContainerState, Sandbox, SandboxState};
 
@@ -69,11 +69,12 @@ pub struct Plan {
     /// Executed in order. Stops may run concurrently.
     pub actions: Vec<Action>,
     /// When the next backoff or deadline expires.
+    #[deprecated(note = "wake=>next_sync_at")]
     pub wake: Option<Timestamp>,
     /// The waiting reason and message, by container name.
     pub waiting: BTreeMap<String, Waiting>,
     /// Nothing of the pod is left on the node.
-    pub gone: bool,
+    pub is_torn_down: bool,
     /// Containers whose cgroup limits must be updated.
     resized: Vec<ContainerRef>,
 }
@@ -89,18 +90,18 @@ pub fn plan(
     pod: &Pod,
     removed: bool,
     observed: &Observed,
-    memory: &WorkerState,
+    state: &WorkerState,
     now: Timestamp,
 ) -> Plan {
     let mut plan = Plan::default();
     if removed || model::is_deleted(pod) {
-        take_down(pod, removed, observed, memory, &mut plan);
-    } else if memory.ended.is_some() || is_over(pod, observed, memory, now) {
-        end(pod, observed, memory, &mut plan);
+        plan_teardown(pod, removed, observed, state, &mut plan);
+    } else if state.termination.is_some() || is_finished(pod, observed, state, now) {
+        plan_termination(pod, observed, state, &mut plan);
     } else {
-        run(pod, observed, memory, now, &mut plan);
+        plan_running(pod, observed, state, now, &mut plan);
     }
-    if let Some(at) = memory.teardown.retry_at.filter(|at| *at > now) {
+    if let Some(at) = state.teardown.retry_at.filter(|at| *at > now) {
         plan.actions.retain(|action| {
             !matches!(action, Action::StopSandbox { .. } | Action::RemoveSandbox { .. })
         });
@@ -110,44 +111,44 @@ pub fn plan(
 }
 
 /// Whether the pod has finished, with no container left to start or restart.
-pub fn is_over(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp) -> bool {
-    if model::is_over(pod) {
+pub fn is_finished(pod: &Pod, observed: &Observed, state: &WorkerState, now: Timestamp) -> bool {
+    if model::is_terminal(pod) {
         return true;
     }
-    let has_begun =
+    let has_started =
         observed.containers.iter().any(|container| container.state != ContainerState::Created);
-    if has_begun
+    if has_started
         && !may_restart(pod)
         && !observed.sandboxes.iter().any(|sandbox| sandbox.state == SandboxState::Ready)
     {
         // The sandbox is gone, and the restart policy does not allow a new one.
         return true;
     }
-    let round = Round::of(pod, observed, memory, now);
+    let round = Round::current(pod, observed, state, now);
     let newest = |container: &ContainerSpec| {
-        observed.newest(&container.name).filter(|newest| round.has(newest))
+        observed.newest(&container.name).filter(|newest| round.contains(newest))
     };
-    let done = |container: &ContainerSpec| {
+    let is_complete = |container: &ContainerSpec| {
         let newest = newest(container);
-        newest.is_some_and(|newest| has_ended(newest) && !restarts(pod, container, newest, memory))
+        newest.is_some_and(|newest| has_exited(newest) && !restarts(pod, container, newest, state))
     };
     let init_failed = model::init_containers(pod).iter().any(|container| {
         let newest = newest(container);
         let failed = |newest: &Container| {
-            has_ended(newest) && newest.exit_code != 0 && !restarts(pod, container, newest, memory)
+            has_exited(newest) && newest.exit_code != 0 && !restarts(pod, container, newest, state)
         };
         !is_sidecar(container) && newest.is_some_and(failed)
     });
-    init_failed || model::containers(pod).iter().all(done)
+    init_failed || model::containers(pod).iter().all(is_complete)
 }
 
-fn has_ended(container: &Container) -> bool {
+fn has_exited(container: &Container) -> bool {
     matches!(container.state, ContainerState::Exited | ContainerState::Unknown)
 }
 
 /// Builds an action that stops a container, optionally marking it for restart.
 fn stop(container: &Container, grace: Duration, message: String, will_restart: bool) -> Action {
-    Action::Stop(Stop { message, restarts: will_restart, ..Stop::of(container, grace) })
+    Action::Stop(Stop { message, will_restart, ..Stop::new(container, grace) })
 }
 
 fn grace(pod: &Pod) -> Duration {
@@ -155,21 +156,28 @@ fn grace(pod: &Pod) -> Duration {
 }
 
 /// The pod's grace period, capped by the grace period of a node-initiated termination.
-fn last_grace(pod: &Pod, memory: &WorkerState) -> Duration {
-    let given = memory.ended.as_ref().and_then(|ended| ended.grace);
-    given.map_or_else(|| grace(pod), |given| given.min(grace(pod)))
+fn termination_grace(pod: &Pod, state: &WorkerState) -> Duration {
+    let max_grace = state.termination.as_ref().and_then(|termination| termination.grace);
+    max_grace.map_or_else(|| grace(pod), |max_grace| max_grace.min(grace(pod)))
 }
 
 /// Plans the teardown of a deleted pod, removing all its containers and sandboxes.
-fn take_down(pod: &Pod, removed: bool, observed: &Observed, memory: &WorkerState, plan: &mut Plan) {
+fn plan_teardown(
+    pod: &Pod,
+    removed: bool,
+    observed: &Observed,
+    state: &WorkerState,
+    plan: &mut Plan,
+) {
     // A pod that left the API without a deletion timestamp was force-deleted. A static pod whose
     // manifest was removed terminates gracefully.
     let grace = if removed && !model::is_deleted(pod) && !model::is_static(pod) {
         Duration::from_secs(1)
     } else {
-        last_grace(pod, memory)
+        termination_grace(pod, state)
     };
-    plan.actions.extend(stops::all(pod, observed, grace).into_iter().map(Action::Stop));
+    plan.actions
+        .extend(stops::for_running_containers(pod, observed, grace).into_iter().map(Action::Stop));
     if !plan.actions.is_empty() {
         return;
     }
@@ -180,51 +188,62 @@ fn take_down(pod: &Pod, removed: bool, observed: &Observed, memory: &WorkerState
             plan.actions.push(Action::RemoveSandbox { id: sandbox.id.clone() });
         }
     }
-    plan.gone = observed.sandboxes.is_empty();
+    plan.is_torn_down = observed.sandboxes.is_empty();
 }
 
 /// Stops the containers and sandboxes of a finished pod. Its logs are kept.
-fn end(pod: &Pod, observed: &Observed, memory: &WorkerState, plan: &mut Plan) {
-    plan.actions
-        .extend(stops::all(pod, observed, last_grace(pod, memory)).into_iter().map(Action::Stop));
+fn plan_termination(pod: &Pod, observed: &Observed, state: &WorkerState, plan: &mut Plan) {
+    plan.actions.extend(
+        stops::for_running_containers(pod, observed, termination_grace(pod, state))
+            .into_iter()
+            .map(Action::Stop),
+    );
     if !plan.actions.is_empty() {
         return;
     }
-    stop_sandboxes(observed.sandboxes.iter(), memory, plan);
+    stop_sandboxes(observed.sandboxes.iter(), state, plan);
 }
 
 /// Stops the sandboxes that may still have processes or addresses.
 fn stop_sandboxes<'a>(
     sandboxes: impl Iterator<Item = &'a Sandbox>,
-    memory: &WorkerState,
+    state: &WorkerState,
     plan: &mut Plan,
 ) {
-    let pending = sandboxes.filter(|sandbox| memory.teardown.needs_stop(sandbox));
+    let pending = sandboxes.filter(|sandbox| state.teardown.needs_stop(sandbox));
     plan.actions.extend(pending.map(|sandbox| Action::StopSandbox { id: sandbox.id.clone() }));
 }
 
-fn run(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp, plan: &mut Plan) {
+fn plan_running(
+    pod: &Pod,
+    observed: &Observed,
+    state: &WorkerState,
+    now: Timestamp,
+    plan: &mut Plan,
+) {
     let newest = observed.sandboxes.iter().max_by_key(|sandbox| sandbox.attempt);
     let Some(sandbox) = newest.filter(|sandbox| sandbox.state == SandboxState::Ready) else {
-        plan.actions.extend(stops::all(pod, observed, grace(pod)).into_iter().map(Action::Stop));
+        plan.actions.extend(
+            stops::for_running_containers(pod, observed, grace(pod)).into_iter().map(Action::Stop),
+        );
         if plan.actions.is_empty() {
-            replace_sandbox(newest, observed, memory, now, plan);
+            replace_sandbox(newest, observed, state, now, plan);
         }
         return;
     };
-    stop_sandboxes(observed.sandboxes.iter().filter(|old| old.id != sandbox.id), memory, plan);
-    remove_old(pod, observed, plan);
-    if let Some(at) = deadline(pod, memory) {
+    stop_sandboxes(observed.sandboxes.iter().filter(|old| old.id != sandbox.id), state, plan);
+    remove_old_instances(pod, observed, plan);
+    if let Some(at) = deadline(pod, state) {
         plan.wake_at(at);
     }
-    let round = Round::of(pod, observed, memory, now);
+    let round = Round::current(pod, observed, state, now);
     let running =
         observed.containers.iter().filter(|container| container.state == ContainerState::Running);
-    let past: Vec<_> = running
-        .filter(|container| !is_ephemeral(pod, container) && !round.has(container))
+    let previous_round: Vec<_> = running
+        .filter(|container| !is_ephemeral(pod, container) && !round.contains(container))
         .collect();
-    if !past.is_empty() {
-        plan.actions.extend(past.into_iter().map(|container| {
+    if !previous_round.is_empty() {
+        plan.actions.extend(previous_round.into_iter().map(|container| {
             stop(container, Duration::ZERO, RESTART_ALL_MESSAGE.to_owned(), false)
         }));
         return;
@@ -235,19 +254,21 @@ fn run(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp, pla
             .newest(&ephemeral.name)
             .is_none_or(|newest| newest.state == ContainerState::Created)
         {
-            begin(pod, &model::as_container(ephemeral), sandbox, observed, memory, now, plan);
+            plan_start(pod, &model::as_container(ephemeral), sandbox, observed, state, now, plan);
         }
     }
-    if start_init(pod, sandbox, observed, memory, now, plan) {
+    if plan_init_containers(pod, sandbox, observed, state, now, plan) {
         for container in model::containers(pod) {
-            keep(pod, container, sandbox, observed, memory, now, plan);
+            keep_running(pod, container, sandbox, observed, state, now, plan);
         }
     }
     let containers = std::mem::take(&mut plan.resized);
     // A change to the pod's cgroup alone waits until no other action is pending.
-    let is_other =
-        memory.group_limits.as_ref().is_some_and(|has| *has != config::pod_resources(pod));
-    if !containers.is_empty() || is_other && plan.actions.is_empty() {
+    let pod_limits_differ = state
+        .pod_cgroup_limits
+        .as_ref()
+        .is_some_and(|actuated| *actuated != config::pod_resources(pod));
+    if !containers.is_empty() || pod_limits_differ && plan.actions.is_empty() {
         plan.actions.push(Action::Resize { containers });
     }
 }
@@ -257,26 +278,27 @@ fn is_ephemeral(pod: &Pod, container: &Container) -> bool {
 }
 
 /// When `activeDeadlineSeconds` expires. `None` for a pod that is already terminal.
-pub fn deadline(pod: &Pod, memory: &WorkerState) -> Option<Timestamp> {
-    let seconds = pod.spec.as_ref()?.active_deadline_seconds.filter(|_| !model::is_over(pod))?;
-    memory.start_time?.checked_add(jiff::SignedDuration::from_secs(seconds)).ok()
+pub fn deadline(pod: &Pod, state: &WorkerState) -> Option<Timestamp> {
+    let seconds =
+        pod.spec.as_ref()?.active_deadline_seconds.filter(|_| !model::is_terminal(pod))?;
+    state.start_time?.checked_add(jiff::SignedDuration::from_secs(seconds)).ok()
 }
 
 fn replace_sandbox(
     newest: Option<&Sandbox>,
     observed: &Observed,
-    memory: &WorkerState,
+    state: &WorkerState,
     now: Timestamp,
     plan: &mut Plan,
 ) {
     // Plan nothing during the backoff, because a worker syncs again immediately after any action.
-    if let Some(failure) = memory.failures.get("").filter(|failure| failure.retry_at > now) {
+    if let Some(failure) = state.failures.get("").filter(|failure| failure.retry_at > now) {
         plan.wake_at(failure.retry_at);
         return;
     }
     // Tear down the old sandboxes before creating a new one. Otherwise each attempt would consume
     // another IP address.
-    stop_sandboxes(observed.sandboxes.iter(), memory, plan);
+    stop_sandboxes(observed.sandboxes.iter(), state, plan);
     if !plan.actions.is_empty() {
         return;
     }
@@ -291,64 +313,66 @@ fn replace_sandbox(
 }
 
 /// Removes all but the last two instances of each container.
-fn remove_old(pod: &Pod, observed: &Observed, plan: &mut Plan) {
+fn remove_old_instances(pod: &Pod, observed: &Observed, plan: &mut Plan) {
     for spec in model::containers(pod).iter().chain(model::init_containers(pod)) {
-        let mut same: Vec<_> =
+        let mut instances: Vec<_> =
             observed.containers.iter().filter(|container| container.name == spec.name).collect();
-        same.sort_by_key(|container| std::cmp::Reverse(container.attempt));
-        let old = same.into_iter().skip(2).filter(|container| has_ended(container));
+        instances.sort_by_key(|container| std::cmp::Reverse(container.attempt));
+        let old = instances.into_iter().skip(2).filter(|container| has_exited(container));
         plan.actions.extend(old.map(|container| Action::Remove { id: container.id.clone() }));
     }
 }
 
 /// Advances the init containers. Returns whether the regular containers may start.
-fn start_init(
+fn plan_init_containers(
     pod: &Pod,
     sandbox: &Sandbox,
     observed: &Observed,
-    memory: &WorkerState,
+    state: &WorkerState,
     now: Timestamp,
     plan: &mut Plan,
 ) -> bool {
-    let round = Round::of(pod, observed, memory, now);
-    let here = |name: &str| {
-        observed.newest(name).filter(|newest| newest.sandbox_id == sandbox.id && round.has(newest))
+    let round = Round::current(pod, observed, state, now);
+    let newest_in_sandbox = |name: &str| {
+        observed
+            .newest(name)
+            .filter(|newest| newest.sandbox_id == sandbox.id && round.contains(newest))
     };
     // If a later container has started, treat earlier init containers as completed and earlier
     // sidecars as started, even if they have since been removed or are in backoff.
     let is_initialized =
-        model::containers(pod).iter().any(|container| here(&container.name).is_some());
+        model::containers(pod).iter().any(|container| newest_in_sandbox(&container.name).is_some());
     let specs = model::init_containers(pod);
-    let latest = specs.iter().rposition(|spec| here(&spec.name).is_some());
-    for (at, spec) in specs.iter().enumerate() {
-        let newest = here(&spec.name);
-        let done_before = is_initialized || latest.is_some_and(|latest| at < latest);
+    let latest = specs.iter().rposition(|spec| newest_in_sandbox(&spec.name).is_some());
+    for (index, spec) in specs.iter().enumerate() {
+        let newest = newest_in_sandbox(&spec.name);
+        let is_passed = is_initialized || latest.is_some_and(|latest| index < latest);
         if is_sidecar(spec) {
-            keep(pod, spec, sandbox, observed, memory, now, plan);
+            keep_running(pod, spec, sandbox, observed, state, now, plan);
             let started = newest.is_some_and(|newest| {
                 newest.state == ContainerState::Running
                     && (spec.startup_probe.is_none()
-                        || verdicts(memory, newest).started == Some(true))
+                        || probe_results(state, newest).started == Some(true))
             });
-            if !started && !done_before {
+            if !started && !is_passed {
                 return false;
             }
             continue;
         }
-        if done_before {
+        if is_passed {
             continue;
         }
         match newest {
             Some(newest)
-                if has_ended(newest)
+                if has_exited(newest)
                     && newest.exit_code == 0
-                    && !memory.replaced.contains(&newest.id) => {}
+                    && !state.stopped_for_restart.contains(&newest.id) => {}
             Some(newest) if newest.state == ContainerState::Running => {
-                fit(pod, spec, newest, memory, plan);
+                plan_resize(pod, spec, newest, state, plan);
                 return false;
             }
             _ => {
-                begin(pod, spec, sandbox, observed, memory, now, plan);
+                plan_start(pod, spec, sandbox, observed, state, now, plan);
                 return false;
             }
         }
@@ -356,62 +380,63 @@ fn start_init(
     true
 }
 
-fn verdicts(memory: &WorkerState, container: &Container) -> crate::probes::Verdicts {
-    memory.verdicts.get(&container.id).copied().unwrap_or_default()
+fn probe_results(state: &WorkerState, container: &Container) -> crate::probes::ProbeResults {
+    state.probe_results.get(&container.id).copied().unwrap_or_default()
 }
 
 /// Keeps a container running according to its restart policy.
-fn keep(
+fn keep_running(
     pod: &Pod,
     spec: &ContainerSpec,
     sandbox: &Sandbox,
     observed: &Observed,
-    memory: &WorkerState,
+    state: &WorkerState,
     now: Timestamp,
     plan: &mut Plan,
 ) {
-    let round = Round::of(pod, observed, memory, now);
-    let words = |why: &str, will_restart: bool| match (is_sidecar(spec), will_restart) {
+    let round = Round::current(pod, observed, state, now);
+    let stop_message = |cause: &str, will_restart: bool| match (is_sidecar(spec), will_restart) {
         // A sidecar is always restarted.
-        (true, _) => format!("Init container {} {why}", spec.name),
-        (false, true) => format!("Container {} {why}, will be restarted", spec.name),
-        (false, false) => format!("Container {} {why}", spec.name),
+        (true, _) => format!("Init container {} {cause}", spec.name),
+        (false, true) => format!("Container {} {cause}, will be restarted", spec.name),
+        (false, false) => format!("Container {} {cause}", spec.name),
     };
-    match observed.newest(&spec.name).filter(|newest| round.has(newest)) {
+    match observed.newest(&spec.name).filter(|newest| round.contains(newest)) {
         Some(newest)
             if newest.state == ContainerState::Running && newest.sandbox_id == sandbox.id =>
         {
             if is_outdated(spec, newest) {
-                let message = words("definition changed", true);
+                let message = stop_message("definition changed", true);
                 plan.actions.push(stop(newest, grace(pod), message, true));
                 return;
             }
-            if memory.half_stopped.as_ref().is_some_and(|ids| ids.contains(&newest.id)) {
-                let will_restart = survives_probes(pod, spec);
-                let message = words("was being stopped by a shutdown", will_restart);
+            if state.interrupted_by_shutdown.as_ref().is_some_and(|ids| ids.contains(&newest.id)) {
+                let will_restart = restarts_after_probe_failure(pod, spec);
+                let message = stop_message("was being stopped by a shutdown", will_restart);
                 plan.actions.push(stop(newest, grace(pod), message, will_restart));
                 return;
             }
-            let found = verdicts(memory, newest);
-            let failed = match (found.live, found.started) {
+            let results = probe_results(state, newest);
+            let failed = match (results.live, results.started) {
                 (Some(false), _) => Some(("liveness", &spec.liveness_probe)),
                 (_, Some(false)) => Some(("startup", &spec.startup_probe)),
                 _ => None,
             };
             if let Some((kind, probe)) = failed {
-                let will_restart = survives_probes(pod, spec);
-                let message = words(&format!("failed {kind} probe"), will_restart);
-                let own = probe.as_ref().and_then(|probe| probe.termination_grace_period_seconds);
-                let seconds = own.unwrap_or_else(|| model::grace_seconds(pod));
+                let will_restart = restarts_after_probe_failure(pod, spec);
+                let message = stop_message(&format!("failed {kind} probe"), will_restart);
+                let probe_grace =
+                    probe.as_ref().and_then(|probe| probe.termination_grace_period_seconds);
+                let seconds = probe_grace.unwrap_or_else(|| model::grace_seconds(pod));
                 let grace = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
                 plan.actions.push(stop(newest, grace, message, will_restart));
             } else {
-                fit(pod, spec, newest, memory, plan);
+                plan_resize(pod, spec, newest, state, plan);
             }
         }
         Some(newest)
-            if has_ended(newest) && !is_sidecar(spec) && !restarts(pod, spec, newest, memory) => {}
-        _ => begin(pod, spec, sandbox, observed, memory, now, plan),
+            if has_exited(newest) && !is_sidecar(spec) && !restarts(pod, spec, newest, state) => {}
+        _ => plan_start(pod, spec, sandbox, observed, state, now, plan),
     }
 }
 
@@ -420,19 +445,28 @@ fn keep(
 pub fn is_outdated(spec: &ContainerSpec, container: &Container) -> bool {
     container
         .labels
-        .get(config::IMAGE)
+        .get(config::IMAGE_LABEL)
         .is_some_and(|image| *image != spec.image.as_deref().unwrap_or_default())
 }
 
 /// Plans a resize or restart if a running container's actuated resources differ from its
 /// allocation.
-fn fit(pod: &Pod, spec: &ContainerSpec, newest: &Container, memory: &WorkerState, plan: &mut Plan) {
-    let wanted = resize::effective(pod, &spec.resources.clone().unwrap_or_default());
-    let Some(has) = memory.actuated.get(&newest.id).filter(|has| !resize::alike(has, &wanted))
+fn plan_resize(
+    pod: &Pod,
+    spec: &ContainerSpec,
+    newest: &Container,
+    state: &WorkerState,
+    plan: &mut Plan,
+) {
+    let desired = resize::effective(pod, &spec.resources.clone().unwrap_or_default());
+    let Some(actuated) = state
+        .actuated
+        .get(&newest.id)
+        .filter(|actuated| !resize::same_cpu_and_memory(actuated, &desired))
     else {
         return;
     };
-    if resize::needs_restart(spec, has, &wanted) {
+    if resize::needs_restart(spec, actuated, &desired) {
         let message = format!("Container {} resize requires restart", spec.name);
         plan.actions.push(stop(newest, grace(pod), message, true));
     } else {
@@ -441,19 +475,19 @@ fn fit(pod: &Pod, spec: &ContainerSpec, newest: &Container, memory: &WorkerState
 }
 
 /// Starts a container, or schedules a sync for when its backoff expires.
-fn begin(
+fn plan_start(
     pod: &Pod,
     spec: &ContainerSpec,
     sandbox: &Sandbox,
     observed: &Observed,
-    memory: &WorkerState,
+    state: &WorkerState,
     now: Timestamp,
     plan: &mut Plan,
 ) {
     let name = &spec.name;
     let image = spec.image.as_deref().unwrap_or_default();
     if let Some(failure) =
-        memory.failures.get(name).filter(|failure| failure.retry_at > now && failure.image == image)
+        state.failures.get(name).filter(|failure| failure.retry_at > now && failure.image == image)
     {
         plan.waiting.insert(name.clone(), failure.waiting.clone());
         plan.wake_at(failure.retry_at);
@@ -461,23 +495,24 @@ fn begin(
     }
     let newest = observed.newest(name);
     // With `RestartAllContainers`, only the container that triggered the restart backs off.
-    let round = Round::of(pod, observed, memory, now);
-    let waits = |newest: &&Container| {
-        has_ended(newest) && (round.has(newest) || triggers_restart_all(spec, newest))
+    let round = Round::current(pod, observed, state, now);
+    let backs_off = |newest: &&Container| {
+        has_exited(newest) && (round.contains(newest) || triggers_restart_all(spec, newest))
     };
-    if let Some(newest) = newest.filter(|newest| newest.sandbox_id == sandbox.id).filter(waits) {
-        let wait = crash_loop::wait(pod, spec, newest, observed, memory);
-        let ended = Timestamp::from_nanosecond(i128::from(newest.finished_at)).unwrap_or(now);
-        let due = ended.checked_add(wait).unwrap_or(now);
-        if due > now {
+    if let Some(newest) = newest.filter(|newest| newest.sandbox_id == sandbox.id).filter(backs_off)
+    {
+        let delay = crash_loop::restart_delay(pod, spec, newest, observed, state);
+        let finished_at = Timestamp::from_nanosecond(i128::from(newest.finished_at)).unwrap_or(now);
+        let restart_at = finished_at.checked_add(delay).unwrap_or(now);
+        if restart_at > now {
             let message = format!(
                 "back-off {} restarting failed container={name} pod={}",
-                back_off::format_duration(wait),
+                backoff::format_duration(delay),
                 model::describe(pod)
             );
             plan.waiting
                 .insert(name.clone(), Waiting::new(WaitingReason::CrashLoopBackOff, message));
-            plan.wake_at(due);
+            plan.wake_at(restart_at);
             return;
         }
     }
@@ -487,8 +522,8 @@ fn begin(
         plan.actions.push(Action::Remove { id: unstarted.id.clone() });
         return;
     }
-    let seen = newest.map(|newest| newest.attempt + 1);
-    let attempt = seen.max(memory.next_attempts.get(name).copied()).unwrap_or(0);
+    let next_observed = newest.map(|newest| newest.attempt + 1);
+    let attempt = next_observed.max(state.next_attempts.get(name).copied()).unwrap_or(0);
     plan.actions.push(Action::Start {
         sandbox: sandbox.id.clone(),
         container: name.clone(),

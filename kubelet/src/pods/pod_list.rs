@@ -10,9 +10,9 @@ use kontiki_client::reflector::Reflector;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{admission::Entered, counters::Started, enums::Phase, model};
+use super::{admission::AdmittedPods, counters::StartCounters, enums::Phase, model};
 use crate::{
-    static_pods::{MIRROR, StaticPods, annotation, mirror::is_mirror_of},
+    static_pods::{MIRROR_ANNOTATION, StaticPods, annotation, mirror::is_mirror_of},
     volumes::ClaimMount,
 };
 
@@ -23,21 +23,21 @@ pub struct Pods {
     statics: StaticPods,
     /// Static pods merged with their status, by UID. Cached so that an unchanged pod keeps the same
     /// `Arc`.
-    shown: Arc<Mutex<HashMap<String, Shown>>>,
+    merged_static_pods: Arc<Mutex<HashMap<String, MergedStaticPod>>>,
     /// Notified on pod changes, to sync the mirror pods.
     changed: Arc<Notify>,
     /// The PVC mount directories of running pods, by UID.
     claims: Arc<Mutex<HashMap<String, Vec<ClaimMount>>>>,
     /// Pods that have entered admission.
-    entered: Arc<Mutex<Entered>>,
+    admitted: Arc<Mutex<AdmittedPods>>,
     /// Counters of started pods and containers.
-    pub started: Arc<Started>,
+    pub counters: Arc<StartCounters>,
 }
 
-struct Shown {
-    own: Arc<Pod>,
+struct MergedStaticPod {
+    static_pod: Arc<Pod>,
     mirror: Option<Arc<Pod>>,
-    both: Arc<Pod>,
+    merged: Arc<Pod>,
 }
 
 impl Pods {
@@ -46,11 +46,11 @@ impl Pods {
         Self {
             api,
             statics,
-            shown: Arc::default(),
+            merged_static_pods: Arc::default(),
             changed,
             claims: Arc::default(),
-            entered: Arc::default(),
-            started: Arc::default(),
+            admitted: Arc::default(),
+            counters: Arc::default(),
         }
     }
 
@@ -86,11 +86,14 @@ impl Pods {
     pub fn list(&self) -> Vec<Arc<Pod>> {
         let statics = self.static_pods();
         let api = self.api_pods();
-        let mut shown = self.shown.lock();
-        shown.retain(|uid, _| statics.iter().any(|own| model::uid(own) == uid));
-        let own = statics.iter().map(|own| show(&mut shown, own, mirror_of(&api, own)));
-        let others = api.iter().filter(|pod| annotation(pod, MIRROR).is_none()).cloned();
-        own.chain(others).collect()
+        let mut merged_static_pods = self.merged_static_pods.lock();
+        merged_static_pods
+            .retain(|uid, _| statics.iter().any(|static_pod| model::uid(static_pod) == uid));
+        let static_pod = statics.iter().map(|static_pod| {
+            merge_status(&mut merged_static_pods, static_pod, find_mirror(&api, static_pod))
+        });
+        let others = api.iter().filter(|pod| annotation(pod, MIRROR_ANNOTATION).is_none()).cloned();
+        static_pod.chain(others).collect()
     }
 
     /// Finds a pod by namespace and name.
@@ -99,20 +102,22 @@ impl Pods {
         if self.statics.borrow().as_ref().is_some_and(|statics| statics.iter().any(named)) {
             return self.list().into_iter().find(named);
         }
-        self.api.get(namespace, name).filter(|pod| annotation(pod, MIRROR).is_none())
+        self.api.get(namespace, name).filter(|pod| annotation(pod, MIRROR_ANNOTATION).is_none())
     }
 
     /// Records that a pod has entered admission. Returns the other pods that count against the
     /// node's capacity.
+    #[deprecated(note = "enter=>begin_admission")]
     pub(super) fn enter(&self, pod: &Pod) -> Vec<Arc<Pod>> {
         // List under the lock, because an older list could miss pods that have entered since.
-        let mut entered = self.entered.lock();
-        entered.enter(pod, self.list())
+        let mut admitted = self.admitted.lock();
+        admitted.enter(pod, self.list())
     }
 
     /// Records that a pod was rejected.
+    #[deprecated(note = "leave=>record_rejection")]
     pub(super) fn leave(&self, pod: &Pod) {
-        self.entered.lock().leave(pod);
+        self.admitted.lock().leave(pod);
     }
 
     /// Records the mount directories of a pod's PVCs.
@@ -127,6 +132,7 @@ impl Pods {
     }
 
     /// The mount directories of a pod's PVCs.
+    #[deprecated(note = "claims_of=>claim_mounts")]
     pub fn claims_of(&self, uid: &str) -> Vec<ClaimMount> {
         self.claims.lock().get(uid).cloned().unwrap_or_default()
     }
@@ -134,47 +140,54 @@ impl Pods {
     /// The pod's UID in the API. For a static pod it is the mirror pod's UID, or `None` if there is
     /// no mirror pod.
     pub fn api_uid(&self, namespace: &str, name: &str, uid: &str) -> Option<String> {
-        let own = self
-            .statics
-            .borrow()
-            .as_ref()
-            .and_then(|all| all.iter().find(|own| model::uid(own) == uid).cloned());
-        let Some(own) = own else { return Some(uid.to_owned()) };
-        let mirror = self.api.get(namespace, name).filter(|pod| is_mirror_of(pod, &own))?;
+        let static_pod =
+            self.statics.borrow().as_ref().and_then(|pods| {
+                pods.iter().find(|static_pod| model::uid(static_pod) == uid).cloned()
+            });
+        let Some(static_pod) = static_pod else { return Some(uid.to_owned()) };
+        let mirror = self.api.get(namespace, name).filter(|pod| is_mirror_of(pod, &static_pod))?;
         Some(model::uid(&mirror).to_owned())
     }
 }
 
-fn mirror_of(api: &[Arc<Pod>], own: &Pod) -> Option<Arc<Pod>> {
+fn find_mirror(api: &[Arc<Pod>], static_pod: &Pod) -> Option<Arc<Pod>> {
     let named = |pod: &&Arc<Pod>| {
-        model::namespace(pod) == model::namespace(own) && model::name(pod) == model::name(own)
+        model::namespace(pod) == model::namespace(static_pod)
+            && model::name(pod) == model::name(static_pod)
     };
-    api.iter().find(named).filter(|pod| is_mirror_of(pod, own)).cloned()
+    api.iter().find(named).filter(|pod| is_mirror_of(pod, static_pod)).cloned()
 }
 
-fn show(shown: &mut HashMap<String, Shown>, own: &Arc<Pod>, mirror: Option<Arc<Pod>>) -> Arc<Pod> {
+fn merge_status(
+    merged_static_pods: &mut HashMap<String, MergedStaticPod>,
+    static_pod: &Arc<Pod>,
+    mirror: Option<Arc<Pod>>,
+) -> Arc<Pod> {
     let same = |left: &Option<Arc<Pod>>, right: &Option<Arc<Pod>>| match (left, right) {
         (Some(left), Some(right)) => Arc::ptr_eq(left, right),
         (left, right) => left.is_none() && right.is_none(),
     };
-    let uid = model::uid(own);
-    if let Some(known) =
-        shown.get(uid).filter(|known| Arc::ptr_eq(&known.own, own) && same(&known.mirror, &mirror))
-    {
-        return Arc::clone(&known.both);
+    let uid = model::uid(static_pod);
+    if let Some(cached) = merged_static_pods.get(uid).filter(|cached| {
+        Arc::ptr_eq(&cached.static_pod, static_pod) && same(&cached.mirror, &mirror)
+    }) {
+        return Arc::clone(&cached.merged);
     }
     let mut status =
-        mirror.as_ref().map_or_else(|| own.status.clone(), |mirror| mirror.status.clone());
+        mirror.as_ref().map_or_else(|| static_pod.status.clone(), |mirror| mirror.status.clone());
     if let Some(status) = &mut status
         && status.phase.as_deref().map(Phase::parse).is_some_and(Phase::is_terminal)
     {
         // Ignore the mirror pod's terminal phase: a static pod's phase comes from its containers,
         // so that it runs again after a reboot.
-        status.phase = own.status.as_ref().and_then(|status| status.phase.clone());
+        status.phase = static_pod.status.as_ref().and_then(|status| status.phase.clone());
     }
-    let both = Arc::new(Pod { status, ..Pod::clone(own) });
-    shown.insert(uid.to_owned(), Shown { own: Arc::clone(own), mirror, both: Arc::clone(&both) });
-    both
+    let merged = Arc::new(Pod { status, ..Pod::clone(static_pod) });
+    merged_static_pods.insert(
+        uid.to_owned(),
+        MergedStaticPod { static_pod: Arc::clone(static_pod), mirror, merged: Arc::clone(&merged) },
+    );
+    merged
 }
 
 #[cfg(test)]
@@ -183,7 +196,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::static_pods::HASH;
+    use crate::static_pods::HASH_ANNOTATION;
 
     #[test]
     fn a_static_pod_has_its_mirrors_status_and_its_own_uid() {
@@ -199,20 +212,27 @@ mod tests {
                     .unwrap(),
             )
         };
-        let own = pod(HASH, "1", "Pending");
-        let mirror = pod(MIRROR, "u", "Running");
-        let mut shown = HashMap::new();
-        let found = mirror_of(&[Arc::clone(&mirror)], &own);
-        let first = show(&mut shown, &own, found.clone());
+        let static_pod = pod(HASH_ANNOTATION, "1", "Pending");
+        let mirror = pod(MIRROR_ANNOTATION, "u", "Running");
+        let mut merged_static_pods = HashMap::new();
+        let found = find_mirror(&[Arc::clone(&mirror)], &static_pod);
+        let first = merge_status(&mut merged_static_pods, &static_pod, found.clone());
         assert_eq!((model::uid(&first), model::phase(&first)), ("1", Phase::Running));
         assert!(
-            Arc::ptr_eq(&first, &show(&mut shown, &own, found)),
+            Arc::ptr_eq(&first, &merge_status(&mut merged_static_pods, &static_pod, found)),
             "an unchanged pod keeps the same Arc"
         );
-        assert_eq!(model::phase(&show(&mut shown, &own, None)), Phase::Pending);
-        let over = show(&mut shown, &own, Some(pod(MIRROR, "u", "Failed")));
         assert_eq!(
-            model::phase(&over),
+            model::phase(&merge_status(&mut merged_static_pods, &static_pod, None)),
+            Phase::Pending
+        );
+        let terminal = merge_status(
+            &mut merged_static_pods,
+            &static_pod,
+            Some(pod(MIRROR_ANNOTATION, "u", "Failed")),
+        );
+        assert_eq!(
+            model::phase(&terminal),
             Phase::Pending,
             "the mirror pod's terminal phase is ignored"
         );

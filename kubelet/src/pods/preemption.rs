@@ -23,7 +23,7 @@ use crate::eviction::rank::is_critical;
 pub const REASON: &str = "Preempting";
 const MESSAGE: &str = "Preempted in order to admit critical pod";
 /// The minimum timeout for victims to terminate.
-const GONE_DEADLINE: Duration = Duration::from_secs(10);
+const VICTIM_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 /// The polling interval while waiting for victims.
 const POLL_PERIOD: Duration = Duration::from_millis(200);
 
@@ -32,34 +32,35 @@ const POLL_PERIOD: Duration = Duration::from_millis(200);
 struct Shortfall([i64; 3]);
 
 /// The resources freed by preempting a pod.
-fn left_by(pod: &Pod) -> [i64; 3] {
+fn freed_by(pod: &Pod) -> [i64; 3] {
     let resize::Amount { cpu, memory } = resize::requested(pod);
     [cpu, memory, 1]
 }
 
 impl Shortfall {
     /// The shortfall for admitting `pod` alongside the other pods.
-    fn of(pod: &Pod, room: &NodeResources, others: usize, pods_max: u64) -> Self {
-        let whole = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
-        let [cpu, memory, one] = left_by(pod);
-        let beyond = |wanted: i64, used: i64, all: i64| {
-            if wanted > 0 { (wanted.saturating_add(used) - all).max(0) } else { 0 }
+    fn for_pod(pod: &Pod, node_resources: &NodeResources, others: usize, pods_max: u64) -> Self {
+        let to_i64 = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
+        let [cpu, memory, pod_slots] = freed_by(pod);
+        let excess = |requested: i64, used: i64, capacity: i64| {
+            if requested > 0 { (requested.saturating_add(used) - capacity).max(0) } else { 0 }
         };
         Self([
-            beyond(cpu, room.used.cpu, room.allocatable.cpu),
-            beyond(memory, room.used.memory, room.allocatable.memory),
-            beyond(one, i64::try_from(others).unwrap_or(i64::MAX), whole(pods_max)),
+            excess(cpu, node_resources.used.cpu, node_resources.allocatable.cpu),
+            excess(memory, node_resources.used.memory, node_resources.allocatable.memory),
+            excess(pod_slots, i64::try_from(others).unwrap_or(i64::MAX), to_i64(pods_max)),
         ])
     }
 
     /// The shortfall that remains after preempting `pods`.
     fn without<'a>(self, pods: impl IntoIterator<Item = &'a Arc<Pod>>) -> Self {
-        pods.into_iter().fold(self, |lack, pod| {
-            let left = left_by(pod);
-            Self(std::array::from_fn(|at| (lack.0[at] - left[at]).max(0)))
+        pods.into_iter().fold(self, |shortfall, pod| {
+            let freed = freed_by(pod);
+            Self(std::array::from_fn(|index| (shortfall.0[index] - freed[index]).max(0)))
         })
     }
 
+    #[deprecated(note = "is_none=>is_zero")]
     fn is_none(self) -> bool {
         self.0 == [0; 3]
     }
@@ -67,67 +68,76 @@ impl Shortfall {
     /// Scores the shortfall that remains after preempting `pod`: the sum of the squared remaining
     /// fractions, each in millionths.
     fn distance(self, pod: &Arc<Pod>) -> i128 {
-        let still = self.without([pod]);
-        let part =
-            |(still, all): (i64, i64)| i128::from(still) * 1_000_000 / i128::from(all.max(1));
-        still.0.into_iter().zip(self.0).map(part).map(|part| part * part).sum()
+        let remaining = self.without([pod]);
+        let fraction = |(remaining, total): (i64, i64)| {
+            i128::from(remaining) * 1_000_000 / i128::from(total.max(1))
+        };
+        remaining.0.into_iter().zip(self.0).map(fraction).map(|fraction| fraction * fraction).sum()
     }
 
     fn describe(self) -> String {
         let named =
             ["cpu", "memory", "pods"].into_iter().zip(self.0).filter(|(_, amount)| *amount > 0);
-        let all: String =
+        let entries: String =
             named.map(|(name, amount)| format!("(res: {name}, q: {amount}), ")).collect();
-        format!("[{all}]")
+        format!("[{entries}]")
     }
 }
 
 /// Selects victims greedily until the shortfall is covered or no pods remain. Prefers the pod that
 /// covers the most, then the smallest.
-fn take(mut pods: Vec<Arc<Pod>>, mut lack: Shortfall) -> Vec<Arc<Pod>> {
-    let mut taken = Vec::new();
-    while !lack.is_none() {
+fn select_greedily(mut pods: Vec<Arc<Pod>>, mut shortfall: Shortfall) -> Vec<Arc<Pod>> {
+    let mut selected = Vec::new();
+    while !shortfall.is_none() {
         let size = |pod: &Pod| {
-            let [cpu, memory, _] = left_by(pod);
+            let [cpu, memory, _] = freed_by(pod);
             (memory, cpu)
         };
-        let nearest = pods
+        let best = pods
             .iter()
             .enumerate()
-            .min_by_key(|(_, pod)| (lack.distance(pod), size(pod)))
-            .map(|(at, _)| at);
-        let Some(at) = nearest else { break };
-        let pod = pods.swap_remove(at);
-        lack = lack.without([&pod]);
-        taken.push(pod);
+            .min_by_key(|(_, pod)| (shortfall.distance(pod), size(pod)))
+            .map(|(index, _)| index);
+        let Some(index) = best else { break };
+        let pod = pods.swap_remove(index);
+        shortfall = shortfall.without([&pod]);
+        selected.push(pod);
     }
-    taken
+    selected
 }
 
 /// Whether `pod` may preempt `other`.
 fn can_preempt(pod: &Pod, other: &Pod) -> bool {
     let priority = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority);
-    let matters_more = priority(pod).zip(priority(other)).is_some_and(|(own, other)| own > other);
-    is_critical(pod) && !is_critical(other) || matters_more
+    let has_higher_priority =
+        priority(pod).zip(priority(other)).is_some_and(|(preemptor, other)| preemptor > other);
+    is_critical(pod) && !is_critical(other) || has_higher_priority
 }
 
 /// Selects the victims. If all eligible pods are not enough, returns the remaining shortfall as the
 /// error.
-fn victims(pod: &Pod, others: &[Arc<Pod>], lack: Shortfall) -> Result<Vec<Arc<Pod>>, Shortfall> {
-    let of = |class: QosClass| -> Vec<Arc<Pod>> {
-        let less = others.iter().filter(|other| can_preempt(pod, other));
-        less.filter(|other| config::qos_class(other) == class).cloned().collect()
+fn select_victims(
+    pod: &Pod,
+    others: &[Arc<Pod>],
+    shortfall: Shortfall,
+) -> Result<Vec<Arc<Pod>>, Shortfall> {
+    let candidates_in = |class: QosClass| -> Vec<Arc<Pod>> {
+        let preemptable = others.iter().filter(|other| can_preempt(pod, other));
+        preemptable.filter(|other| config::qos_class(other) == class).cloned().collect()
     };
-    let best_effort = of(QosClass::BestEffort);
-    let burstable = of(QosClass::Burstable);
-    let guaranteed = of(QosClass::Guaranteed);
-    let missing = lack.without(best_effort.iter().chain(&burstable).chain(&guaranteed));
+    let best_effort = candidates_in(QosClass::BestEffort);
+    let burstable = candidates_in(QosClass::Burstable);
+    let guaranteed = candidates_in(QosClass::Guaranteed);
+    let missing = shortfall.without(best_effort.iter().chain(&burstable).chain(&guaranteed));
     if !missing.is_none() {
         return Err(missing);
     }
-    let guaranteed = take(guaranteed, lack.without(best_effort.iter().chain(&burstable)));
-    let burstable = take(burstable, lack.without(best_effort.iter().chain(&guaranteed)));
-    let best_effort = take(best_effort, lack.without(burstable.iter().chain(&guaranteed)));
+    let guaranteed =
+        select_greedily(guaranteed, shortfall.without(best_effort.iter().chain(&burstable)));
+    let burstable =
+        select_greedily(burstable, shortfall.without(best_effort.iter().chain(&guaranteed)));
+    let best_effort =
+        select_greedily(best_effort, shortfall.without(burstable.iter().chain(&guaranteed)));
     Ok([best_effort, burstable, guaranteed].concat())
 }
 
@@ -138,44 +148,45 @@ impl Worker {
         &self,
         pod: &Pod,
         others: &[Arc<Pod>],
-        room: &NodeResources,
+        node_resources: &NodeResources,
         desired: &mut watch::Receiver<Desired>,
     ) -> Option<Termination> {
-        if let Some(refused) = admission::refuse_for_ports(pod, others) {
-            return Some(refused);
+        if let Some(rejection) = admission::check_host_ports(pod, others) {
+            return Some(rejection);
         }
-        let lack = Shortfall::of(pod, room, others.len(), self.options.capacity.pods);
-        let victims = match victims(pod, others, lack) {
+        let shortfall =
+            Shortfall::for_pod(pod, node_resources, others.len(), self.options.capacity.pods);
+        let victims = match select_victims(pod, others, shortfall) {
             Ok(victims) => victims,
-            Err(missing) => return Some(admission::without_victims(&missing.describe())),
+            Err(missing) => return Some(admission::preemption_rejection(&missing.describe())),
         };
-        let mut longest = Duration::ZERO;
+        let mut max_grace = Duration::ZERO;
         for victim in &victims {
             let grace = Duration::from_secs(model::grace_seconds(victim).unsigned_abs());
-            longest = longest.max(grace);
+            max_grace = max_grace.max(grace);
             self.event(victim, EventType::Warning, REASON, MESSAGE);
             let reason = REASON.to_owned();
             let message = MESSAGE.to_owned();
-            self.handle.end(
+            self.handle.terminate(
                 model::uid(victim),
                 Termination {
                     reason,
                     message,
-                    refused: false,
+                    is_rejected: false,
                     grace: Some(grace),
                     is_disruption: true,
                 },
             );
         }
-        let gone = async {
-            while !victims.iter().all(|victim| self.handle.is_over(victim)) {
+        let terminated = async {
+            while !victims.iter().all(|victim| self.handle.is_terminated(victim)) {
                 tokio::time::sleep(POLL_PERIOD).await;
             }
         };
         // A victim that is slow to terminate must not block the critical pod.
         until_terminating(
             desired,
-            tokio::time::timeout((longest + longest / 2).max(GONE_DEADLINE), gone),
+            tokio::time::timeout((max_grace + max_grace / 2).max(VICTIM_TIMEOUT_MIN), terminated),
         )
         .await;
         None
@@ -217,30 +228,30 @@ mod tests {
 
     #[test]
     fn preemption_selects_a_minimal_set_of_victims() {
-        let whole = json!({"cpu": "500m", "memory": "1Mi"});
+        let guaranteed = json!({"cpu": "500m", "memory": "1Mi"});
         let others = [
             pod("idle", 0, json!({}), json!({})),
             cpu("small", 0, "100m"),
             cpu("fitting", 0, "300m"),
             cpu("large", 0, "900m"),
-            pod("promised", 0, whole.clone(), whole),
+            pod("promised", 0, guaranteed.clone(), guaranteed),
             cpu("system", CRITICAL, "1"),
         ];
-        let names = |lack| -> Result<Vec<String>, Shortfall> {
-            let found = victims(&cpu("new", CRITICAL, "1"), &others, lack)?;
-            Ok(found.iter().map(|pod| model::name(pod).to_owned()).collect())
+        let names = |shortfall| -> Result<Vec<String>, Shortfall> {
+            let victims = select_victims(&cpu("new", CRITICAL, "1"), &others, shortfall)?;
+            Ok(victims.iter().map(|pod| model::name(pod).to_owned()).collect())
         };
-        let words = |names: &[&str]| -> Result<Vec<String>, Shortfall> {
+        let expected = |names: &[&str]| -> Result<Vec<String>, Shortfall> {
             Ok(names.iter().map(|name| (*name).to_owned()).collect())
         };
-        assert_eq!(names(Shortfall([250, 0, 0])), words(&["fitting"]));
-        assert_eq!(names(Shortfall([1200, 0, 0])), words(&["large", "fitting"]));
+        assert_eq!(names(Shortfall([250, 0, 0])), expected(&["fitting"]));
+        assert_eq!(names(Shortfall([1200, 0, 0])), expected(&["large", "fitting"]));
         assert_eq!(
             names(Shortfall([1500, 0, 0])),
-            words(&["large", "small", "promised"]),
+            expected(&["large", "small", "promised"]),
             "Guaranteed pods are preempted last"
         );
-        assert_eq!(names(Shortfall([0, 0, 1])), words(&["idle"]));
+        assert_eq!(names(Shortfall([0, 0, 1])), expected(&["idle"]));
         assert_eq!(
             names(Shortfall([2000, 0, 0])).map_err(Shortfall::describe),
             Err("[(res: cpu, q: 200), ]".to_owned())
@@ -250,13 +261,13 @@ mod tests {
     #[test]
     fn shortfall_counts_only_requested_resources() {
         let amount = |cpu, memory| resize::Amount { cpu, memory };
-        let room = NodeResources {
+        let node_resources = NodeResources {
             allocatable: amount(1000, 100),
             used: amount(900, 200),
             ..NodeResources::default()
         };
         assert_eq!(
-            Shortfall::of(&cpu("a", 0, "300m"), &room, 110, 110),
+            Shortfall::for_pod(&cpu("a", 0, "300m"), &node_resources, 110, 110),
             Shortfall([200, 0, 1]),
             "the pod requests no memory"
         );
@@ -264,10 +275,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn deleted_pod_stops_waiting_for_its_victims() {
-        let (sender, mut desired) =
-            watch::channel(Desired { pod: cpu("new", CRITICAL, "1"), removed: false, ended: None });
+        let (sender, mut desired) = watch::channel(Desired {
+            pod: cpu("new", CRITICAL, "1"),
+            removed: false,
+            termination: None,
+        });
         let hour = Duration::from_secs(3600);
-        let began = tokio::time::Instant::now();
+        let started_at = tokio::time::Instant::now();
         let delete = async {
             tokio::time::sleep(Duration::from_secs(5)).await;
             let deleted =
@@ -277,6 +291,6 @@ mod tests {
             });
         };
         tokio::join!(until_terminating(&mut desired, tokio::time::sleep(hour)), delete);
-        assert!(began.elapsed() < hour);
+        assert!(started_at.elapsed() < hour);
     }
 }

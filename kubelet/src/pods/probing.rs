@@ -15,8 +15,8 @@ use super::{
     worker::Worker,
 };
 use crate::{
-    metrics::{self, Probed},
-    probes::{self, Kind, ProbeEvent, ProbeRunner, Verdicts},
+    metrics::{self, ProbeLabels},
+    probes::{self, Kind, ProbeEvent, ProbeResults, ProbeRunner},
     runtime::{Container, ContainerState},
 };
 
@@ -24,9 +24,9 @@ use crate::{
 pub(super) struct Prober {
     cancel: CancellationToken,
     /// Cancels only the liveness and startup probes, which can trigger a restart.
-    is_ending: CancellationToken,
+    cancel_restart_probes: CancellationToken,
     started: watch::Sender<bool>,
-    labels: Probed,
+    labels: ProbeLabels,
 }
 
 impl Drop for Prober {
@@ -45,7 +45,7 @@ pub(super) struct ProbeUpdate {
 
 impl Worker {
     /// Starts and stops probers so that each running container has one.
-    pub(super) fn keep_probing(&self, pod: &Pod, observed: &Observed) {
+    pub(super) fn sync_probers(&self, pod: &Pod, observed: &Observed) {
         let running: Vec<_> = observed
             .containers
             .iter()
@@ -53,11 +53,11 @@ impl Worker {
             .collect();
         let mut probers = self.probers.lock();
         probers.retain(|id, _| running.iter().any(|container| container.id == *id));
-        if model::is_deleted(pod) || self.memory.lock().ended.is_some() {
+        if model::is_deleted(pod) || self.state.lock().termination.is_some() {
             // Stop liveness and startup probes, because a restart would only disrupt a terminating
             // pod. Readiness probes continue, so that the pod can still signal that traffic should
             // stop.
-            probers.values().for_each(|prober| prober.is_ending.cancel());
+            probers.values().for_each(|prober| prober.cancel_restart_probes.cancel());
             return;
         }
         for container in running {
@@ -65,11 +65,11 @@ impl Worker {
             if !probers.contains_key(&container.id)
                 && let Some(address) = self.address(pod, observed)
             {
-                let known = known(pod, &container.id);
-                self.memory.lock().verdicts.entry(container.id.clone()).or_insert(known);
+                let initial = results_from_status(pod, &container.id);
+                self.state.lock().probe_results.entry(container.id.clone()).or_insert(initial);
                 probers.insert(
                     container.id.clone(),
-                    self.start_probes(pod, &spec, container, address, known),
+                    self.start_probes(pod, &spec, container, address, initial),
                 );
             }
         }
@@ -81,15 +81,15 @@ impl Worker {
         spec: &ContainerSpec,
         container: &Container,
         address: IpAddr,
-        known: Verdicts,
+        initial: ProbeResults,
     ) -> Prober {
-        let is_started = spec.startup_probe.is_none() || known.started == Some(true);
+        let is_started = spec.startup_probe.is_none() || initial.started == Some(true);
         let (started, has_started) = watch::channel(is_started);
         let now = i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
         let age = Duration::from_nanos(
             u64::try_from(now.saturating_sub(container.started_at)).unwrap_or(0),
         );
-        let labels = Probed {
+        let labels = ProbeLabels {
             container: container.name.clone(),
             namespace: model::namespace(pod).to_owned(),
             pod: model::name(pod).to_owned(),
@@ -98,30 +98,38 @@ impl Worker {
             result: "",
         };
         let cancel = CancellationToken::new();
-        let prober = Prober { is_ending: cancel.child_token(), cancel, started, labels };
+        let prober =
+            Prober { cancel_restart_probes: cancel.child_token(), cancel, started, labels };
         let spec = Arc::new(spec.clone());
         for kind in [Kind::Startup, Kind::Liveness, Kind::Readiness] {
-            let Some(probe) = kind.of(&spec) else { continue };
+            let Some(probe) = kind.probe_in(&spec) else { continue };
             if kind == Kind::Startup && is_started {
                 continue;
             }
-            let asker = ProbeRunner {
+            let runner = ProbeRunner {
                 runtime: Arc::clone(&self.options.runtime),
                 container_id: container.id.clone(),
                 address,
                 spec: Arc::clone(&spec),
             };
-            let tell = self.probe_callback(pod, &spec, &container.id, prober.labels.clone());
-            let wait =
-                probes::first_wait(probe, age, self.pods.started.is_older(container.started_at));
-            let cancel = if kind == Kind::Readiness { &prober.cancel } else { &prober.is_ending };
+            let callback = self.probe_callback(pod, &spec, &container.id, prober.labels.clone());
+            let delay = probes::initial_delay(
+                probe,
+                age,
+                self.pods.counters.precedes_kubelet_start(container.started_at),
+            );
+            let cancel = if kind == Kind::Readiness {
+                &prober.cancel
+            } else {
+                &prober.cancel_restart_probes
+            };
             tokio::spawn(probes::run(
                 kind,
                 probe.clone(),
-                wait,
-                asker,
+                delay,
+                runner,
                 has_started.clone(),
-                tell,
+                callback,
                 cancel.clone(),
             ));
         }
@@ -134,18 +142,18 @@ impl Worker {
         pod: &Pod,
         spec: &ContainerSpec,
         id: &str,
-        labels: Probed,
+        labels: ProbeLabels,
     ) -> probes::Callback {
         let recorder = self.recorder.clone();
         let object = model::reference(pod, Some(spec));
         let wake = Arc::clone(&self.wake);
         let id = id.to_owned();
-        let found = self.probe_results.clone();
+        let updates = self.probe_updates.clone();
         Arc::new(move |kind, new_event| match new_event {
             ProbeEvent::Attempt { is_success, duration } => {
                 let result = if is_success { "successful" } else { "failed" };
                 metrics::probed(
-                    &Probed { probe_type: kind.title(), result, ..labels.clone() },
+                    &ProbeLabels { probe_type: kind.title(), result, ..labels.clone() },
                     duration,
                 );
             }
@@ -172,24 +180,25 @@ impl Worker {
                 );
                 recorder.event(&object, EventType::Warning, "Unhealthy", text);
             }
-            ProbeEvent::Verdict(is_success) => {
-                found.lock().push(ProbeUpdate { container_id: id.clone(), kind, is_success });
+            ProbeEvent::ResultChanged(is_success) => {
+                updates.lock().push(ProbeUpdate { container_id: id.clone(), kind, is_success });
                 wake.notify_one();
             }
         })
     }
 
     /// Moves pending probe results into the worker's state.
-    pub(super) fn collect_probe_results(&self) {
-        let results = std::mem::take(&mut *self.probe_results.lock());
-        let mut memory = self.memory.lock();
+    pub(super) fn apply_probe_updates(&self) {
+        let results = std::mem::take(&mut *self.probe_updates.lock());
+        let mut state = self.state.lock();
         for ProbeUpdate { container_id: id, kind, is_success } in results {
-            let verdicts: &mut Verdicts = memory.verdicts.entry(id.clone()).or_default();
+            let probe_results: &mut ProbeResults =
+                state.probe_results.entry(id.clone()).or_default();
             match kind {
-                Kind::Liveness => verdicts.live = Some(is_success),
-                Kind::Readiness => verdicts.ready = Some(is_success),
+                Kind::Liveness => probe_results.live = Some(is_success),
+                Kind::Readiness => probe_results.ready = Some(is_success),
                 Kind::Startup => {
-                    verdicts.started = Some(is_success);
+                    probe_results.started = Some(is_success);
                     if let Some(prober) = self.probers.lock().get(&id) {
                         prober.started.send_replace(is_success);
                     }
@@ -201,16 +210,16 @@ impl Worker {
 
 /// A running container's probe results from before a kubelet restart, taken from the pod's status.
 /// They apply until a probe overrides them.
-fn known(pod: &Pod, id: &str) -> Verdicts {
-    let Some(status) = &pod.status else { return Verdicts::default() };
-    let all = [&status.container_statuses, &status.init_container_statuses]
+fn results_from_status(pod: &Pod, id: &str) -> ProbeResults {
+    let Some(status) = &pod.status else { return ProbeResults::default() };
+    let statuses = [&status.container_statuses, &status.init_container_statuses]
         .into_iter()
         .flatten()
         .flatten();
     let same =
         |status: &&ContainerStatus| status.container_id.as_deref().and_then(runtime_id) == Some(id);
-    let Some(status) = all.into_iter().find(same) else { return Verdicts::default() };
-    Verdicts {
+    let Some(status) = statuses.into_iter().find(same) else { return ProbeResults::default() };
+    ProbeResults {
         started: status.started.filter(|started| *started),
         ready: Some(status.ready).filter(|ready| *ready),
         live: None,
@@ -238,11 +247,11 @@ mod tests {
             }],
         });
         let pod: Pod = serde_json::from_value(json!({"metadata": {}, "status": status})).unwrap();
-        let verdicts = Verdicts { started: Some(true), ready: Some(true), live: None };
-        assert_eq!(known(&pod, "x"), verdicts);
+        let probe_results = ProbeResults { started: Some(true), ready: Some(true), live: None };
+        assert_eq!(results_from_status(&pod, "x"), probe_results);
         assert_eq!(
-            known(&pod, "y"),
-            Verdicts::default(),
+            results_from_status(&pod, "y"),
+            ProbeResults::default(),
             "a different container ID inherits no probe results"
         );
     }

@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// A failure to obtain an image.
-pub struct NoImage {
+pub struct ImageError {
     pub reason: WaitingReason,
     pub message: String,
     /// The reason and message to report during the backoff.
@@ -40,8 +40,10 @@ pub struct NoImage {
 
 /// Strips the pull error from a waiting message, leaving the part that names the container's or
 /// volume's image.
-pub fn awaited(message: &str) -> &str {
-    message.split_once(": ErrImagePull").map_or(message, |(awaited, _)| awaited)
+pub fn without_pull_error(message: &str) -> &str {
+    message
+        .split_once(": ErrImagePull")
+        .map_or(message, |(without_pull_error, _)| without_pull_error)
 }
 
 /// Formats a duration in Go's style: milliseconds, or seconds with up to three decimals.
@@ -75,21 +77,25 @@ fn effective_pull_policy(image: &str, declared: Option<&str>) -> PullPolicy {
 
 impl Worker {
     /// Returns the ID of a container's image, pulling it if necessary.
-    pub(super) async fn image(&self, pod: &Pod, spec: &ContainerSpec) -> Result<String, NoImage> {
+    pub(super) async fn image(
+        &self,
+        pod: &Pod,
+        spec: &ContainerSpec,
+    ) -> Result<String, ImageError> {
         let image = spec.image.as_deref().unwrap_or_default();
-        self.image_named(pod, Some(spec), image, spec.image_pull_policy.as_deref()).await
+        self.ensure_image(pod, Some(spec), image, spec.image_pull_policy.as_deref()).await
     }
 
     /// Returns an image's ID, pulling it if necessary. Events refer to the container `spec`, or to
     /// the pod if it is `None`.
-    pub(super) async fn image_named(
+    pub(super) async fn ensure_image(
         &self,
         pod: &Pod,
         spec: Option<&ContainerSpec>,
         image: &str,
         pull_policy: Option<&str>,
-    ) -> Result<String, NoImage> {
-        let tell = |kind, reason: &str, message: &str| match spec {
+    ) -> Result<String, ImageError> {
+        let record_event = |kind, reason: &str, message: &str| match spec {
             Some(spec) => self.container_event(pod, spec, kind, reason, message),
             None => self.event(pod, kind, reason, message),
         };
@@ -97,44 +103,44 @@ impl Worker {
             Ok(reference) => name::repository(&reference),
             Err(error) => {
                 let message = error.to_string();
-                tell(EventType::Warning, "InspectFailed", &message);
-                tell(EventType::Warning, "Failed", "Error: InvalidImageName");
-                return Err(NoImage {
+                record_event(EventType::Warning, "InspectFailed", &message);
+                record_event(EventType::Warning, "Failed", "Error: InvalidImageName");
+                return Err(ImageError {
                     reason: WaitingReason::InvalidImageName,
                     waiting: Waiting::new(WaitingReason::InvalidImageName, message.clone()),
                     message,
                 });
             }
         };
-        let here = retry_runtime(|| self.options.images.image_status(image)).await;
+        let present = retry_runtime(|| self.options.images.image_status(image)).await;
         let policy = effective_pull_policy(image, pull_policy);
-        if let Some(here) = here.filter(|_| policy != PullPolicy::Always)
-            && self.may_use(pod, image, &name, &here.id).await
+        if let Some(present) = present.filter(|_| policy != PullPolicy::Always)
+            && self.may_use(pod, image, &name, &present.id).await
         {
             let message = format!(
                 "Container image \"{image}\" already present on machine and can be accessed by \
                  the pod"
             );
-            tell(EventType::Normal, "Pulled", &message);
-            return Ok(here.id);
+            record_event(EventType::Normal, "Pulled", &message);
+            return Ok(present.id);
         }
         if policy == PullPolicy::Never {
             let message =
                 format!("Container image \"{image}\" is not present with pull policy of Never");
-            tell(EventType::Warning, "ErrImageNeverPull", &message);
-            tell(EventType::Warning, "Failed", "Error: ErrImageNeverPull");
-            return Err(NoImage {
+            record_event(EventType::Warning, "ErrImageNeverPull", &message);
+            record_event(EventType::Warning, "Failed", "Error: ErrImageNeverPull");
+            return Err(ImageError {
                 reason: WaitingReason::ErrImageNeverPull,
                 waiting: Waiting::new(WaitingReason::ErrImageNeverPull, message.clone()),
                 message,
             });
         }
-        tell(EventType::Normal, "Pulling", &format!("Pulling image \"{image}\""));
-        let began = Instant::now();
+        record_event(EventType::Normal, "Pulling", &format!("Pulling image \"{image}\""));
+        let started_at = Instant::now();
         match self.pull(pod, image, &name).await {
             Ok(id) => {
-                let duration = began.elapsed();
-                let size = self
+                let duration = started_at.elapsed();
+                let size_bytes = self
                     .options
                     .images
                     .image_status(image)
@@ -142,23 +148,23 @@ impl Worker {
                     .ok()
                     .flatten()
                     .map_or(0, |image| image.size);
-                metrics::image_pulled(size, duration);
-                let took = format_duration(duration);
+                metrics::image_pulled(size_bytes, duration);
+                let elapsed = format_duration(duration);
                 let message = format!(
-                    "Successfully pulled image \"{image}\" in {took} ({took} including waiting). \
-                     Image size: {size} bytes."
+                    "Successfully pulled image \"{image}\" in {elapsed} ({elapsed} including \
+                     waiting). Image size: {size_bytes} bytes."
                 );
-                tell(EventType::Normal, "Pulled", &message);
+                record_event(EventType::Normal, "Pulled", &message);
                 Ok(id)
             }
             Err(error) => {
                 let message = error.to_string();
-                tell(
+                record_event(
                     EventType::Warning,
                     "Failed",
                     &format!("Failed to pull image \"{image}\": {message}"),
                 );
-                tell(EventType::Warning, "Failed", "Error: ErrImagePull");
+                record_event(EventType::Warning, "Failed", "Error: ErrImagePull");
                 let waiting =
                     format!("Back-off pulling image \"{image}\": ErrImagePull: {message}");
                 let reason = if matches!(error, RuntimeError::InvalidImageName(_)) {
@@ -166,7 +172,7 @@ impl Worker {
                 } else {
                     WaitingReason::ErrImagePull
                 };
-                Err(NoImage {
+                Err(ImageError {
                     reason,
                     message,
                     waiting: Waiting::new(WaitingReason::ImagePullBackOff, waiting),
@@ -185,54 +191,60 @@ impl Worker {
         if self.images.is_for_all(name, id) {
             return true;
         }
-        let own: Vec<_> = self
+        let pod_credentials: Vec<_> = self
             .credentials(pod, image)
             .await
             .into_iter()
             .map(|(_, credential)| credential)
             .collect();
-        self.images.allow(name, id, &own)
+        self.images.allow(name, id, &pod_credentials)
     }
 
     /// Pulls with each of the pod's credentials, then with the node's.
     async fn pull(&self, pod: &Pod, image: &str, name: &str) -> Result<String, RuntimeError> {
-        let unwritten = |error: io::Error| format!("cannot save the image access records: {error}");
+        let describe_save_error =
+            |error: io::Error| format!("cannot save the image access records: {error}");
         let sandbox = config::sandbox(&self.options, pod, 0, String::new())
             .map_err(|error| RuntimeError::ImagePull(format!("{error:#}")))?;
-        let mut first = None;
+        let mut first_error = None;
         for (auth, credential) in self.credentials(pod, image).await {
-            let found = |id: &str| {
-                let noted = self.images.record_authenticated_pull(name, id, credential.clone());
-                noted.map_err(|error| io::Error::other(unwritten(error)))
+            let on_resolved = |id: &str| {
+                let recorded = self.images.record_authenticated_pull(name, id, credential.clone());
+                recorded.map_err(|error| io::Error::other(describe_save_error(error)))
             };
-            match self.options.images.pull_image(image, Some(&auth), &sandbox, &found).await {
+            match self.options.images.pull_image(image, Some(&auth), &sandbox, &on_resolved).await {
                 Ok(id) => {
-                    self.forget_images().await;
+                    self.prune_image_access_records().await;
                     return Ok(id);
                 }
-                Err(error) => drop(first.get_or_insert(error)),
+                Err(error) => drop(first_error.get_or_insert(error)),
             }
         }
         let id = self
-            .pull_for_all(pod, image, name, &sandbox)
+            .pull_with_node_credentials(pod, image, name, &sandbox)
             .await
-            .map_err(|error| first.unwrap_or(error))?;
+            .map_err(|error| first_error.unwrap_or(error))?;
         self.images
             .record_anonymous_pull(name, &id)
-            .map_err(|error| RuntimeError::ImagePull(unwritten(error)))?;
+            .map_err(|error| RuntimeError::ImagePull(describe_save_error(error)))?;
         Ok(id)
     }
 
     /// Pulls with the node's credentials, then anonymously. Such an image is available to all pods
     /// on the node.
-    async fn pull_for_all(
+    async fn pull_with_node_credentials(
         &self,
         pod: &Pod,
         image: &str,
         name: &str,
         sandbox: &SandboxConfig,
     ) -> Result<String, RuntimeError> {
-        for auth in self.options.image_credentials.credentials(name, account(pod).is_some()).await {
+        for auth in self
+            .options
+            .image_credentials
+            .credentials(name, service_account_name(pod).is_some())
+            .await
+        {
             if let Ok(id) =
                 self.options.images.pull_image(image, Some(&auth), sandbox, &|_| Ok(())).await
             {
@@ -243,13 +255,13 @@ impl Worker {
     }
 
     /// Prunes the access records of removed images.
-    async fn forget_images(&self) {
+    async fn prune_image_access_records(&self) {
         // Read the records first, so that an image pulled in between is not mistaken for a removed
         // one.
-        let known = self.images.private();
+        let recorded_ids = self.images.private();
         let Ok(images) = self.options.images.list_images().await else { return };
         if let Err(error) =
-            self.images.forget(&known, |id| images.iter().any(|image| image.id == id))
+            self.images.forget(&recorded_ids, |id| images.iter().any(|image| image.id == id))
         {
             tracing::debug!(%error, "cannot prune the access records of removed images yet");
         }
@@ -263,7 +275,7 @@ impl Worker {
             .as_ref()
             .and_then(|spec| spec.image_pull_secrets.as_deref())
             .unwrap_or_default();
-        let mut found = Vec::new();
+        let mut credentials = Vec::new();
         let mut missing = Vec::new();
         for reference in secrets.iter().filter(|reference| !reference.name.is_empty()) {
             let secret: Result<Value, _> =
@@ -274,42 +286,48 @@ impl Worker {
             };
             let uid = secret["metadata"]["uid"].as_str().unwrap_or_default();
             let data = crate::volumes::secret_bytes(&secret);
-            let all = data.iter().flat_map(|(key, config)| credentials_in(key, config, image));
-            found.extend(all.map(|auth| (auth.clone(), Credential::new(uid, &auth))));
+            let matching = data.iter().flat_map(|(key, config)| credentials_in(key, config, image));
+            credentials.extend(matching.map(|auth| (auth.clone(), Credential::new(uid, &auth))));
         }
         if !missing.is_empty() {
             // No error: the image may be public.
-            let why = "attempting to pull the image may not succeed.";
+            let consequence = "attempting to pull the image may not succeed.";
             let message = format!(
-                "Unable to retrieve some image pull secrets ({}); {why}",
+                "Unable to retrieve some image pull secrets ({}); {consequence}",
                 missing.join(", ")
             );
             self.event(pod, EventType::Warning, "FailedToRetrieveImagePullSecret", &message);
         }
-        if let (Some(account), Ok(reference)) = (account(pod), name::parse(image)) {
-            let owner = Owner { worker: self, pod, account };
-            let given = self
+        if let (Some(service_account_name), Ok(reference)) =
+            (service_account_name(pod), name::parse(image))
+        {
+            let owner = Owner { worker: self, pod, account: service_account_name };
+            let provided = self
                 .options
                 .image_credentials
                 .credentials_of(&name::repository(&reference), &owner)
                 .await;
-            found.extend(
-                given.into_iter().map(|(auth, uid)| (auth.clone(), Credential::new(&uid, &auth))),
+            credentials.extend(
+                provided
+                    .into_iter()
+                    .map(|(auth, uid)| (auth.clone(), Credential::new(&uid, &auth))),
             );
         }
-        found
+        credentials
     }
 }
 
 /// The name of the pod's ServiceAccount. Static pods have none.
-fn account(pod: &Pod) -> Option<&str> {
+fn service_account_name(pod: &Pod) -> Option<&str> {
     pod.spec.as_ref()?.service_account_name.as_deref().filter(|name| !name.is_empty())
 }
 
 /// Gives credential providers access to a pod's ServiceAccount.
+#[deprecated(note = "Owner=>PodServiceAccount")]
 struct Owner<'a> {
     worker: &'a Worker,
     pod: &'a Pod,
+    #[deprecated(note = "account=>name")]
     account: &'a str,
 }
 
@@ -317,15 +335,15 @@ struct Owner<'a> {
 impl providers::Owner for Owner<'_> {
     async fn account(&self) -> Result<Account, String> {
         let namespace = model::namespace(self.pod);
-        let found: ServiceAccount = self
+        let service_account: ServiceAccount = self
             .worker
             .options
             .client
             .get(SERVICE_ACCOUNTS, namespace, self.account)
             .await
             .map_err(|error| error.to_string())?;
-        let uid = found.metadata.uid.unwrap_or_default();
-        let annotations = found.metadata.annotations.unwrap_or_default();
+        let uid = service_account.metadata.uid.unwrap_or_default();
+        let annotations = service_account.metadata.annotations.unwrap_or_default();
         Ok(Account { name: format!("{namespace}/{}", self.account), uid, annotations })
     }
 
@@ -342,14 +360,14 @@ fn credentials_in(key: &str, config: &[u8], image: &str) -> Vec<RegistryAuth> {
     let repository =
         name::parse(image).map(|reference| name::repository(&reference)).unwrap_or_default();
     let config: Value = serde_json::from_slice(config).unwrap_or_default();
-    let all = match key {
+    let auths = match key {
         ".dockerconfigjson" => &config["auths"],
         ".dockercfg" => &config,
         _ => return Vec::new(),
     };
     // Reverse lexical order puts more specific patterns first.
     let entries =
-        all.as_object().into_iter().flatten().collect::<BTreeMap<_, _>>().into_iter().rev();
+        auths.as_object().into_iter().flatten().collect::<BTreeMap<_, _>>().into_iter().rev();
     let parse = |entry: &Value| {
         let field = |key: &str| entry[key].as_str().unwrap_or_default().to_owned();
         let (username, password) = match (field("username"), field("password")) {
@@ -367,7 +385,7 @@ fn credentials_in(key: &str, config: &[u8], image: &str) -> Vec<RegistryAuth> {
         (auth != RegistryAuth::default()).then_some(auth)
     };
     entries
-        .filter(|(place, _)| matches_pattern(place, &repository))
+        .filter(|(pattern, _)| matches_pattern(pattern, &repository))
         .filter_map(|(_, entry)| parse(entry))
         .collect()
 }
@@ -378,13 +396,13 @@ mod tests {
 
     #[test]
     fn default_pull_policy_depends_on_the_tag() {
-        for (image, wanted) in [
+        for (image, expected) in [
             ("nginx", PullPolicy::Always),
             ("nginx:latest", PullPolicy::Always),
             ("nginx:1.21", PullPolicy::IfNotPresent),
             ("r:5000/nginx", PullPolicy::Always),
         ] {
-            assert_eq!(effective_pull_policy(image, None), wanted, "{image}");
+            assert_eq!(effective_pull_policy(image, None), expected, "{image}");
         }
     }
 
@@ -430,7 +448,7 @@ mod tests {
     #[test]
     fn awaited_image_is_extracted_from_the_waiting_message() {
         let message = "Back-off pulling image \"r/volume:1\": ErrImagePull: it is not there";
-        assert_eq!(awaited(message), "Back-off pulling image \"r/volume:1\"");
+        assert_eq!(without_pull_error(message), "Back-off pulling image \"r/volume:1\"");
     }
 
     #[test]

@@ -12,7 +12,7 @@ use kontiki_client::events::{EventType, Recorder};
 use tokio::sync::Notify;
 
 use super::{
-    config::{self, GROUPS},
+    config::{self, QOS_CGROUPS},
     enums::QosClass,
     model,
     pod_list::Pods,
@@ -23,48 +23,57 @@ use crate::{Options, cgroups::Capacity, node, runtime::Resources};
 /// The minimum interval between syncs, to batch bursts of pod changes.
 const MIN_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Retry delay for limits that a cgroup rejects because its usage exceeds them.
-const RETRY: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// The settings for each of [`GROUPS`]. `room` is the node's capacity for pods.
-fn resources<'a>(room: &Capacity, pods: impl Iterator<Item = &'a Arc<Pod>>) -> [Resources; 3] {
+/// The settings for each of [`QOS_CGROUPS`]. `allocatable` is the node's capacity for pods.
+fn resources<'a>(
+    allocatable: &Capacity,
+    pods: impl Iterator<Item = &'a Arc<Pod>>,
+) -> [Resources; 3] {
     let burstable = pods.filter(|pod| config::qos_class(pod) == QosClass::Burstable);
-    let wanted = burstable.map(|pod| resize::requested(pod).cpu).fold(0, i64::saturating_add);
-    let weight =
-        |millis| Resources { cpu_shares: Some(config::weight(millis)), ..Resources::default() };
-    let memory_limit = i64::try_from(room.memory_bytes).ok().filter(|bytes| *bytes > 0);
-    let all =
-        Resources { memory_limit, ..weight(i64::try_from(room.cpu_millis).unwrap_or(i64::MAX)) };
-    [all, weight(wanted), weight(0)]
+    let burstable_millis =
+        burstable.map(|pod| resize::requested(pod).cpu).fold(0, i64::saturating_add);
+    let with_shares = |millis| Resources {
+        cpu_shares: Some(config::milli_cpu_to_shares(millis)),
+        ..Resources::default()
+    };
+    let memory_limit = i64::try_from(allocatable.memory_bytes).ok().filter(|bytes| *bytes > 0);
+    let root = Resources {
+        memory_limit,
+        ..with_shares(i64::try_from(allocatable.cpu_millis).unwrap_or(i64::MAX))
+    };
+    [root, with_shares(burstable_millis), with_shares(0)]
 }
 
 /// Updates the QoS cgroups whenever `changed` is notified. Never returns.
-pub async fn keep(options: Options, pods: Pods, changed: Arc<Notify>, recorder: Recorder) {
+pub async fn run(options: Options, pods: Pods, changed: Arc<Notify>, recorder: Recorder) {
     // Do not subtract the eviction thresholds, so that pods are evicted before they reach the
     // cgroup limit.
-    let room = crate::allocatable::allocatable(
+    let allocatable = crate::allocatable::allocatable(
         &options.capacity,
         &options.configuration.reserved,
         &Default::default(),
     );
-    let mut given = None;
+    let mut applied = None;
     let mut is_reported = false;
     loop {
-        let active: Vec<_> = pods.list().into_iter().filter(|pod| !model::is_over(pod)).collect();
-        let wanted = resources(&room, active.iter());
-        if given.as_ref() != Some(&wanted) {
-            let mut has_all = true;
-            for (group, resources) in GROUPS.into_iter().zip(&wanted) {
-                if let Err(error) = options.cgroups.limit_group(group, resources.clone()).await {
+        let active: Vec<_> =
+            pods.list().into_iter().filter(|pod| !model::is_terminal(pod)).collect();
+        let desired = resources(&allocatable, active.iter());
+        if applied.as_ref() != Some(&desired) {
+            let mut all_applied = true;
+            for (cgroup, resources) in QOS_CGROUPS.into_iter().zip(&desired) {
+                if let Err(error) = options.cgroups.limit_group(cgroup, resources.clone()).await {
                     tracing::debug!(
-                        cgroup = group,
+                        cgroup,
                         %error,
                         "cannot set the limits of a QoS cgroup yet",
                     );
-                    has_all = false;
+                    all_applied = false;
                 }
             }
-            given = has_all.then_some(wanted);
-            if has_all && !std::mem::replace(&mut is_reported, true) {
+            applied = all_applied.then_some(desired);
+            if all_applied && !std::mem::replace(&mut is_reported, true) {
                 let node = node::reference(&options.node_name);
                 let kind = EventType::Normal;
                 recorder.event(
@@ -76,9 +85,9 @@ pub async fn keep(options: Options, pods: Pods, changed: Arc<Notify>, recorder: 
             }
         }
         tokio::time::sleep(MIN_SYNC_INTERVAL).await;
-        let wait = if given.is_some() { Duration::MAX } else { RETRY };
+        let timeout = if applied.is_some() { Duration::MAX } else { RETRY_DELAY };
         // Sync again on either a notification or the timeout.
-        let _ = tokio::time::timeout(wait, changed.notified()).await;
+        let _ = tokio::time::timeout(timeout, changed.notified()).await;
     }
 }
 
@@ -99,24 +108,27 @@ mod tests {
                     .unwrap(),
             )
         };
-        let whole = json!({"cpu": "2", "memory": "1Gi"});
+        let guaranteed = json!({"cpu": "2", "memory": "1Gi"});
         let pods = [
             pod(json!({"cpu": "250m"}), json!({})),
             pod(json!({"cpu": "750m"}), json!({})),
-            pod(whole.clone(), whole),
+            pod(guaranteed.clone(), guaranteed),
             pod(json!({}), json!({})),
         ];
-        let room = Capacity {
+        let allocatable = Capacity {
             cpu_millis: 4000,
             memory_bytes: 1 << 30,
             pods: 110,
             ephemeral_storage_bytes: 0,
         };
-        let found = resources(&room, pods.iter());
+        let actual = resources(&allocatable, pods.iter());
         assert_eq!(
-            found.each_ref().map(|group| group.cpu_shares),
+            actual.each_ref().map(|cgroup| cgroup.cpu_shares),
             [Some(4096), Some(1024), Some(2)]
         );
-        assert_eq!(found.each_ref().map(|group| group.memory_limit), [Some(1 << 30), None, None]);
+        assert_eq!(
+            actual.each_ref().map(|cgroup| cgroup.memory_limit),
+            [Some(1 << 30), None, None]
+        );
     }
 }

@@ -15,7 +15,7 @@ use rand::Rng;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use super::{Pods, status::owned};
+use super::{Pods, status::owned_condition_types};
 
 /// The backoff after an error.
 const BACKOFF: Exponential = Exponential::new(Duration::from_millis(50), Duration::from_secs(10));
@@ -31,18 +31,18 @@ pub struct Target {
     /// Used to map a static pod's UID to the UID of its mirror pod.
     pub pods: Pods,
     /// Set when the status in the API differs from the one last sent.
-    pub again: Arc<AtomicBool>,
+    pub force_resend: Arc<AtomicBool>,
 }
 
 /// Whether `object` contains everything in `status`. Additional fields belong to other writers and
 /// are ignored.
-pub fn covers(object: &Value, status: &Value) -> bool {
+pub fn contains_status(object: &Value, status: &Value) -> bool {
     match (object, status) {
         (_, Value::Null) => true,
         (Value::Object(object), Value::Object(status)) => {
             status.iter().all(|(name, value)| match object.get(name) {
-                Some(Value::Array(all)) if name == "conditions" => has_conditions(all, value),
-                Some(own) => covers(own, value),
+                Some(Value::Array(actual)) if name == "conditions" => has_conditions(actual, value),
+                Some(actual_value) => contains_status(actual_value, value),
                 None => {
                     value.is_null() || matches!(value, Value::Object(fields) if fields.is_empty())
                 }
@@ -50,26 +50,30 @@ pub fn covers(object: &Value, status: &Value) -> bool {
         }
         (Value::Array(object), Value::Array(status)) => {
             object.len() == status.len()
-                && object.iter().zip(status).all(|(own, value)| covers(own, value))
+                && object
+                    .iter()
+                    .zip(status)
+                    .all(|(actual_value, value)| contains_status(actual_value, value))
         }
         _ => object == status,
     }
 }
 
-/// Whether the kubelet's conditions in `all` match those in `reported`, ignoring order and other
+/// Whether the kubelet's conditions in `actual` match those in `reported`, ignoring order and other
 /// writers' conditions.
-fn has_conditions(all: &[Value], reported: &Value) -> bool {
+fn has_conditions(actual: &[Value], reported: &Value) -> bool {
     let reported = reported.as_array().map(Vec::as_slice).unwrap_or_default();
-    let of = |list: &[Value], kind: &Value| {
+    let find = |list: &[Value], kind: &Value| {
         list.iter().find(|condition| condition["type"] == *kind).cloned()
     };
     let is_stale = |condition: &Value| {
-        owned(false).any(|kind| condition["type"] == kind)
+        owned_condition_types(false).any(|kind| condition["type"] == kind)
             && !reported.iter().any(|reported| reported["type"] == condition["type"])
     };
-    let is_there =
-        |reported: &Value| of(all, &reported["type"]).is_some_and(|there| covers(&there, reported));
-    reported.iter().all(is_there) && !all.iter().any(is_stale)
+    let is_present = |reported: &Value| {
+        find(actual, &reported["type"]).is_some_and(|present| contains_status(&present, reported))
+    };
+    reported.iter().all(is_present) && !actual.iter().any(is_stale)
 }
 
 /// Builds the strategic merge patch for a status. It preserves conditions that other clients write
@@ -80,13 +84,13 @@ fn patch(uid: &str, is_static: bool, mut status: Value) -> Value {
             conditions.iter().map(|condition| json!({ "type": condition["type"] })).collect();
         for condition in conditions.iter_mut().filter_map(Value::as_object_mut) {
             // Clear these explicitly, or the merge would keep stale values.
-            for words in ["reason", "message"] {
-                condition.entry(words).or_insert(Value::Null);
+            for field in ["reason", "message"] {
+                condition.entry(field).or_insert(Value::Null);
             }
         }
-        let gone = owned(is_static)
+        let removed = owned_condition_types(is_static)
             .filter(|kind| !order.iter().any(|reported| reported["type"] == **kind));
-        conditions.extend(gone.map(|kind| json!({ "type": kind, "$patch": "delete" })));
+        conditions.extend(removed.map(|kind| json!({ "type": kind, "$patch": "delete" })));
         status["$setElementOrder/conditions"] = Value::Array(order);
     }
     // The merge key is the address, so a merge would keep old addresses.
@@ -103,8 +107,8 @@ pub async fn run(target: Target, mut statuses: watch::Receiver<Value>, sent: wat
     let mut backoff = BACKOFF.start();
     loop {
         let status = statuses.borrow_and_update().clone();
-        let again = target.again.swap(false, Ordering::AcqRel);
-        if !status.is_null() && (again || *sent.borrow() != status) {
+        let force_resend = target.force_resend.swap(false, Ordering::AcqRel);
+        if !status.is_null() && (force_resend || *sent.borrow() != status) {
             let Some(uid) = target.pods.api_uid(&target.namespace, &target.name, &target.uid)
             else {
                 // A static pod without a mirror pod. Creating the mirror pod triggers another
@@ -162,12 +166,15 @@ mod tests {
             "conditions": [{"type": "Ready", "lastProbeTime": null}],
             "lastState": {},
         });
-        let shown =
+        let api_status =
             json!({"phase": "Running", "conditions": [{"type": "Ready"}], "qosClass": "Burstable"});
-        assert!(covers(&shown, &sent));
-        assert!(!covers(&json!({"phase": "Failed", "conditions": [{"type": "Ready"}]}), &sent));
-        assert!(!covers(&json!({"phase": "Running", "conditions": []}), &sent));
-        assert!(!covers(&json!({"conditions": [{"type": "Ready"}]}), &sent));
+        assert!(contains_status(&api_status, &sent));
+        assert!(!contains_status(
+            &json!({"phase": "Failed", "conditions": [{"type": "Ready"}]}),
+            &sent
+        ));
+        assert!(!contains_status(&json!({"phase": "Running", "conditions": []}), &sent));
+        assert!(!contains_status(&json!({"conditions": [{"type": "Ready"}]}), &sent));
         let with = |kind: &str| {
             json!({
                 "phase": "Running",
@@ -175,7 +182,8 @@ mod tests {
             })
         };
         assert!(
-            covers(&with("example.com/gate"), &sent) && !covers(&with("PodResizePending"), &sent)
+            contains_status(&with("example.com/gate"), &sent)
+                && !contains_status(&with("PodResizePending"), &sent)
         );
     }
 
@@ -206,10 +214,11 @@ mod tests {
             let patched = kontiki_api::patch::strategic_merge(pod.clone(), patch, type_).unwrap();
             let conditions = patched["status"]["conditions"].as_array().unwrap().clone();
             let mut kinds: Vec<String> =
-                conditions.iter().map(|one| one["type"].as_str().unwrap().to_owned()).collect();
+                conditions.iter().map(|entry| entry["type"].as_str().unwrap().to_owned()).collect();
             kinds.sort_unstable();
             assert_eq!(patched["status"]["podIPs"], json!([{"ip": "10.0.0.2"}]));
-            let scheduled = conditions.iter().find(|one| one["type"] == "PodScheduled").unwrap();
+            let scheduled =
+                conditions.iter().find(|entry| entry["type"] == "PodScheduled").unwrap();
             assert!(
                 scheduled["reason"].is_null() && scheduled["message"].is_null(),
                 "the stale reason and message must be cleared: {scheduled}"

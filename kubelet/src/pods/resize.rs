@@ -61,6 +61,7 @@ impl PendingReason {
 
 /// An amount of CPU and memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[deprecated(note = "Amount=>ResourceAmounts")]
 pub struct Amount {
     /// Millicores.
     pub cpu: i64,
@@ -75,12 +76,12 @@ pub struct NodeResources {
     /// The total requests of the other pods.
     pub used: Amount,
     /// Whether the pod has exclusive CPUs, whose number cannot change.
-    pub cpu_is_fixed: bool,
+    pub has_exclusive_cpus: bool,
 }
 
 /// The fields of the pod spec that [`resources`] needs, as JSON. The rest is omitted because it can
 /// be large, and each status computation calls this several times.
-pub fn sized(pod: &Pod) -> Value {
+pub fn resource_fields(pod: &Pod) -> Value {
     let Some(spec) = &pod.spec else { return Value::Null };
     let container = |container: &ContainerSpec| {
         json!({
@@ -98,8 +99,9 @@ pub fn sized(pod: &Pod) -> Value {
 }
 
 /// The pod's total CPU and memory requests.
+#[deprecated(note = "requested=>total_requests")]
 pub fn requested(pod: &Pod) -> Amount {
-    let spec = sized(pod);
+    let spec = resource_fields(pod);
     let requests = resources::pod_requests(&spec);
     let amount = |name: &str| requests.get(name).copied().unwrap_or_default();
     Amount { cpu: amount("cpu").milli(), memory: amount("memory").whole() }
@@ -107,8 +109,12 @@ pub fn requested(pod: &Pod) -> Amount {
 
 /// A summary of the containers' resources, for resize events.
 pub fn summary(pod: &Pod, error: Option<&str>) -> Value {
-    let container =
-        |container: &ContainerSpec| json!({"name": container.name, "resources": own(container)});
+    let container = |container: &ContainerSpec| {
+        json!({
+            "name": container.name,
+            "resources": container_resources(container),
+        })
+    };
     let mut summary = json!({
         "containers": model::containers(pod).iter().map(container).collect::<Vec<_>>(),
         "generation": pod.metadata.generation,
@@ -127,89 +133,104 @@ fn specs(pod: &Pod) -> impl Iterator<Item = &ContainerSpec> {
     model::containers(pod).iter().chain(model::init_containers(pod))
 }
 
-fn own(spec: &ContainerSpec) -> ResourceRequirements {
+fn container_resources(spec: &ContainerSpec) -> ResourceRequirements {
     spec.resources.clone().unwrap_or_default()
 }
 
 impl Allocation {
     /// Restores the allocation from the pod's status after a kubelet restart.
-    pub fn known(pod: &Pod) -> Self {
+    pub fn from_status(pod: &Pod) -> Self {
         let status = pod.status.as_ref();
         let statuses = status.into_iter().flat_map(|status| {
             status.container_statuses.iter().chain(&status.init_container_statuses).flatten()
         });
-        let given = |status: &ContainerStatus| {
+        let to_entry = |status: &ContainerStatus| {
             let requests =
                 status.allocated_resources.clone().filter(|requests| !requests.is_empty());
             let limits = status.resources.as_ref().and_then(|resources| resources.limits.clone());
-            let any = requests.is_some() || status.resources.is_some();
-            any.then(|| {
+            let is_reported = requests.is_some() || status.resources.is_some();
+            is_reported.then(|| {
                 (
                     status.name.clone(),
                     ResourceRequirements { requests, limits, ..ResourceRequirements::default() },
                 )
             })
         };
-        let whole = status
+        let pod_entry = status
             .and_then(|status| status.resources.as_ref())
-            .map(|reported| (POD_LEVEL.to_owned(), known_whole(pod, reported)));
-        Self { containers: statuses.filter_map(given).chain(whole).collect(), pending: None }
+            .map(|reported| (POD_LEVEL.to_owned(), pod_level_from_status(pod, reported)));
+        Self { containers: statuses.filter_map(to_entry).chain(pod_entry).collect(), pending: None }
     }
 
     /// Whether `other` changes the CPU or memory of any existing entry.
     pub fn differs(&self, other: &Self) -> bool {
-        let is_other = |(name, given): (&String, &ResourceRequirements)| {
-            self.containers.get(name).is_some_and(|before| !alike(before, given))
+        let is_changed = |(name, allocated): (&String, &ResourceRequirements)| {
+            self.containers.get(name).is_some_and(|before| !same_cpu_and_memory(before, allocated))
         };
-        other.containers.iter().any(is_other)
+        other.containers.iter().any(is_changed)
     }
 
-    /// Allocates the spec's resources if they fit on the node. `room` is called only if they differ
-    /// from the current allocation.
-    pub fn grant(&self, pod: &Pod, room: impl FnOnce() -> NodeResources) -> Self {
-        let desired = specs(pod).map(|spec| (spec.name.clone(), own(spec)));
+    /// Allocates the spec's resources if they fit on the node. `node_resources` is called only if
+    /// they differ from the current allocation.
+    pub fn try_allocate(&self, pod: &Pod, node_resources: impl FnOnce() -> NodeResources) -> Self {
+        let desired = specs(pod).map(|spec| (spec.name.clone(), container_resources(spec)));
         let desired: BTreeMap<_, _> =
             desired.chain([(POD_LEVEL.to_owned(), pod_level(pod))]).collect();
-        let same = desired.iter().all(|(name, wanted)| {
-            self.containers.get(name).is_none_or(|given| alike(given, wanted))
+        let same = desired.iter().all(|(name, requests)| {
+            self.containers
+                .get(name)
+                .is_none_or(|allocated| same_cpu_and_memory(allocated, requests))
         });
         if self.containers.is_empty() || same {
             return Self { containers: desired, pending: None };
         }
-        let room = room();
-        let wanted = requested(pod);
+        let node_resources = node_resources();
+        let requests = requested(pod);
         let before = requested(&self.apply(pod));
         let list = [
-            ("cpu", wanted.cpu, before.cpu, room.used.cpu, room.allocatable.cpu),
-            ("memory", wanted.memory, before.memory, room.used.memory, room.allocatable.memory),
+            (
+                "cpu",
+                requests.cpu,
+                before.cpu,
+                node_resources.used.cpu,
+                node_resources.allocatable.cpu,
+            ),
+            (
+                "memory",
+                requests.memory,
+                before.memory,
+                node_resources.used.memory,
+                node_resources.allocatable.memory,
+            ),
         ];
-        let refused = |reason, message| Self {
+        let pending_for = |reason, message| Self {
             containers: self.containers.clone(),
             pending: Some(Pending { reason, message }),
         };
-        if room.cpu_is_fixed && wanted.cpu != before.cpu {
+        if node_resources.has_exclusive_cpus && requests.cpu != before.cpu {
             let message =
                 "Resize is infeasible for Guaranteed Pods alongside CPU Manager policy \"static\"";
-            return refused(PendingReason::Infeasible, message.to_owned());
+            return pending_for(PendingReason::Infeasible, message.to_owned());
         }
-        if let Some((name, wanted, .., all)) =
-            list.iter().find(|(_, wanted, _, _, all)| wanted > all)
+        if let Some((name, requests, .., capacity)) =
+            list.iter().find(|(_, requests, _, _, capacity)| requests > capacity)
         {
             let message = format!(
-                "Node didn't have enough capacity: {name}, requested: {wanted}, capacity: {all}"
+                "Node didn't have enough capacity: {name}, requested: {requests}, capacity: \
+                 {capacity}"
             );
-            return refused(PendingReason::Infeasible, message);
+            return pending_for(PendingReason::Infeasible, message);
         }
         // An increase must fit alongside the other pods. A decrease always fits.
-        let short = list
-            .iter()
-            .find(|(_, wanted, before, used, all)| wanted > before && used + wanted > *all);
-        if let Some((name, wanted, _, used, all)) = short {
+        let insufficient = list.iter().find(|(_, requests, before, used, capacity)| {
+            requests > before && used + requests > *capacity
+        });
+        if let Some((name, requests, _, used, capacity)) = insufficient {
             let message = format!(
-                "Node didn't have enough resource: {name}, requested: {wanted}, used: {used}, \
-                 capacity: {all}"
+                "Node didn't have enough resource: {name}, requested: {requests}, used: {used}, \
+                 capacity: {capacity}"
             );
-            return refused(PendingReason::Deferred, message);
+            return pending_for(PendingReason::Deferred, message);
         }
         Self { containers: desired, pending: None }
     }
@@ -218,16 +239,16 @@ impl Allocation {
     pub fn apply(&self, pod: &Pod) -> Pod {
         let mut pod = pod.clone();
         let Some(spec) = pod.spec.as_mut() else { return pod };
-        if let Some(given) = self.containers.get(POD_LEVEL) {
-            spec.resources = Some(given.clone())
-                .filter(|given| given.limits.is_some() || given.requests.is_some());
+        if let Some(allocated) = self.containers.get(POD_LEVEL) {
+            spec.resources = Some(allocated.clone())
+                .filter(|allocated| allocated.limits.is_some() || allocated.requests.is_some());
         }
         for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten())
         {
-            if let Some(given) = self.containers.get(&container.name) {
+            if let Some(allocated) = self.containers.get(&container.name) {
                 let claims =
                     container.resources.as_ref().and_then(|resources| resources.claims.clone());
-                container.resources = Some(ResourceRequirements { claims, ..given.clone() });
+                container.resources = Some(ResourceRequirements { claims, ..allocated.clone() });
             }
         }
         pod
@@ -241,21 +262,22 @@ pub fn pod_level(pod: &Pod) -> ResourceRequirements {
 
 /// The spec's pod-level resources, with their amounts taken from the status. The status also has
 /// totals derived from the containers, which are ignored.
-fn known_whole(pod: &Pod, reported: &ResourceRequirements) -> ResourceRequirements {
-    let own = pod_level(pod);
-    let known = |own: Option<BTreeMap<String, QuantityText>>,
-                 reported: &Option<BTreeMap<String, QuantityText>>| {
-        let mut own = own?;
-        for (name, amount) in &mut own {
-            if let Some(reported) = reported.as_ref().and_then(|reported| reported.get(name)) {
-                amount.clone_from(reported);
+fn pod_level_from_status(pod: &Pod, reported: &ResourceRequirements) -> ResourceRequirements {
+    let amounts = pod_level(pod);
+    let with_reported_amounts =
+        |amounts: Option<BTreeMap<String, QuantityText>>,
+         reported: &Option<BTreeMap<String, QuantityText>>| {
+            let mut amounts = amounts?;
+            for (name, amount) in &mut amounts {
+                if let Some(reported) = reported.as_ref().and_then(|reported| reported.get(name)) {
+                    amount.clone_from(reported);
+                }
             }
-        }
-        Some(own)
-    };
+            Some(amounts)
+        };
     ResourceRequirements {
-        requests: known(own.requests, &reported.requests),
-        limits: known(own.limits, &reported.limits),
+        requests: with_reported_amounts(amounts.requests, &reported.requests),
+        limits: with_reported_amounts(amounts.limits, &reported.limits),
         claims: None,
     }
 }
@@ -263,7 +285,7 @@ fn known_whole(pod: &Pod, reported: &ResourceRequirements) -> ResourceRequiremen
 /// The pod's `status.resources`: its pod-level resources, and the totals derived from its
 /// containers.
 pub fn status_resources(pod: &Pod) -> ResourceRequirements {
-    let spec = sized(pod);
+    let spec = resource_fields(pod);
     let text = |amounts: Amounts| {
         amounts.into_iter().map(|(name, amount)| {
             let text = if is_binary(pod, &name) { amount.to_binary() } else { amount.to_string() };
@@ -282,11 +304,11 @@ pub fn status_resources(pod: &Pod) -> ResourceRequirements {
 
 /// Whether any quantity of this resource has a binary suffix, in which case totals use one too.
 fn is_binary(pod: &Pod, name: &str) -> bool {
-    let mut written = specs(pod)
-        .map(own)
+    let mut quantity_lists = specs(pod)
+        .map(container_resources)
         .chain([pod_level(pod)])
         .flat_map(|resources| [resources.requests, resources.limits]);
-    written.any(|list| {
+    quantity_lists.any(|list| {
         list.is_some_and(|list| list.get(name).is_some_and(|amount| amount.0.ends_with('i')))
     })
 }
@@ -296,28 +318,34 @@ fn is_binary(pod: &Pod, name: &str) -> bool {
 pub fn is_limited(pod: &Pod, name: &str) -> bool {
     matches!(name, "cpu" | "memory")
         && (amount(&pod_level(pod).limits, name).is_some()
-            || specs(pod).all(|spec| amount(&own(spec).limits, name).is_some()))
+            || specs(pod).all(|spec| amount(&container_resources(spec).limits, name).is_some()))
 }
 
 /// The resources for a container's cgroup. A missing limit defaults to the pod-level limit.
-pub fn effective(pod: &Pod, own: &ResourceRequirements) -> ResourceRequirements {
-    let mut limits = own.limits.clone().unwrap_or_default();
+#[deprecated(note = "effective=>effective_resources")]
+pub fn effective(pod: &Pod, declared: &ResourceRequirements) -> ResourceRequirements {
+    let mut limits = declared.limits.clone().unwrap_or_default();
     for (name, limit) in pod_level(pod).limits.unwrap_or_default() {
         if matches!(name.as_str(), "cpu" | "memory") {
             limits.entry(name).or_insert(limit);
         }
     }
-    ResourceRequirements { limits: Some(limits), ..own.clone() }
+    ResourceRequirements { limits: Some(limits), ..declared.clone() }
 }
 
 /// The actuated resources without inherited pod-level limits, which are reported on the pod
 /// instead.
-pub fn own_part(has: &ResourceRequirements, given: &ResourceRequirements) -> ResourceRequirements {
-    let named = |name: &String| given.limits.as_ref().is_some_and(|given| given.contains_key(name));
-    let limits = has.limits.clone().map(|limits| {
+pub fn without_inherited_limits(
+    actuated: &ResourceRequirements,
+    allocated: &ResourceRequirements,
+) -> ResourceRequirements {
+    let named = |name: &String| {
+        allocated.limits.as_ref().is_some_and(|allocated| allocated.contains_key(name))
+    };
+    let limits = actuated.limits.clone().map(|limits| {
         limits.into_iter().filter(|(name, _)| named(name)).collect::<BTreeMap<_, _>>()
     });
-    ResourceRequirements { limits: limits.filter(|limits| !limits.is_empty()), ..has.clone() }
+    ResourceRequirements { limits: limits.filter(|limits| !limits.is_empty()), ..actuated.clone() }
 }
 
 fn amount(list: &Option<BTreeMap<String, QuantityText>>, name: &str) -> Option<Quantity> {
@@ -329,17 +357,17 @@ fn differs(left: &ResourceRequirements, right: &ResourceRequirements, name: &str
         || amount(&left.limits, name) != amount(&right.limits, name)
 }
 
-/// Returns an error message if `usage` is at or above the new memory limit. `whose` names the pod
+/// Returns an error message if `usage` is at or above the new memory limit. `subject` names the pod
 /// or container.
-pub fn is_in_use(whose: &str, limit: i64, usage: u64) -> Option<String> {
-    let is_low = u64::try_from(limit).is_ok_and(|limit| usage >= limit);
-    is_low.then(|| {
-        format!("attempting to set {whose} memory limit ({limit}) below current usage ({usage})")
+pub fn memory_limit_error(subject: &str, limit: i64, usage: u64) -> Option<String> {
+    let is_below_usage = u64::try_from(limit).is_ok_and(|limit| usage >= limit);
+    is_below_usage.then(|| {
+        format!("attempting to set {subject} memory limit ({limit}) below current usage ({usage})")
     })
 }
 
 /// Whether the CPU and memory quantities are equal, regardless of notation.
-pub fn alike(left: &ResourceRequirements, right: &ResourceRequirements) -> bool {
+pub fn same_cpu_and_memory(left: &ResourceRequirements, right: &ResourceRequirements) -> bool {
     !differs(left, right, "cpu") && !differs(left, right, "memory")
 }
 
@@ -371,40 +399,43 @@ mod tests {
         serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap()
     }
 
-    fn room(all: i64, used: i64) -> NodeResources {
+    fn node_resources(capacity: i64, used: i64) -> NodeResources {
         NodeResources {
-            allocatable: Amount { cpu: all, memory: i64::MAX },
+            allocatable: Amount { cpu: capacity, memory: i64::MAX },
             used: Amount { cpu: used, memory: 0 },
-            cpu_is_fixed: false,
+            has_exclusive_cpus: false,
         }
     }
 
     #[test]
     fn resize_is_allocated_only_if_it_fits() {
-        let first = Allocation::default().grant(&pod("500m", "NotRequired"), || room(1000, 0));
+        let first = Allocation::default()
+            .try_allocate(&pod("500m", "NotRequired"), || node_resources(1000, 0));
         assert!(first.containers.contains_key("a"));
         let cases = [
             ("800m", 1000, 100, None),
             ("1200m", 1000, 0, Some(PendingReason::Infeasible)),
             ("900m", 1000, 200, Some(PendingReason::Deferred)),
         ];
-        for (cpu, all, used, reason) in cases {
-            let next = first.grant(&pod(cpu, "NotRequired"), || room(all, used));
+        for (cpu, capacity, used, reason) in cases {
+            let next =
+                first.try_allocate(&pod(cpu, "NotRequired"), || node_resources(capacity, used));
             assert_eq!(next.pending.as_ref().map(|pending| pending.reason), reason, "{cpu}");
             assert_eq!(next.containers == first.containers, reason.is_some(), "{cpu}");
         }
-        let fixed = first.grant(&pod("100m", "NotRequired"), || NodeResources {
-            cpu_is_fixed: true,
-            ..room(1000, 0)
+        let fixed = first.try_allocate(&pod("100m", "NotRequired"), || NodeResources {
+            has_exclusive_cpus: true,
+            ..node_resources(1000, 0)
         });
         assert_eq!(
             fixed.pending.map(|pending| pending.reason),
             Some(PendingReason::Infeasible),
             "the container has exclusive CPUs"
         );
-        let less = first.grant(&pod("100m", "NotRequired"), || room(1000, 5000));
-        assert_eq!(less.pending, None, "a decrease always fits");
-        assert_eq!(requested(&less.apply(&pod("9", "NotRequired"))).cpu, 100);
+        let decreased =
+            first.try_allocate(&pod("100m", "NotRequired"), || node_resources(1000, 5000));
+        assert_eq!(decreased.pending, None, "a decrease always fits");
+        assert_eq!(requested(&decreased.apply(&pod("9", "NotRequired"))).cpu, 100);
     }
 
     #[test]
@@ -424,38 +455,38 @@ mod tests {
             ],
         }))
         .unwrap();
-        assert_eq!(requested(&Allocation::known(&running).apply(&running)).cpu, 1000);
+        assert_eq!(requested(&Allocation::from_status(&running).apply(&running)).cpu, 1000);
     }
 
     #[test]
     fn pod_level_resources_are_allocated_and_inherited_by_containers() {
         let with = |cpu: &str| {
             let mut pod = pod("100m", "NotRequired");
-            let whole = json!({"requests": {"cpu": cpu}, "limits": {"cpu": cpu}});
-            pod.spec.as_mut().unwrap().resources = serde_json::from_value(whole).unwrap();
+            let pod_resources = json!({"requests": {"cpu": cpu}, "limits": {"cpu": cpu}});
+            pod.spec.as_mut().unwrap().resources = serde_json::from_value(pod_resources).unwrap();
             pod
         };
-        let first = Allocation::default().grant(&with("500m"), || room(1000, 0));
-        let refused = first.grant(&with("1500m"), || room(1000, 0));
+        let first = Allocation::default().try_allocate(&with("500m"), || node_resources(1000, 0));
+        let pending_for = first.try_allocate(&with("1500m"), || node_resources(1000, 0));
         assert_eq!(
-            refused.pending.as_ref().map(|pending| pending.reason),
+            pending_for.pending.as_ref().map(|pending| pending.reason),
             Some(PendingReason::Infeasible)
         );
-        let mut given = refused.apply(&with("1500m"));
-        assert_eq!(requested(&given).cpu, 500);
-        let own = own(&model::containers(&given)[0]);
-        let has = effective(&given, &own);
+        let mut allocated = pending_for.apply(&with("1500m"));
+        assert_eq!(requested(&allocated).cpu, 500);
+        let declared = container_resources(&model::containers(&allocated)[0]);
+        let actuated = effective(&allocated, &declared);
         assert_eq!(
-            amount(&has.limits, "cpu").map(Quantity::milli),
+            amount(&actuated.limits, "cpu").map(Quantity::milli),
             Some(500),
             "a container without a limit inherits the pod-level limit"
         );
-        assert_eq!(own_part(&has, &own), own);
-        given.status =
-            serde_json::from_value(json!({"resources": status_resources(&given)})).unwrap();
-        given.spec.as_mut().unwrap().resources = with("800m").spec.unwrap().resources;
+        assert_eq!(without_inherited_limits(&actuated, &declared), declared);
+        allocated.status =
+            serde_json::from_value(json!({"resources": status_resources(&allocated)})).unwrap();
+        allocated.spec.as_mut().unwrap().resources = with("800m").spec.unwrap().resources;
         assert_eq!(
-            requested(&Allocation::known(&given).apply(&given)).cpu,
+            requested(&Allocation::from_status(&allocated).apply(&allocated)).cpu,
             500,
             "the allocation is restored from the status"
         );
@@ -478,8 +509,9 @@ mod tests {
 
     #[test]
     fn resize_policy_determines_whether_a_restart_is_needed() {
-        let resources = |cpu: &str| own(&model::containers(&pod(cpu, "NotRequired"))[0]);
-        for (policy, to, wanted) in [
+        let resources =
+            |cpu: &str| container_resources(&model::containers(&pod(cpu, "NotRequired"))[0]);
+        for (policy, to, expected) in [
             ("NotRequired", "2", false),
             ("RestartContainer", "2", true),
             ("RestartContainer", "1000m", false),
@@ -487,7 +519,7 @@ mod tests {
             let pod = pod("1", policy);
             assert_eq!(
                 needs_restart(&model::containers(&pod)[0], &resources("1"), &resources(to)),
-                wanted,
+                expected,
                 "{policy} {to}"
             );
         }

@@ -33,11 +33,12 @@ impl RuleAction {
 /// The action of the first restart rule that matches an exited container's exit code.
 fn action(spec: &ContainerSpec, container: &Container) -> Option<RuleAction> {
     let rules = spec.restart_policy_rules.as_deref().unwrap_or_default();
-    let speaks = |codes: &k8s_openapi::api::core::v1::ContainerRestartRuleOnExitCodes| {
-        let listed = codes.values.as_deref().unwrap_or_default().contains(&container.exit_code);
-        if codes.operator == "NotIn" { !listed } else { listed }
-    };
-    let rule = rules.iter().find(|rule| rule.exit_codes.as_ref().is_some_and(speaks))?;
+    let matches_exit_code =
+        |codes: &k8s_openapi::api::core::v1::ContainerRestartRuleOnExitCodes| {
+            let listed = codes.values.as_deref().unwrap_or_default().contains(&container.exit_code);
+            if codes.operator == "NotIn" { !listed } else { listed }
+        };
+    let rule = rules.iter().find(|rule| rule.exit_codes.as_ref().is_some_and(matches_exit_code))?;
     (container.state == ContainerState::Exited).then(|| RuleAction::parse(&rule.action))
 }
 
@@ -46,19 +47,20 @@ fn policy(pod: &Pod, spec: &ContainerSpec) -> RestartPolicy {
 }
 
 /// Whether a container whose probe has failed is started again.
-pub fn survives_probes(pod: &Pod, spec: &ContainerSpec) -> bool {
+pub fn restarts_after_probe_failure(pod: &Pod, spec: &ContainerSpec) -> bool {
     policy(pod, spec) != RestartPolicy::Never
 }
 
 /// Whether an exited container restarts. Checks, in order: whether it was stopped for a restart,
 /// its restart rules, its restart policy, and the pod's policy.
+#[deprecated(note = "restarts=>should_restart")]
 pub fn restarts(
     pod: &Pod,
     spec: &ContainerSpec,
     container: &Container,
-    memory: &WorkerState,
+    state: &WorkerState,
 ) -> bool {
-    if memory.replaced.contains(&container.id) || action(spec, container).is_some() {
+    if state.stopped_for_restart.contains(&container.id) || action(spec, container).is_some() {
         return true;
     }
     match policy(pod, spec) {
@@ -73,18 +75,19 @@ pub fn restarts(
 /// Whether any container of the pod can ever restart. A sidecar's policy is ignored, since sidecars
 /// only support the other containers.
 pub fn may_restart(pod: &Pod) -> bool {
-    let own = |spec: &ContainerSpec| {
+    let has_restarting_policy = |spec: &ContainerSpec| {
         model::container_restart_policy(spec).is_some_and(|policy| policy != RestartPolicy::Never)
     };
-    let mut working = model::init_containers(pod)
+    let mut non_sidecars = model::init_containers(pod)
         .iter()
         .filter(|spec| !model::is_sidecar(spec))
         .chain(model::containers(pod));
     model::restart_policy(pod) != RestartPolicy::Never
-        || working.any(own)
+        || non_sidecars.any(has_restarting_policy)
         || all(pod).any(|spec| spec.restart_policy_rules.is_some())
 }
 
+#[deprecated(note = "all=>all_containers")]
 fn all(pod: &Pod) -> impl Iterator<Item = &ContainerSpec> {
     model::init_containers(pod).iter().chain(model::containers(pod))
 }
@@ -102,10 +105,14 @@ pub fn triggers_restart_all(spec: &ContainerSpec, container: &Container) -> bool
 }
 
 /// The exited containers that trigger `RestartAllContainers`.
-fn ends<'a>(pod: &'a Pod, observed: &'a Observed) -> impl Iterator<Item = &'a Container> {
+fn restart_all_exits<'a>(
+    pod: &'a Pod,
+    observed: &'a Observed,
+) -> impl Iterator<Item = &'a Container> {
     all(pod).flat_map(|spec| {
-        let own = observed.containers.iter().filter(move |container| container.name == spec.name);
-        own.filter(move |container| triggers_restart_all(spec, container))
+        let instances =
+            observed.containers.iter().filter(move |container| container.name == spec.name);
+        instances.filter(move |container| triggers_restart_all(spec, container))
     })
 }
 
@@ -116,14 +123,14 @@ impl WorkerState {
     pub fn record_restart_all_exits(&mut self, pod: &Pod, observed: &Observed, now: Timestamp) {
         self.restart_all_at
             .retain(|id, _| observed.containers.iter().any(|container| container.id == *id));
-        for end in ends(pod, observed) {
-            let is_newest = observed.newest(&end.name).is_some_and(|newest| newest.id == end.id);
-            let noticed = if is_newest {
+        for exit in restart_all_exits(pod, observed) {
+            let is_newest = observed.newest(&exit.name).is_some_and(|newest| newest.id == exit.id);
+            let observed_at = if is_newest {
                 now.as_nanosecond().try_into().unwrap_or(i64::MAX)
             } else {
-                end.finished_at
+                exit.finished_at
             };
-            self.restart_all_at.entry(end.id.clone()).or_insert(noticed);
+            self.restart_all_at.entry(exit.id.clone()).or_insert(observed_at);
         }
     }
 }
@@ -139,15 +146,15 @@ impl WorkerState {
                 waiting.reason.as_deref() == Some(WaitingReason::CrashLoopBackOff.as_str())
             })
         };
-        let all = [&status.container_statuses, &status.init_container_statuses]
+        let statuses = [&status.container_statuses, &status.init_container_statuses]
             .into_iter()
             .flatten()
             .flatten();
-        let ends = all
+        let terminations = statuses
             .filter(is_waiting)
             .filter_map(|status| status.last_state.as_ref()?.terminated.as_ref());
-        let ids = ends.filter_map(|end| runtime_id(end.container_id.as_deref()?));
-        self.replaced.extend(ids.map(str::to_owned));
+        let ids = terminations.filter_map(|exit| runtime_id(exit.container_id.as_deref()?));
+        self.stopped_for_restart.extend(ids.map(str::to_owned));
     }
 }
 
@@ -156,31 +163,33 @@ impl WorkerState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Round {
     /// Nanoseconds since the epoch; 0 is the first round.
-    since: i64,
+    started_at: i64,
 }
 
 impl Round {
     /// Derives the round from the runtime's and the worker's state.
-    pub fn of(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp) -> Self {
-        let noticed =
-            ends(pod, observed).filter_map(|end| memory.restart_all_at.get(&end.id).copied());
+    pub fn current(pod: &Pod, observed: &Observed, state: &WorkerState, now: Timestamp) -> Self {
+        let observed_at = restart_all_exits(pod, observed)
+            .filter_map(|exit| state.restart_all_at.get(&exit.id).copied());
         // Ignore future times: after the clock steps back, newly started containers would never
         // count as part of the round.
-        let since = noticed.filter(|noticed| i128::from(*noticed) <= now.as_nanosecond()).max();
-        Self { since: since.unwrap_or(0) }
+        let started_at =
+            observed_at.filter(|observed_at| i128::from(*observed_at) <= now.as_nanosecond()).max();
+        Self { started_at: started_at.unwrap_or(0) }
     }
 
     /// Whether the container was started, or failed to start, in this round.
-    pub fn has(self, container: &Container) -> bool {
-        let began =
+    pub fn contains(self, container: &Container) -> bool {
+        let start_time =
             if container.started_at > 0 { container.started_at } else { container.created_at };
-        began >= self.since || container.state == ContainerState::Created
+        start_time >= self.started_at || container.state == ContainerState::Created
     }
 
     /// Whether any container of the previous round has yet to restart.
-    pub fn is_beginning(self, pod: &Pod, observed: &Observed) -> bool {
-        self.since > 0
-            && all(pod)
-                .any(|spec| observed.newest(&spec.name).is_some_and(|newest| !self.has(newest)))
+    pub fn is_restarting(self, pod: &Pod, observed: &Observed) -> bool {
+        self.started_at > 0
+            && all(pod).any(|spec| {
+                observed.newest(&spec.name).is_some_and(|newest| !self.contains(newest))
+            })
     }
 }

@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{
 };
 use serde_json::{Value, json};
 
-pub use self::conditions::owned;
+pub use self::conditions::owned_condition_types;
 use super::{
     config,
     enums::{ContainerType, Phase, WaitingReason},
@@ -28,7 +28,7 @@ pub struct Input<'a> {
     pub pod: &'a Pod,
     /// The pod's sandboxes and containers in the runtime.
     pub observed: &'a Observed,
-    pub memory: &'a WorkerState,
+    pub state: &'a WorkerState,
     /// Waiting reason and message, by container name.
     pub waiting: &'a BTreeMap<String, Waiting>,
     pub node_ips: &'a [IpAddr],
@@ -40,15 +40,16 @@ pub struct Input<'a> {
 }
 
 /// Termination reason of a container whose exit status is unknown.
-const LOST: &str = "ContainerStatusUnknown";
+const LOST_REASON: &str = "ContainerStatusUnknown";
 const LOST_MESSAGE: &str = "The container could not be located when the pod was terminated";
-const LOST_CODE: i32 = 137;
+const LOST_EXIT_CODE: i32 = 137;
 
+#[deprecated(note = "time=>format_time")]
 fn time(at: Timestamp) -> String {
     at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-fn time_of(nanoseconds: i64) -> String {
+fn format_nanoseconds(nanoseconds: i64) -> String {
     Timestamp::from_nanosecond(i128::from(nanoseconds)).map(time).unwrap_or_default()
 }
 
@@ -59,26 +60,30 @@ impl Input<'_> {
 
     fn is_started(&self, spec: &ContainerSpec) -> bool {
         self.newest(&spec.name).is_some_and(|newest| {
-            let verdict =
-                self.memory.verdicts.get(&newest.id).and_then(|verdicts| verdicts.started);
+            let result = self
+                .state
+                .probe_results
+                .get(&newest.id)
+                .and_then(|probe_results| probe_results.started);
             newest.state == ContainerState::Running
-                && (spec.startup_probe.is_none() || verdict == Some(true))
+                && (spec.startup_probe.is_none() || result == Some(true))
         })
     }
 
     fn is_ready(&self, spec: &ContainerSpec) -> bool {
-        let verdict = self
+        let result = self
             .newest(&spec.name)
-            .and_then(|newest| self.memory.verdicts.get(&newest.id))
-            .and_then(|found| found.ready);
-        self.is_started(spec) && (spec.readiness_probe.is_none() || verdict == Some(true))
+            .and_then(|newest| self.state.probe_results.get(&newest.id))
+            .and_then(|results| results.ready);
+        self.is_started(spec) && (spec.readiness_probe.is_none() || result == Some(true))
     }
 
     fn has_succeeded(&self, spec: &ContainerSpec) -> bool {
         let succeeded =
             |newest: &Container| newest.state == ContainerState::Exited && newest.exit_code == 0;
-        self.newest(&spec.name)
-            .is_some_and(|newest| succeeded(newest) && !self.memory.replaced.contains(&newest.id))
+        self.newest(&spec.name).is_some_and(|newest| {
+            succeeded(newest) && !self.state.stopped_for_restart.contains(&newest.id)
+        })
     }
 
     /// Whether the containers after this init container may start.
@@ -98,9 +103,9 @@ impl Input<'_> {
 
     /// Whether a non-static pod is terminating and has no running containers. No container restarts
     /// in that state, regardless of the restart policy.
-    fn is_last(&self) -> bool {
-        let is_ended = model::is_deleted(self.pod) || self.memory.ended.is_some();
-        is_ended && !model::is_static(self.pod) && !self.is_running()
+    fn is_terminating_and_stopped(&self) -> bool {
+        let is_terminating = model::is_deleted(self.pod) || self.state.termination.is_some();
+        is_terminating && !model::is_static(self.pod) && !self.is_running()
     }
 
     /// A terminal phase in the API is final.
@@ -109,22 +114,26 @@ impl Input<'_> {
         if reported.is_terminal() {
             return reported;
         }
-        let is_over =
-            || self.is_last() || plan::is_over(self.pod, self.observed, self.memory, self.now);
-        match &self.memory.ended {
-            _ if self.is_running() => self.progress(),
+        let is_finished = || {
+            self.is_terminating_and_stopped()
+                || plan::is_finished(self.pod, self.observed, self.state, self.now)
+        };
+        match &self.state.termination {
+            _ if self.is_running() => self.active_phase(),
             // A pod that exits cleanly on graceful termination has succeeded.
-            Some(ended) if ended.may_succeed() && !model::is_static(self.pod) => self.outcome(),
+            Some(termination) if termination.may_succeed() && !model::is_static(self.pod) => {
+                self.terminal_phase()
+            }
             Some(_) => Phase::Failed,
-            None if is_over() => self.outcome(),
-            None => self.progress(),
+            None if is_finished() => self.terminal_phase(),
+            None => self.active_phase(),
         }
     }
 
     /// The phase of a non-terminal pod. It returns to `Pending` while init containers rerun, for
     /// example after a node reboot.
-    fn progress(&self) -> Phase {
-        let begun = |spec: &ContainerSpec| {
+    fn active_phase(&self) -> Phase {
+        let has_started = |spec: &ContainerSpec| {
             self.newest(&spec.name).is_some_and(|newest| newest.state != ContainerState::Created)
         };
         let runs = |spec: &ContainerSpec| {
@@ -132,7 +141,7 @@ impl Input<'_> {
         };
         let initializes =
             model::init_containers(self.pod).iter().any(|spec| !is_sidecar(spec) && runs(spec));
-        if model::containers(self.pod).iter().all(begun) && !initializes {
+        if model::containers(self.pod).iter().all(has_started) && !initializes {
             Phase::Running
         } else {
             Phase::Pending
@@ -140,33 +149,38 @@ impl Input<'_> {
     }
 
     /// The phase of a terminated pod.
-    fn outcome(&self) -> Phase {
+    fn terminal_phase(&self) -> Phase {
         let has_not_failed = |spec: &ContainerSpec| {
             self.newest(&spec.name).is_none_or(|newest| newest.exit_code == 0)
         };
         let init_ok = model::init_containers(self.pod)
             .iter()
             .all(|spec| is_sidecar(spec) || has_not_failed(spec));
-        let all = model::containers(self.pod).iter().all(|spec| self.has_succeeded(spec));
-        if all && init_ok { Phase::Succeeded } else { Phase::Failed }
+        let all_succeeded = model::containers(self.pod).iter().all(|spec| self.has_succeeded(spec));
+        if all_succeeded && init_ok { Phase::Succeeded } else { Phase::Failed }
     }
 
     /// The state of a container that never started. Once the pod terminates, it is reported as lost
     /// if it was due to start.
-    fn absent(&self, spec: &ContainerSpec, initial: WaitingReason) -> Value {
+    fn unstarted_state(&self, spec: &ContainerSpec, initial: WaitingReason) -> Value {
         let init = model::init_containers(self.pod);
-        let has_turn = match init.iter().position(|init| init.name == spec.name) {
-            Some(at) => {
-                at == 0 || init.iter().skip(at).any(|later| self.newest(&later.name).is_some())
+        let was_due = match init.iter().position(|init| init.name == spec.name) {
+            Some(index) => {
+                index == 0
+                    || init.iter().skip(index).any(|later| self.newest(&later.name).is_some())
             }
             None => {
-                model::list_of(self.pod, &spec.name) == ContainerType::Regular
+                model::container_type(self.pod, &spec.name) == ContainerType::Regular
                     && self.is_initialized()
             }
         };
-        if has_turn && self.is_last() {
+        if was_due && self.is_terminating_and_stopped() {
             return json!({
-                "terminated": { "exitCode": LOST_CODE, "reason": LOST, "message": LOST_MESSAGE },
+                "terminated": {
+                    "exitCode": LOST_EXIT_CODE,
+                    "reason": LOST_REASON,
+                    "message": LOST_MESSAGE,
+                },
             });
         }
         json!({ "waiting": { "reason": initial } })
@@ -176,27 +190,27 @@ impl Input<'_> {
         let newest =
             self.newest(&spec.name).filter(|newest| newest.state != ContainerState::Created);
         let waiting = self.waiting.get(&spec.name);
-        let mut state = self.absent(spec, initial);
-        let mut last = json!({});
+        let mut state = self.unstarted_state(spec, initial);
+        let mut last_state = json!({});
         if let Some(waiting) = waiting {
             state = json!({ "waiting": waiting });
-            last = newest.map_or(json!({}), |newest| self.terminated(newest));
+            last_state = newest.map_or(json!({}), |newest| self.terminated(newest));
         } else if let Some(newest) = newest {
             state = match newest.state {
                 ContainerState::Running => {
-                    json!({ "running": { "startedAt": time_of(newest.started_at) } })
+                    json!({ "running": { "startedAt": format_nanoseconds(newest.started_at) } })
                 }
                 _ => self.terminated(newest),
             };
-            let before =
-                self.observed.before_newest(&spec.name).map(|before| self.terminated(before));
-            last = before.or_else(|| self.reported_last_state(newest)).unwrap_or(json!({}));
+            let previous =
+                self.observed.previous(&spec.name).map(|previous| self.terminated(previous));
+            last_state = previous.or_else(|| self.reported_last_state(newest)).unwrap_or(json!({}));
         }
-        let known =
-            self.memory.next_attempts.get(&spec.name).map_or(0, |next| next.saturating_sub(1));
+        let last_attempt =
+            self.state.next_attempts.get(&spec.name).map_or(0, |next| next.saturating_sub(1));
         let started = self.is_started(spec);
-        let ephemeral = model::list_of(self.pod, &spec.name) == ContainerType::Ephemeral;
-        let finished_init = !is_sidecar(spec)
+        let ephemeral = model::container_type(self.pod, &spec.name) == ContainerType::Ephemeral;
+        let is_plain_init = !is_sidecar(spec)
             && model::init_containers(self.pod).iter().any(|init| init.name == spec.name);
         let mut status = json!({
             "name": spec.name,
@@ -205,13 +219,13 @@ impl Input<'_> {
                 |newest| image_name(spec, newest),
             ),
             "imageID": newest.map_or("", |newest| newest.image_ref.as_str()),
-            "ready": if finished_init { self.has_succeeded(spec) } else {
+            "ready": if is_plain_init { self.has_succeeded(spec) } else {
                 !ephemeral && self.is_ready(spec)
             },
-            "restartCount": newest.map_or(known, |newest| newest.attempt),
+            "restartCount": newest.map_or(last_attempt, |newest| newest.attempt),
             "started": (!ephemeral).then_some(started),
             "state": state,
-            "lastState": last,
+            "lastState": last_state,
         });
         if let Some(newest) = newest {
             status["containerID"] = json!(self.container_id(newest));
@@ -239,25 +253,27 @@ impl Input<'_> {
     /// runtime has lost that instance, for example after a power loss.
     fn reported_last_state(&self, newest: &Container) -> Option<Value> {
         let status = self.pod.status.as_ref()?;
-        let all = [&status.container_statuses, &status.init_container_statuses]
+        let statuses = [&status.container_statuses, &status.init_container_statuses]
             .into_iter()
             .flatten()
             .flatten();
-        let known = all.into_iter().find(|known| known.name == newest.name)?;
+        let reported = statuses.into_iter().find(|reported| reported.name == newest.name)?;
         // During restart backoff, `lastState` held this instance's own termination.
-        let own = self.container_id(newest);
-        let is_another = |end: &ContainerStateTerminated| end.container_id.as_ref() != Some(&own);
-        match lost_containers::last_seen(known) {
-            Some(mut before) if before.id != newest.id => {
-                if before.state == ContainerState::Unknown {
+        let own_id = self.container_id(newest);
+        let is_another = |terminated: &ContainerStateTerminated| {
+            terminated.container_id.as_ref() != Some(&own_id)
+        };
+        match lost_containers::container_from_status(reported) {
+            Some(mut previous) if previous.id != newest.id => {
+                if previous.state == ContainerState::Unknown {
                     // Use the new instance's creation time as an upper bound for the finish time,
                     // in case a kubelet restart discarded the recorded time of the loss.
-                    before.finished_at = before.finished_at.max(newest.created_at);
+                    previous.finished_at = previous.finished_at.max(newest.created_at);
                 }
-                Some(self.terminated(&before))
+                Some(self.terminated(&previous))
             }
             _ => {
-                let last = known.last_state.as_ref();
+                let last = reported.last_state.as_ref();
                 last.filter(|last| last.terminated.as_ref().is_some_and(is_another))
                     .map(|last| json!(last))
             }
@@ -266,21 +282,29 @@ impl Input<'_> {
 
     /// Sets a container's `allocatedResources` and the `resources` applied to its cgroup.
     fn resources(&self, spec: &ContainerSpec, newest: Option<&Container>, status: &mut Value) {
-        let given = self.memory.allocation.containers.get(&spec.name).or(spec.resources.as_ref());
+        let allocated =
+            self.state.allocation.containers.get(&spec.name).or(spec.resources.as_ref());
         let running = newest.filter(|newest| newest.state == ContainerState::Running);
-        let has = running.and_then(|newest| self.memory.actuated.get(&newest.id)).zip(given);
-        let has = has.map(|(has, given)| resize::own_part(has, given)).or_else(|| given.cloned());
-        if let Some(requests) =
-            given.and_then(|given| given.requests.as_ref()).filter(|requests| !requests.is_empty())
+        let actuated =
+            running.and_then(|newest| self.state.actuated.get(&newest.id)).zip(allocated);
+        let actuated = actuated
+            .map(|(actuated, allocated)| resize::without_inherited_limits(actuated, allocated))
+            .or_else(|| allocated.cloned());
+        if let Some(requests) = allocated
+            .and_then(|allocated| allocated.requests.as_ref())
+            .filter(|requests| !requests.is_empty())
         {
             status["allocatedResources"] = json!(requests);
         }
-        status["resources"] = has.map_or_else(|| json!({}), |has| json!(has));
+        status["resources"] = actuated.map_or_else(|| json!({}), |actuated| json!(actuated));
     }
 
     /// Whether the limits of the pod's cgroup match its allocation.
     fn pod_limits_applied(&self) -> bool {
-        self.memory.group_limits.as_ref().is_none_or(|has| *has == config::pod_resources(self.pod))
+        self.state
+            .pod_cgroup_limits
+            .as_ref()
+            .is_none_or(|actuated| *actuated == config::pod_resources(self.pod))
     }
 
     /// Sets the pod-level `allocatedResources` and the `resources` applied to the pod's cgroup.
@@ -289,9 +313,10 @@ impl Input<'_> {
         if let Some(requests) = &reported.requests {
             status["allocatedResources"] = json!(requests);
         }
-        let before = || self.pod.status.as_ref().and_then(|status| status.resources.clone());
-        let has = if self.pod_limits_applied() { reported } else { before().unwrap_or(reported) };
-        status["resources"] = json!(has);
+        let previous = || self.pod.status.as_ref().and_then(|status| status.resources.clone());
+        let actuated =
+            if self.pod_limits_applied() { reported } else { previous().unwrap_or(reported) };
+        status["resources"] = json!(actuated);
     }
 
     fn container_id(&self, container: &Container) -> String {
@@ -300,16 +325,20 @@ impl Input<'_> {
 
     fn terminated(&self, container: &Container) -> Value {
         let unknown = container.state == ContainerState::Unknown;
-        let lost_at = self.memory.lost_at.get(&container.id).copied().filter(|_| unknown);
+        let lost_at = self.state.lost_at.get(&container.id).copied().filter(|_| unknown);
         let mut terminated = json!({
-            "exitCode": if unknown { LOST_CODE } else { container.exit_code },
-            "reason": if unknown { LOST } else { container.reason.as_str() },
+            "exitCode": if unknown { LOST_EXIT_CODE } else { container.exit_code },
+            "reason": if unknown { LOST_REASON } else { container.reason.as_str() },
             "containerID": self.container_id(container),
-            "startedAt": time_of(container.started_at),
-            "finishedAt": time_of(lost_at.unwrap_or(container.finished_at)),
+            "startedAt": format_nanoseconds(container.started_at),
+            "finishedAt": format_nanoseconds(lost_at.unwrap_or(container.finished_at)),
         });
-        let left = self.memory.messages.get(&container.id).filter(|message| !message.is_empty());
-        let message = left.unwrap_or(&container.message);
+        let from_file = self
+            .state
+            .termination_messages
+            .get(&container.id)
+            .filter(|message| !message.is_empty());
+        let message = from_file.unwrap_or(&container.message);
         if unknown {
             terminated["message"] = json!(LOST_MESSAGE);
         } else if !message.is_empty() {
@@ -320,14 +349,16 @@ impl Input<'_> {
 
     /// Builds the PodStatus as JSON.
     pub fn build(&self) -> Value {
-        if let Some(refused) = self.memory.ended.as_ref().filter(|ended| ended.refused) {
+        if let Some(rejection) =
+            self.state.termination.as_ref().filter(|termination| termination.is_rejected)
+        {
             return json!({
                 "phase": Phase::Failed,
-                "reason": refused.reason,
-                "message": refused.message,
+                "reason": rejection.reason,
+                "message": rejection.message,
                 "qosClass": config::qos_class(self.pod),
                 "observedGeneration": self.pod.metadata.generation,
-                "startTime": self.memory.start_time.map(time),
+                "startTime": self.state.start_time.map(time),
             });
         }
         let phase = self.phase();
@@ -339,7 +370,7 @@ impl Input<'_> {
         };
         let statuses = |specs: &[ContainerSpec]| -> Vec<Value> {
             let mut specs: Vec<_> = specs.iter().collect();
-            specs.sort_by(|left, right| left.name.cmp(&right.name));
+            specs.sort_by(|from_file, right| from_file.name.cmp(&right.name));
             specs.into_iter().map(|spec| self.container_status(spec, initial)).collect()
         };
         let mut status = json!({
@@ -362,16 +393,18 @@ impl Input<'_> {
             status["ephemeralContainerStatuses"] = statuses(&specs).into();
         }
         self.set_pod_resources(&mut status);
-        if let Some(start) = self.memory.start_time {
+        if let Some(start) = self.state.start_time {
             status["startTime"] = json!(time(start));
         }
         if let Some(generation) = self.pod.metadata.generation {
             status["observedGeneration"] = json!(generation);
         }
         // Report the reason only after all containers have stopped.
-        if let Some(ended) = self.memory.ended.as_ref().filter(|_| phase == Phase::Failed) {
-            status["reason"] = json!(ended.reason);
-            status["message"] = json!(ended.message);
+        if let Some(termination) =
+            self.state.termination.as_ref().filter(|_| phase == Phase::Failed)
+        {
+            status["reason"] = json!(termination.reason);
+            status["message"] = json!(termination.message);
         } else if model::is_static(self.pod) {
             // A static pod restarts after termination, so clear the stale reason.
             status["reason"] = Value::Null;
@@ -416,12 +449,12 @@ fn volume_mount(mount: &VolumeMount, has_recursive_read_only: bool) -> Value {
 /// The container's image name as other runtimes report it: fully qualified, with a tag. For a plain
 /// process the image is only a label and is returned unchanged.
 fn image_name(spec: &ContainerSpec, container: &Container) -> String {
-    let named = container.labels.get(config::IMAGE).or(spec.image.as_ref());
-    let wanted = named.unwrap_or(&container.image);
-    let reference = crate::images::name::parse(wanted)
+    let named = container.labels.get(config::IMAGE_LABEL).or(spec.image.as_ref());
+    let name = named.unwrap_or(&container.image);
+    let reference = crate::images::name::parse(name)
         .ok()
         .filter(|_| container.image_ref != crate::runtime::PROCESS_HANDLER);
-    reference.map_or_else(|| wanted.to_owned(), |reference| reference.whole())
+    reference.map_or_else(|| name.to_owned(), |reference| reference.whole())
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ impl Worker {
                     spec,
                     EventType::Normal,
                     "BackOff",
-                    pull::awaited(message),
+                    pull::without_pull_error(message),
                 );
                 self.container_event(
                     pod,
@@ -59,50 +59,50 @@ impl Worker {
         &self,
         pod: &Pod,
         observed: &Observed,
-        memory: &WorkerState,
+        state: &WorkerState,
         plan: &Plan,
         status: &watch::Sender<Value>,
     ) {
         // Keep a reported terminal status: it cannot be recomputed once the containers are removed.
         let was_reported = model::is_deleted(pod)
             && status.borrow()["phase"].as_str().map(Phase::parse).is_some_and(Phase::is_terminal);
-        if observed.sandboxes.is_empty() && (was_reported || model::is_over(pod)) {
+        if observed.sandboxes.is_empty() && (was_reported || model::is_terminal(pod)) {
             return;
         }
-        let mut waits = plan.waiting.clone();
+        let mut waiting_states = plan.waiting.clone();
         for action in &plan.actions {
             let Action::Start { container, .. } = action else { continue };
             // Keep the reported waiting reason until the next start attempt completes.
             let reported = reported_waiting_reason(&status.borrow(), container);
-            waits.extend(
+            waiting_states.extend(
                 reported
-                    .or_else(|| unstarted(observed, memory, container))
+                    .or_else(|| start_failure(observed, state, container))
                     .map(|waiting| (container.clone(), waiting)),
             );
         }
         for (name, failure) in
-            memory.failures.iter().filter(|(name, _)| !name.is_empty() && !model::is_deleted(pod))
+            state.failures.iter().filter(|(name, _)| !name.is_empty() && !model::is_deleted(pod))
         {
-            let fresh = failure.retry_at > Timestamp::now();
-            if fresh && failure.times <= 1 {
+            let is_backing_off = failure.retry_at > Timestamp::now();
+            if is_backing_off && failure.count <= 1 {
                 // After a first failure, report the failure itself instead of the backoff.
-                waits.insert(name.clone(), Waiting::new(failure.reason, &failure.message));
+                waiting_states.insert(name.clone(), Waiting::new(failure.reason, &failure.message));
             }
         }
         let now = Timestamp::now();
         let mut built = Input {
             pod,
             observed,
-            memory,
-            waiting: &waits,
+            state,
+            waiting: &waiting_states,
             node_ips: &self.options.node_ips,
             runtime_name: &self.runtime_name(),
             has_recursive_read_only_mounts: self.has_recursive_read_only_mounts(),
             now,
         }
         .build();
-        self.drivers.devices.add_health_to_status(model::uid(pod), &mut built);
-        self.drivers.claims.add_health_to_status(pod, &mut built);
+        self.resource_managers.devices.add_health_to_status(model::uid(pod), &mut built);
+        self.resource_managers.claims.add_health_to_status(pod, &mut built);
         status.send_if_modified(|before| {
             let changed = without_times(before) != without_times(&built);
             if changed {
@@ -114,10 +114,10 @@ impl Worker {
 }
 
 /// The waiting reason and message of a container whose start or `postStart` hook failed.
-fn unstarted(observed: &Observed, memory: &WorkerState, container: &str) -> Option<Waiting> {
+fn start_failure(observed: &Observed, state: &WorkerState, container: &str) -> Option<Waiting> {
     let newest =
         observed.newest(container).filter(|newest| newest.state == ContainerState::Exited)?;
-    if let Some(message) = memory.failed_hooks.get(&newest.id) {
+    if let Some(message) = state.failed_hooks.get(&newest.id) {
         return Some(Waiting::new(WaitingReason::PostStartHookError, message));
     }
     (newest.reason == "StartError")
@@ -129,20 +129,20 @@ fn unstarted(observed: &Observed, memory: &WorkerState, container: &str) -> Opti
 fn reported_waiting_reason(status: &Value, container: &str) -> Option<Waiting> {
     let lists =
         ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"].into_iter();
-    let mut all = lists.filter_map(|list| status[list].as_array()).flatten();
-    let waiting = &all.find(|status| status["name"] == container)?["state"]["waiting"];
+    let mut statuses = lists.filter_map(|list| status[list].as_array()).flatten();
+    let waiting = &statuses.find(|status| status["name"] == container)?["state"]["waiting"];
     Waiting::deserialize(waiting).ok()
 }
 
 /// The status without `lastTransitionTime` fields, for comparison.
 fn without_times(status: &Value) -> Value {
-    let mut bare = status.clone();
-    for condition in bare["conditions"].as_array_mut().into_iter().flatten() {
+    let mut stripped = status.clone();
+    for condition in stripped["conditions"].as_array_mut().into_iter().flatten() {
         if let Some(fields) = condition.as_object_mut() {
             fields.remove("lastTransitionTime");
         }
     }
-    bare
+    stripped
 }
 
 #[cfg(test)]
@@ -155,14 +155,14 @@ mod tests {
     #[test]
     fn start_and_hook_failures_set_waiting_reason() {
         let mut newest = ended("a", 0, 1, 2);
-        let mut memory = WorkerState::default();
-        let reason = |newest: &crate::runtime::Container, memory: &WorkerState| {
+        let mut state = WorkerState::default();
+        let reason = |newest: &crate::runtime::Container, state: &WorkerState| {
             let observed = Observed { containers: vec![newest.clone()], ..Observed::default() };
-            unstarted(&observed, memory, "a").map(|waiting| waiting.reason)
+            start_failure(&observed, state, "a").map(|waiting| waiting.reason)
         };
-        assert_eq!(reason(&newest, &memory), None, "an ordinary exit sets no waiting reason");
-        memory.failed_hooks.insert(newest.id.clone(), "no".to_owned());
-        assert_eq!(reason(&newest, &memory), Some(WaitingReason::PostStartHookError));
+        assert_eq!(reason(&newest, &state), None, "an ordinary exit sets no waiting reason");
+        state.failed_hooks.insert(newest.id.clone(), "no".to_owned());
+        assert_eq!(reason(&newest, &state), Some(WaitingReason::PostStartHookError));
         newest.reason = "StartError".to_owned();
         assert_eq!(
             reason(&newest, &WorkerState::default()),

@@ -19,40 +19,47 @@ use super::{
 pub const GRACE_MIN: Duration = Duration::from_secs(2);
 /// A `preStop` hook normally exits with its container. A hook that is still running this long after
 /// the grace period is abandoned.
-const HOOK_END: Duration = Duration::from_secs(60);
+const HOOK_OVERRUN_MAX: Duration = Duration::from_secs(60);
 
 /// Delay after a failed stop.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// IDs of the containers that have exited, among those being stopped together.
 #[derive(Default)]
-pub struct Ended(watch::Sender<BTreeSet<String>>);
+pub struct ExitedContainers(watch::Sender<BTreeSet<String>>);
 
-impl Ended {
-    pub fn note(&self, id: &str) {
-        self.0.send_modify(|ended| {
-            ended.insert(id.to_owned());
+impl ExitedContainers {
+    pub fn record(&self, id: &str) {
+        self.0.send_modify(|exited| {
+            exited.insert(id.to_owned());
         });
     }
 
-    /// Waits up to `longest` for the containers in `others` to exit.
-    pub async fn wait(&self, others: &[String], longest: Duration) {
-        let mut ended = self.0.subscribe();
-        let all = ended.wait_for(|ended| others.iter().all(|other| ended.contains(other)));
+    /// Waits up to `timeout` for the containers in `others` to exit.
+    pub async fn wait(&self, others: &[String], timeout: Duration) {
+        let mut exited = self.0.subscribe();
+        let all_exited =
+            exited.wait_for(|exited| others.iter().all(|other| exited.contains(other)));
         // When its grace period expires, a container is stopped even if others still depend on it.
-        let _ = tokio::time::timeout(longest, all).await;
+        let _ = tokio::time::timeout(timeout, all_exited).await;
     }
 }
 
 impl Worker {
-    /// Stops a container and waits for it to exit. `ended` tracks the containers being stopped with
-    /// it.
-    pub(super) async fn stop(&self, pod: &Pod, stop: &Stop, observed: &Observed, ended: &Ended) {
-        let Stop { id, container: name, grace, message, after, restarts: will_restart } = stop;
+    /// Stops a container and waits for it to exit. `exited` tracks the containers being stopped
+    /// with it.
+    pub(super) async fn stop(
+        &self,
+        pod: &Pod,
+        stop: &Stop,
+        observed: &Observed,
+        exited: &ExitedContainers,
+    ) {
+        let Stop { id, container: name, grace, message, after, will_restart } = stop;
         if *will_restart {
-            self.memory.lock().replaced.insert(id.clone());
+            self.state.lock().stopped_for_restart.insert(id.clone());
         }
-        let began = Instant::now();
+        let started_at = Instant::now();
         if let Some(spec) = model::container(pod, name) {
             let message = if message.is_empty() {
                 format!("Stopping container {name}")
@@ -61,10 +68,10 @@ impl Worker {
             };
             self.container_event(pod, &spec, EventType::Normal, "Killing", &message);
         }
-        let end = async {
-            ended.wait(after, grace.saturating_sub(began.elapsed())).await;
-            let left = grace.saturating_sub(began.elapsed()).max(GRACE_MIN);
-            if let Err(error) = self.options.runtime.stop_container(id, left).await {
+        let stop_container = async {
+            exited.wait(after, grace.saturating_sub(started_at.elapsed())).await;
+            let remaining = grace.saturating_sub(started_at.elapsed()).max(GRACE_MIN);
+            if let Err(error) = self.options.runtime.stop_container(id, remaining).await {
                 tracing::warn!(
                     pod = model::describe(pod),
                     container = name,
@@ -72,15 +79,15 @@ impl Worker {
                     "cannot stop a container",
                 );
                 // Wait before returning, because the worker retries the stop immediately.
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         };
-        end_after(self.before_stop(pod, stop, observed), *grace, end).await;
-        ended.note(id);
+        stop_after_hook(self.run_pre_stop_hook(pod, stop, observed), *grace, stop_container).await;
+        exited.record(id);
     }
 
     /// Runs the container's `preStop` hook.
-    async fn before_stop(&self, pod: &Pod, stop: &Stop, observed: &Observed) {
+    async fn run_pre_stop_hook(&self, pod: &Pod, stop: &Stop, observed: &Observed) {
         let Some(spec) = model::container(pod, &stop.container).filter(|_| !stop.grace.is_zero())
         else {
             return;
@@ -88,8 +95,8 @@ impl Worker {
         let handler = spec.lifecycle.as_ref().and_then(|lifecycle| lifecycle.pre_stop.as_ref());
         let Some(handler) = handler else { return };
         let Some(address) = self.address(pod, observed) else { return };
-        let longest = stop.grace + HOOK_END;
-        if self.hook(&spec, &stop.id, address, handler, Some(longest)).await.is_err() {
+        let timeout = stop.grace + HOOK_OVERRUN_MAX;
+        if self.hook(&spec, &stop.id, address, handler, Some(timeout)).await.is_err() {
             self.container_event(
                 pod,
                 &spec,
@@ -101,24 +108,24 @@ impl Worker {
     }
 }
 
-/// Runs `end` once `hook` completes or `longest` elapses. An unfinished hook keeps running until
-/// `end` completes.
-pub async fn end_after(
+/// Runs `stop_container` once `hook` completes or `timeout` elapses. An unfinished hook keeps
+/// running until `stop_container` completes.
+pub async fn stop_after_hook(
     hook: impl Future<Output = ()>,
-    longest: Duration,
-    end: impl Future<Output = ()>,
+    timeout: Duration,
+    stop_container: impl Future<Output = ()>,
 ) {
     tokio::pin!(hook);
-    let is_done = tokio::time::timeout(longest, &mut hook).await.is_ok();
-    let rest = async {
+    let is_done = tokio::time::timeout(timeout, &mut hook).await.is_ok();
+    let finish_hook = async {
         if !is_done {
             hook.await;
         }
         std::future::pending::<()>().await;
     };
     tokio::select! {
-        () = end => {}
-        () = rest => {}
+        () = stop_container => {}
+        () = finish_hook => {}
     }
 }
 
@@ -128,19 +135,19 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn sidecar_waits_for_other_containers_up_to_grace_period() {
-        let ended = Ended::default();
+        let exited = ExitedContainers::default();
         let others = ["a".to_owned(), "b".to_owned()];
-        let longest = Duration::from_secs(30);
-        let took = async |ended: &Ended| {
-            let began = tokio::time::Instant::now();
-            ended.wait(&others, longest).await;
-            began.elapsed()
+        let timeout = Duration::from_secs(30);
+        let took = async |exited: &ExitedContainers| {
+            let started_at = tokio::time::Instant::now();
+            exited.wait(&others, timeout).await;
+            started_at.elapsed()
         };
-        ended.note("a");
-        assert!(took(&ended).await >= longest);
-        let (waited, ()) = tokio::join!(took(&ended), async {
+        exited.record("a");
+        assert!(took(&exited).await >= timeout);
+        let (waited, ()) = tokio::join!(took(&exited), async {
             tokio::time::sleep(Duration::from_secs(3)).await;
-            ended.note("b");
+            exited.record("b");
         });
         assert!((3..4).contains(&waited.as_secs()), "{waited:?}");
     }
@@ -149,16 +156,17 @@ mod tests {
     async fn slow_hook_keeps_running_until_container_exits() {
         let second = Duration::from_secs(1);
         let ticks = std::cell::Cell::new(0);
-        let hook = async |most| {
-            while ticks.get() < most {
+        let hook = async |max_ticks| {
+            while ticks.get() < max_ticks {
                 tokio::time::sleep(second).await;
                 ticks.set(ticks.get() + 1);
             }
         };
-        let began = tokio::time::Instant::now();
-        end_after(hook(100), second * 30, async { tokio::time::sleep(second * 5 / 2).await }).await;
-        assert_eq!((ticks.get(), began.elapsed().as_secs()), (32, 32));
-        end_after(hook(33), second * 30, async { tokio::time::sleep(second).await }).await;
-        assert_eq!(began.elapsed().as_secs(), 34, "a completed hook does not delay the stop");
+        let started_at = tokio::time::Instant::now();
+        stop_after_hook(hook(100), second * 30, async { tokio::time::sleep(second * 5 / 2).await })
+            .await;
+        assert_eq!((ticks.get(), started_at.elapsed().as_secs()), (32, 32));
+        stop_after_hook(hook(33), second * 30, async { tokio::time::sleep(second).await }).await;
+        assert_eq!(started_at.elapsed().as_secs(), 34, "a completed hook does not delay the stop");
     }
 }

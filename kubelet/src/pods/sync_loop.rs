@@ -29,28 +29,28 @@ use super::{
 use crate::{metrics, shutdown::checkpoint};
 
 /// Sync interval in the absence of events, to refresh volumes and detect lost containers.
-const RESYNC: Duration = Duration::from_secs(60);
+const RESYNC_PERIOD: Duration = Duration::from_secs(60);
 
 /// State that a worker keeps between syncs.
 struct SyncState {
     /// The pod as of the last sync.
-    seen: Arc<Pod>,
+    last_pod: Arc<Pod>,
     /// The current status, read by the reporter.
     status: watch::Sender<Value>,
     /// The last status written to the API server.
     sent: watch::Receiver<Value>,
     /// Forces the reporter to resend the status.
-    again: Arc<AtomicBool>,
+    force_resend: Arc<AtomicBool>,
     /// The operation label of the next sync in metrics.
     operation: &'static str,
-    volumes: Volumes,
+    volumes: VolumeRefresh,
 }
 
 /// State of the periodic volume refresh. It runs in the background, since drivers may take minutes
 /// and must not block pod updates.
-struct Volumes {
+struct VolumeRefresh {
     refresh: JoinSet<()>,
-    refreshed: Instant,
+    last_refresh: Instant,
     /// Whether another refresh has become necessary since the last one started.
     is_due: bool,
     /// Whether the volumes were released because the pod terminated.
@@ -59,25 +59,28 @@ struct Volumes {
 
 impl SyncState {
     fn new(
-        seen: Arc<Pod>,
+        last_pod: Arc<Pod>,
         status: watch::Sender<Value>,
         sent: watch::Receiver<Value>,
-        again: Arc<AtomicBool>,
+        force_resend: Arc<AtomicBool>,
     ) -> Self {
-        let volumes = Volumes {
+        let volumes = VolumeRefresh {
             refresh: JoinSet::new(),
-            refreshed: Instant::now(),
+            last_refresh: Instant::now(),
             is_due: false,
             are_released: false,
         };
-        Self { seen, status, sent, again, operation: "create", volumes }
+        Self { last_pod, status, sent, force_resend, operation: "create", volumes }
     }
 
     /// Resends the status if another client overwrote it.
     fn resend_if_overwritten(&self, pod: &Arc<Pod>) {
         let is_sent = *self.sent.borrow() == *self.status.borrow();
-        if !Arc::ptr_eq(&self.seen, pod) && is_sent && !shows(pod, &self.sent.borrow()) {
-            self.again.store(true, Ordering::Release);
+        if !Arc::ptr_eq(&self.last_pod, pod)
+            && is_sent
+            && !api_status_matches(pod, &self.sent.borrow())
+        {
+            self.force_resend.store(true, Ordering::Release);
             self.status.send_modify(|_| {});
         }
     }
@@ -102,37 +105,37 @@ impl Worker {
         mut desired: watch::Receiver<Desired>,
         cancel: CancellationToken,
     ) {
-        let first = desired.borrow().pod.clone();
-        self.restore_state(&first);
+        let initial_pod = desired.borrow().pod.clone();
+        self.restore_state(&initial_pod);
         if let Err(error) =
-            checkpoint::write(&self.options.root, &first, self.options.node_ips.first())
+            checkpoint::write(&self.options.root, &initial_pod, self.options.node_ips.first())
         {
             tracing::warn!(
-                pod = model::describe(&first),
+                pod = model::describe(&initial_pod),
                 %error,
                 "cannot store a pod's grace period and hooks for a shutdown",
             );
         }
-        self.admit(&first, &mut desired).await;
+        self.admit(&initial_pod, &mut desired).await;
         let target = reporter::Target {
             client: self.options.client.clone(),
-            namespace: model::namespace(&first).to_owned(),
-            name: model::name(&first).to_owned(),
-            uid: model::uid(&first).to_owned(),
+            namespace: model::namespace(&initial_pod).to_owned(),
+            name: model::name(&initial_pod).to_owned(),
+            uid: model::uid(&initial_pod).to_owned(),
             pods: self.pods.clone(),
-            again: Arc::default(),
+            force_resend: Arc::default(),
         };
-        let again = Arc::clone(&target.again);
+        let force_resend = Arc::clone(&target.force_resend);
         let (status, statuses) = watch::channel(Value::Null);
         let (sent_sender, sent) = watch::channel(Value::Null);
         let reporter = tokio::spawn(reporter::run(target, statuses, sent_sender));
-        self.watch_references(&first);
-        let state = SyncState::new(Arc::clone(&first), status, sent, again);
+        self.watch_references(&initial_pod);
+        let state = SyncState::new(Arc::clone(&initial_pod), status, sent, force_resend);
         tokio::select! {
-            () = self.work(desired, state) => {}
+            () = self.sync_until_cleaned_up(desired, state) => {}
             () = cancel.cancelled() => {}
         }
-        self.objects.follow(model::uid(&first), &BTreeSet::new(), &self.user);
+        self.objects.follow(model::uid(&initial_pod), &BTreeSet::new(), &self.subscriber);
         self.probers.lock().clear();
         reporter.abort();
     }
@@ -140,80 +143,85 @@ impl Worker {
     /// Restores the worker's state from the API object, in case the pod ran before a kubelet
     /// restart.
     fn restore_state(&self, pod: &Pod) {
-        let mut memory = self.memory.lock();
-        memory.is_new = model::start_time(pod).is_none();
-        memory.start_time = Some(model::start_time(pod).unwrap_or_else(Timestamp::now));
-        memory.restart_wait_max = Some(self.options.configuration.restart_wait_max);
-        memory.count_known(pod);
-        memory.restore_pending_restarts(pod);
-        memory.allocation = Allocation::known(pod);
+        let mut state = self.state.lock();
+        state.is_new = model::start_time(pod).is_none();
+        state.start_time = Some(model::start_time(pod).unwrap_or_else(Timestamp::now));
+        state.restart_wait_max = Some(self.options.configuration.restart_wait_max);
+        state.restore_attempts(pod);
+        state.restore_pending_restarts(pod);
+        state.allocation = Allocation::from_status(pod);
     }
 
     /// Syncs repeatedly until the pod is fully cleaned up.
-    async fn work(self: &Arc<Self>, mut desired: watch::Receiver<Desired>, mut state: SyncState) {
+    async fn sync_until_cleaned_up(
+        self: &Arc<Self>,
+        mut desired: watch::Receiver<Desired>,
+        mut state: SyncState,
+    ) {
         loop {
-            let now = desired.borrow_and_update().clone();
-            let edited = is_edited(&state.seen, &now.pod);
+            let snapshot = desired.borrow_and_update().clone();
+            let edited = is_edited(&state.last_pod, &snapshot.pod);
             if edited {
-                self.watch_references(&now.pod);
+                self.watch_references(&snapshot.pod);
             }
-            let stale = self.user.stale.swap(false, Ordering::AcqRel) || edited;
+            let stale = self.subscriber.stale.swap(false, Ordering::AcqRel) || edited;
             if stale {
                 state.volumes.is_due = true;
                 self.clear_config_failures();
             }
-            state.resend_if_overwritten(&now.pod);
-            state.seen = Arc::clone(&now.pod);
-            let began = Instant::now();
-            let plan = self.sync_once(&now, &mut desired, &state.status).await;
+            state.resend_if_overwritten(&snapshot.pod);
+            state.last_pod = Arc::clone(&snapshot.pod);
+            let started_at = Instant::now();
+            let plan = self.sync_once(&snapshot, &mut desired, &state.status).await;
             let operation =
                 if edited { "update" } else { std::mem::replace(&mut state.operation, "sync") };
-            metrics::worked(operation, began.elapsed());
+            metrics::worked(operation, started_at.elapsed());
             let Some(plan) = plan else { continue };
-            if plan.gone {
+            if plan.is_torn_down {
                 state.wait_until_reported(&mut desired).await;
                 state.volumes.refresh.shutdown().await;
-                self.finish(&now).await;
-                self.is_gone.store(true, Ordering::Release);
+                self.finish(&snapshot).await;
+                self.is_cleaned_up.store(true, Ordering::Release);
                 return;
             }
             if !plan.actions.is_empty() {
                 continue;
             }
             let volumes = &mut state.volumes;
-            self.keep_volumes(&now, volumes).await;
-            let until = plan.wake.map_or(RESYNC, |at| wait_until(at).min(RESYNC));
+            self.sync_volumes(&snapshot, volumes).await;
+            let timeout =
+                plan.wake.map_or(RESYNC_PERIOD, |deadline| time_until(deadline).min(RESYNC_PERIOD));
             tokio::select! {
                 changed = desired.changed() => if changed.is_err() { return },
                 () = self.wake.notified() => {}
                 Some(_) = volumes.refresh.join_next(), if volumes.is_due => {}
-                () = tokio::time::sleep(until) => {}
+                () = tokio::time::sleep(timeout) => {}
             }
         }
     }
 
     /// Starts a volume refresh if one is due, and releases the volumes once the pod has terminated.
-    async fn keep_volumes(self: &Arc<Self>, now: &Desired, volumes: &mut Volumes) {
-        let is_over = model::is_over(&now.pod);
-        if is_over && !std::mem::replace(&mut volumes.are_released, true) {
+    async fn sync_volumes(self: &Arc<Self>, snapshot: &Desired, volumes: &mut VolumeRefresh) {
+        let is_terminal = model::is_terminal(&snapshot.pod);
+        if is_terminal && !std::mem::replace(&mut volumes.are_released, true) {
             volumes.refresh.shutdown().await;
             // Release in the background, so that a slow driver does not block the handling of a
             // deletion.
             let worker = Arc::clone(self);
-            let pod = Arc::clone(&now.pod);
+            let pod = Arc::clone(&snapshot.pod);
             tokio::spawn(async move { worker.release_volumes(&pod).await });
         }
         while volumes.refresh.try_join_next().is_some() {}
-        volumes.is_due |= volumes.refreshed.elapsed() >= RESYNC;
-        let is_wanted = !is_over
-            && !now.removed
-            && !model::is_deleted(&now.pod)
-            && crate::volumes::changes(&now.pod);
-        if volumes.is_due && is_wanted && volumes.refresh.is_empty() {
+        volumes.is_due |= volumes.last_refresh.elapsed() >= RESYNC_PERIOD;
+        let needs_refresh = !is_terminal
+            && !snapshot.removed
+            && !model::is_deleted(&snapshot.pod)
+            && crate::volumes::changes(&snapshot.pod);
+        if volumes.is_due && needs_refresh && volumes.refresh.is_empty() {
             volumes.is_due = false;
-            volumes.refreshed = Instant::now();
+            volumes.last_refresh = Instant::now();
             let worker = Arc::clone(self);
-            let pod = Arc::clone(&now.pod);
+            let pod = Arc::clone(&snapshot.pod);
             volumes.refresh.spawn(async move { worker.refresh_volumes(&pod).await });
         }
     }
@@ -221,13 +229,13 @@ impl Worker {
     /// Runs one sync and returns the executed plan, or `None` if an urgent update interrupted it.
     async fn sync_once(
         &self,
-        now: &Desired,
+        snapshot: &Desired,
         desired: &mut watch::Receiver<Desired>,
         status: &watch::Sender<Value>,
     ) -> Option<Plan> {
         let step = async {
-            let (pod, observed, plan) = self.observe_and_plan(now, status).await;
-            self.act(&pod, &plan.actions, &observed).await;
+            let (pod, observed, plan) = self.observe_and_plan(snapshot, status).await;
+            self.execute_actions(&pod, &plan.actions, &observed).await;
             plan
         };
         tokio::pin!(step);
@@ -238,15 +246,15 @@ impl Worker {
                 changed = desired.changed() => match changed {
                     // A deletion does not wait for an image pull, and a shorter grace period
                     // applies immediately.
-                    Ok(()) if is_urgent(now, &desired.borrow()) => return None,
+                    Ok(()) if is_urgent(snapshot, &desired.borrow()) => return None,
                     Ok(()) => has_changes = true,
                     Err(_) => break step.await,
                 },
                 // Containers may take minutes to stop, and their readiness must still be reported
                 // so that traffic drains.
-                () = self.wake.notified(), if model::is_deleted(&now.pod) || now.ended.is_some() => {
+                () = self.wake.notified(), if model::is_deleted(&snapshot.pod) || snapshot.termination.is_some() => {
                     has_changes = true;
-                    self.observe_and_plan(now, status).await;
+                    self.observe_and_plan(snapshot, status).await;
                 }
             }
         };
@@ -267,9 +275,9 @@ fn is_edited(before: &Pod, after: &Pod) -> bool {
 }
 
 /// Whether the pod's status in the API matches the last reported one.
-fn shows(pod: &Pod, sent: &Value) -> bool {
-    let shown = serde_json::to_value(&pod.status).unwrap_or_default();
-    reporter::covers(&shown, sent)
+fn api_status_matches(pod: &Pod, sent: &Value) -> bool {
+    let api_status = serde_json::to_value(&pod.status).unwrap_or_default();
+    reporter::contains_status(&api_status, sent)
 }
 
 fn is_urgent(before: &Desired, after: &Desired) -> bool {
@@ -277,10 +285,10 @@ fn is_urgent(before: &Desired, after: &Desired) -> bool {
     before.removed != after.removed
         || model::is_deleted(&before.pod) != model::is_deleted(&after.pod)
         || grace(before) != grace(after)
-        || before.ended != after.ended
+        || before.termination != after.termination
 }
 
-fn wait_until(at: Timestamp) -> Duration {
-    Duration::try_from(at.duration_since(Timestamp::now())).unwrap_or_default()
+fn time_until(deadline: Timestamp) -> Duration {
+    Duration::try_from(deadline.duration_since(Timestamp::now())).unwrap_or_default()
         + Duration::from_millis(1)
 }

@@ -26,25 +26,25 @@ const LOG_FALLBACK_BYTES_MAX: usize = 2048;
 
 impl Worker {
     /// Reads the messages of containers that have exited since the last sync.
-    pub(super) fn read_messages(&self, pod: &Pod, observed: &Observed) {
+    pub(super) fn read_termination_messages(&self, pod: &Pod, observed: &Observed) {
         let has_files = |container: &&Container| {
             container.state == ContainerState::Exited && !container.sandbox_id.is_empty()
         };
         for container in observed.containers.iter().filter(has_files) {
-            if self.memory.lock().messages.contains_key(&container.id) {
+            if self.state.lock().termination_messages.contains_key(&container.id) {
                 continue;
             }
             let Some(spec) = model::container(pod, &container.name) else { continue };
             let file = mounts::message_file(&self.options, pod, &container.name, container.attempt);
-            self.pods.started.count_end(
+            self.pods.counters.count_termination(
                 pod,
                 &container.name,
                 container.exit_code,
                 container.finished_at,
             );
-            self.memory
+            self.state
                 .lock()
-                .messages
+                .termination_messages
                 .insert(container.id.clone(), message(&file, &spec, container));
         }
     }
@@ -52,23 +52,23 @@ impl Worker {
 
 fn message(file: &Path, spec: &ContainerSpec, container: &Container) -> String {
     // A missing file means no message: the container failed before the file was created.
-    let left = beginning(file).unwrap_or_default();
+    let contents = read_truncated(file).unwrap_or_default();
     let from_logs = spec.termination_message_policy.as_deref() == Some("FallbackToLogsOnError");
-    if left.is_empty() && from_logs && container.exit_code != 0 {
+    if contents.is_empty() && from_logs && container.exit_code != 0 {
         return crate::server::last_lines(
             &container.log_path,
             LOG_FALLBACK_LINES_MAX,
             LOG_FALLBACK_BYTES_MAX,
         );
     }
-    String::from_utf8_lossy(&left).into_owned()
+    String::from_utf8_lossy(&contents).into_owned()
 }
 
 /// Reads at most `BYTES_MAX`, since the container controls the file's size.
-fn beginning(file: &Path) -> io::Result<Vec<u8>> {
-    let mut left = Vec::new();
-    File::open(file)?.take(BYTES_MAX).read_to_end(&mut left)?;
-    Ok(left)
+fn read_truncated(file: &Path) -> io::Result<Vec<u8>> {
+    let mut contents = Vec::new();
+    File::open(file)?.take(BYTES_MAX).read_to_end(&mut contents)?;
+    Ok(contents)
 }
 
 #[cfg(test)]
@@ -80,6 +80,6 @@ mod tests {
     fn huge_message_file_is_read_only_up_to_limit() {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(1 << 40).unwrap();
-        assert_eq!(beginning(file.path()).unwrap(), [0; 4096]);
+        assert_eq!(read_truncated(file.path()).unwrap(), [0; 4096]);
     }
 }

@@ -20,12 +20,12 @@ use tokio_util::task::TaskTracker;
 
 use super::{
     Handle, Pods,
-    drivers::Drivers,
     enums::Phase,
     environment::Service,
     model::{self, Observed, Termination, WorkerState},
     plan::{self, Action, Plan},
     probing::{ProbeUpdate, Prober},
+    resource_managers::ResourceManagers,
     status::Input,
 };
 use crate::{
@@ -33,7 +33,7 @@ use crate::{
     health::NodeHealth,
     images::access::ImageAccess,
     metrics,
-    node::own::OwnNode,
+    node::watcher::NodeWatcher,
     runtime::RuntimeError,
     shutdown::interrupted,
     volumes::{
@@ -43,7 +43,7 @@ use crate::{
 };
 
 /// Mean interval between calls to a runtime that is down.
-const RUNTIME_RETRY: Duration = Duration::from_millis(500);
+const RUNTIME_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Repeats a call until the runtime responds. The node's Ready condition reports the outage.
 pub(super) async fn retry_runtime<T, F: Future<Output = Result<T, RuntimeError>>>(
@@ -59,7 +59,7 @@ pub(super) async fn retry_runtime<T, F: Future<Output = Result<T, RuntimeError>>
             }
             Err(error) => tracing::debug!(%error, "waiting for the container runtime"),
         }
-        tokio::time::sleep(RUNTIME_RETRY.mul_f64(0.5 + rand::random::<f64>())).await;
+        tokio::time::sleep(RUNTIME_RETRY_INTERVAL.mul_f64(0.5 + rand::random::<f64>())).await;
     }
 }
 
@@ -70,13 +70,13 @@ pub struct Desired {
     /// Whether the pod was removed from the API.
     pub removed: bool,
     /// Set if the kubelet terminates the pod.
-    pub ended: Option<Termination>,
+    pub termination: Option<Termination>,
 }
 
 impl Desired {
     /// Whether the pod is terminating, for any reason.
     pub fn is_terminating(&self) -> bool {
-        self.removed || model::is_deleted(&self.pod) || self.ended.is_some()
+        self.removed || model::is_deleted(&self.pod) || self.termination.is_some()
     }
 }
 
@@ -91,10 +91,10 @@ pub struct Shared {
     /// Watched ConfigMaps and Secrets.
     pub objects: Arc<Objects>,
     pub health: NodeHealth,
-    /// This kubelet's Node object.
-    pub own: OwnNode,
+    /// Watches this kubelet's Node object.
+    pub node_watcher: NodeWatcher,
     /// CSI and DRA drivers, device plugins, and the CPU, memory and topology managers.
-    pub drivers: Drivers,
+    pub resource_managers: ResourceManagers,
     /// Tracks which credentials may use each image.
     pub images: Arc<ImageAccess>,
     /// Used to terminate other pods.
@@ -110,26 +110,26 @@ pub struct Worker {
     pub(super) pods: Pods,
     /// Watches the objects that the pod references.
     pub(super) objects: Arc<Objects>,
-    pub(super) user: Subscriber,
+    pub(super) subscriber: Subscriber,
     pub(super) health: NodeHealth,
-    pub(super) own: OwnNode,
-    pub(super) drivers: Drivers,
+    pub(super) node_watcher: NodeWatcher,
+    pub(super) resource_managers: ResourceManagers,
     pub(super) images: Arc<ImageAccess>,
     pub(super) handle: Handle,
-    pub(super) memory: Mutex<WorkerState>,
+    pub(super) state: Mutex<WorkerState>,
     pub(super) recorder: Recorder,
     /// Notified on runtime events and probe results.
     pub(super) wake: Arc<Notify>,
     pub(super) probers: Mutex<HashMap<String, Prober>>,
     /// Probe results that no sync has consumed yet.
-    pub(super) probe_results: Arc<Mutex<Vec<ProbeUpdate>>>,
+    pub(super) probe_updates: Arc<Mutex<Vec<ProbeUpdate>>>,
     /// In-flight creations in the runtime. They complete even if their sync is cancelled, and
     /// `observe` waits for them.
     pub(super) pending_creates: TaskTracker,
     /// The last waiting message handled for events, by container name.
     pub(super) reported_waits: Mutex<HashMap<String, String>>,
     /// Set once the pod is fully cleaned up and that is reported to the API server.
-    pub(super) is_gone: Arc<AtomicBool>,
+    pub(super) is_cleaned_up: Arc<AtomicBool>,
 }
 
 impl Worker {
@@ -141,35 +141,35 @@ impl Worker {
             pods,
             objects,
             health,
-            own,
-            drivers,
+            node_watcher,
+            resource_managers,
             images,
             handle,
         } = shared;
-        let user = Subscriber { wake: Arc::clone(&wake), ..Subscriber::default() };
-        let making = TaskTracker::new();
+        let subscriber = Subscriber { wake: Arc::clone(&wake), ..Subscriber::default() };
+        let pending_creates = TaskTracker::new();
         // A closed tracker still accepts tasks, and `wait` requires it to be closed.
-        making.close();
+        pending_creates.close();
         Self {
             options,
             services,
             tokens,
             pods,
             objects,
-            user,
+            subscriber,
             health,
-            own,
-            drivers,
+            node_watcher,
+            resource_managers,
             images,
             handle,
-            memory: Mutex::default(),
+            state: Mutex::default(),
             recorder,
             wake,
             probers: Mutex::default(),
-            probe_results: Arc::default(),
-            pending_creates: making,
+            probe_updates: Arc::default(),
+            pending_creates,
             reported_waits: Mutex::default(),
-            is_gone: Arc::default(),
+            is_cleaned_up: Arc::default(),
         }
     }
 
@@ -179,76 +179,82 @@ impl Worker {
         desired: &Desired,
         status: &watch::Sender<Value>,
     ) -> (Pod, Observed, Plan) {
-        let mut observed = self.observe(model::uid(&desired.pod)).await.recall(&desired.pod);
+        let mut observed =
+            self.observe(model::uid(&desired.pod)).await.with_lost_containers(&desired.pod);
         // This check follows the observation, so that it covers every exit that the shutdown
         // causes.
-        if self.handle.is_suspended() && desired.ended.is_none() {
+        if self.handle.is_suspended() && desired.termination.is_none() {
             self.probers.lock().clear();
             return (Pod::clone(&desired.pod), observed, Plan::default());
         }
         interrupted::apply(&self.options.root, &desired.pod, &mut observed);
-        self.memory.lock().half_stopped.get_or_insert_with(|| {
+        self.state.lock().interrupted_by_shutdown.get_or_insert_with(|| {
             interrupted::still_running(&self.options.root, &desired.pod, &observed)
         });
         let pod = self.allocate(&desired.pod, &observed);
         let now = Timestamp::now();
-        self.collect_probe_results();
-        self.memory.lock().forget_gone(&observed);
+        self.apply_probe_updates();
+        self.state.lock().prune_removed(&observed);
         self.check_deadline(&pod, now);
-        if let Some(ended) = &desired.ended {
-            self.memory.lock().ended.get_or_insert_with(|| ended.clone());
+        if let Some(termination) = &desired.termination {
+            self.state.lock().termination.get_or_insert_with(|| termination.clone());
         }
-        self.keep_probing(&pod, &observed);
-        self.read_messages(&pod, &observed);
+        self.sync_probers(&pod, &observed);
+        self.read_termination_messages(&pod, &observed);
         self.inspect_legacy_image(&pod, &observed).await;
-        let memory = {
-            let mut memory = self.memory.lock();
-            memory.is_withdrawn = self.handle.is_withdrawn(model::uid(&pod));
-            memory.count_runs(&observed);
-            memory.record_restart_all_exits(&pod, &observed, now);
-            memory.note_losses(&pod, &observed, now);
-            memory.clone()
+        let state = {
+            let mut state = self.state.lock();
+            state.is_withdrawn = self.handle.is_withdrawn(model::uid(&pod));
+            state.advance_attempts(&observed);
+            state.record_restart_all_exits(&pod, &observed, now);
+            state.record_losses(&pod, &observed, now);
+            state.clone()
         };
         self.handle.set_stopping(
             model::uid(&pod),
-            memory.ended.is_some() || plan::is_over(&pod, &observed, &memory, now),
+            state.termination.is_some() || plan::is_finished(&pod, &observed, &state, now),
         );
-        let plan = plan::plan(&pod, desired.removed, &observed, &memory, now);
+        let plan = plan::plan(&pod, desired.removed, &observed, &state, now);
         let input = Input {
             pod: &pod,
             observed: &observed,
-            memory: &memory,
+            state: &state,
             waiting: &plan.waiting,
             node_ips: &self.options.node_ips,
             runtime_name: &self.runtime_name(),
             has_recursive_read_only_mounts: self.has_recursive_read_only_mounts(),
             now,
         };
-        if input.phase().is_terminal() && self.drivers.hold(&pod) {
+        if input.phase().is_terminal() && self.resource_managers.has_allocations(&pod) {
             // Release devices first: once the terminal phase is visible, they may be allocated to
             // other pods.
             let mut plan = Plan::default();
             plan.actions.push(Action::ReleaseResources);
             return (pod, observed, plan);
         }
-        if input.phase() == Phase::Running && std::mem::take(&mut self.memory.lock().is_new) {
+        if input.phase() == Phase::Running && std::mem::take(&mut self.state.lock().is_new) {
             let since = |at: Option<Timestamp>| {
                 Duration::try_from(now.duration_since(at.unwrap_or(now))).unwrap_or_default()
             };
             let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
-            metrics::pod_started(since(memory.start_time), since(created));
+            metrics::pod_started(since(state.start_time), since(created));
         }
         self.record_waiting_events(&pod, &plan);
         // As in Kubernetes, a stop and restart appear as one step: the intermediate state is not
         // reported.
-        let is_replaced = |name: &str| {
-            observed.newest(name).is_some_and(|ended| memory.replaced.contains(&ended.id))
+        let was_stopped_for_restart = |name: &str| {
+            observed
+                .newest(name)
+                .is_some_and(|newest| state.stopped_for_restart.contains(&newest.id))
         };
-        let is_between = plan.actions.iter().any(
-            |action| matches!(action, Action::Start { container, .. } if is_replaced(container)),
-        );
-        if !desired.removed && !is_between {
-            self.report(&pod, &observed, &memory, &plan, status);
+        let is_restarting = plan.actions.iter().any(|action| {
+            matches!(
+                action,
+                Action::Start { container, .. } if was_stopped_for_restart(container),
+            )
+        });
+        if !desired.removed && !is_restarting {
+            self.report(&pod, &observed, &state, &plan, status);
         }
         (pod, observed, plan)
     }
@@ -273,14 +279,14 @@ impl Worker {
     }
 
     fn check_deadline(&self, pod: &Pod, now: Timestamp) {
-        let mut memory = self.memory.lock();
-        if plan::deadline(pod, &memory).is_some_and(|deadline| deadline <= now)
-            && memory.ended.is_none()
+        let mut state = self.state.lock();
+        if plan::deadline(pod, &state).is_some_and(|deadline| deadline <= now)
+            && state.termination.is_none()
         {
             let message =
                 "Pod was active on the node longer than the specified deadline".to_owned();
             self.event(pod, EventType::Normal, "DeadlineExceeded", &message);
-            memory.ended = Some(model::Termination {
+            state.termination = Some(model::Termination {
                 reason: "DeadlineExceeded".to_owned(),
                 message,
                 ..model::Termination::default()

@@ -16,18 +16,18 @@ use tokio::net::TcpStream;
 /// Size limit of a response body.
 const RESPONSE_BYTES_MAX: usize = 4 * 1024;
 /// Protobuf tags of field 1 as a string and as a varint.
-const TEXT: u8 = 0x0a;
-const NUMBER: u8 = 0x08;
+const STRING_FIELD_TAG: u8 = 0x0a;
+const VARINT_FIELD_TAG: u8 = 0x08;
 const SERVING: u64 = 1;
 
 /// `ServingStatus` names, indexed by value.
-const STATUSES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
+const SERVING_STATUS_NAMES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
 
 /// Encodes a `HealthCheckRequest` as a gRPC frame.
 fn request(service: &str) -> Bytes {
     let mut message = BytesMut::new();
     if !service.is_empty() {
-        message.put_u8(TEXT);
+        message.put_u8(STRING_FIELD_TAG);
         put_varint(service.len() as u64, &mut message);
         message.put_slice(service.as_bytes());
     }
@@ -38,12 +38,12 @@ fn request(service: &str) -> Bytes {
     frame.freeze()
 }
 
-fn put_varint(mut number: u64, to: &mut BytesMut) {
-    while number >= 0x80 {
-        to.put_u8((number & 0x7f) as u8 | 0x80);
-        number >>= 7;
+fn put_varint(mut value: u64, buffer: &mut BytesMut) {
+    while value >= 0x80 {
+        buffer.put_u8((value & 0x7f) as u8 | 0x80);
+        value >>= 7;
     }
-    to.put_u8(number as u8);
+    buffer.put_u8(value as u8);
 }
 
 /// Decodes the status from a response frame; 0 if the field is omitted.
@@ -56,7 +56,9 @@ fn status(mut frame: Bytes) -> Option<u64> {
     if length == 0 {
         return Some(0);
     }
-    (frame.try_get_u8().ok()? == NUMBER).then(|| frame.try_get_u8().ok().map(u64::from)).flatten()
+    (frame.try_get_u8().ok()? == VARINT_FIELD_TAG)
+        .then(|| frame.try_get_u8().ok().map(u64::from))
+        .flatten()
 }
 
 /// Performs one health check. The error is the message for the event.
@@ -73,7 +75,7 @@ pub async fn check(address: SocketAddr, service: &str, timeout: Duration) -> Res
         .await
         .map_err(|error| unreachable(&error))?;
     let connection = tokio::spawn(connection);
-    let sent_request = async {
+    let exchange = async {
         let request = Request::post(format!("http://{address}/grpc.health.v1.Health/Check"))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
@@ -88,22 +90,27 @@ pub async fn check(address: SocketAddr, service: &str, timeout: Duration) -> Res
         let collected =
             collected.map_err(|error| anyhow!("error: health rpc probe failed: {error}"))?;
         let trailers = collected.trailers().cloned().unwrap_or_default();
-        verdict(&head.headers, &trailers, collected.to_bytes(), service)
+        check_response(&head.headers, &trailers, collected.to_bytes(), service)
     };
-    let verdict = sent_request.await;
+    let result = exchange.await;
     connection.abort();
-    verdict
+    result
 }
 
-fn verdict(headers: &HeaderMap, trailers: &HeaderMap, body: Bytes, service: &str) -> Result<()> {
-    let of = |name: &str| {
+fn check_response(
+    headers: &HeaderMap,
+    trailers: &HeaderMap,
+    body: Bytes,
+    service: &str,
+) -> Result<()> {
+    let metadata = |name: &str| {
         trailers
             .get(name)
             .or(headers.get(name))
             .and_then(|value| value.to_str().ok())
             .unwrap_or_default()
     };
-    match of("grpc-status") {
+    match metadata("grpc-status") {
         "0" => {}
         "12" => {
             bail!(
@@ -112,7 +119,7 @@ fn verdict(headers: &HeaderMap, trailers: &HeaderMap, body: Bytes, service: &str
             );
         }
         code => {
-            let message = of("grpc-message");
+            let message = metadata("grpc-message");
             bail!("error: health rpc probe failed: rpc error: code = {code} desc = {message}");
         }
     }
@@ -121,7 +128,7 @@ fn verdict(headers: &HeaderMap, trailers: &HeaderMap, body: Bytes, service: &str
         Some(other) => {
             let name = usize::try_from(other)
                 .ok()
-                .and_then(|other| STATUSES.get(other))
+                .and_then(|other| SERVING_STATUS_NAMES.get(other))
                 .copied()
                 .unwrap_or("UNKNOWN");
             Err(anyhow!("service unhealthy (responded with {name:?})"))
@@ -154,19 +161,19 @@ mod tests {
         };
         let none = HeaderMap::new();
         let body = |status: &'static [u8]| Bytes::from_static(status);
-        assert!(verdict(&none, &headers("0"), body(b"\0\0\0\0\x02\x08\x01"), "").is_ok());
-        let sick = verdict(&none, &headers("0"), body(b"\0\0\0\0\x02\x08\x02"), "")
+        assert!(check_response(&none, &headers("0"), body(b"\0\0\0\0\x02\x08\x01"), "").is_ok());
+        let unhealthy = check_response(&none, &headers("0"), body(b"\0\0\0\0\x02\x08\x02"), "")
             .unwrap_err()
             .to_string();
-        assert_eq!(sick, "service unhealthy (responded with \"NOT_SERVING\")");
+        assert_eq!(unhealthy, "service unhealthy (responded with \"NOT_SERVING\")");
         assert!(
-            verdict(&headers("12"), &none, Bytes::new(), "")
+            check_response(&headers("12"), &none, Bytes::new(), "")
                 .unwrap_err()
                 .to_string()
                 .contains("does not implement")
         );
         assert!(
-            verdict(&headers("5"), &none, Bytes::new(), "x")
+            check_response(&headers("5"), &none, Bytes::new(), "x")
                 .unwrap_err()
                 .to_string()
                 .contains("code = 5")

@@ -87,7 +87,7 @@ pub async fn get(url: &str, headers: &[HTTPHeader]) -> Result<Response, GetError
         let response = get_once(&url, headers)
             .await
             .map_err(|cause| GetError { url: url.to_string(), cause })?;
-        match next(&url, &response) {
+        match redirect_target(&url, &response) {
             Some(target) => url = target,
             None => return Ok(response),
         }
@@ -96,10 +96,10 @@ pub async fn get(url: &str, headers: &[HTTPHeader]) -> Result<Response, GetError
 }
 
 /// The redirect target, if it is on the same host.
-fn next(at: &Url, answer: &Response) -> Option<Url> {
-    let leads = matches!(answer.status, 301 | 302 | 303 | 307 | 308);
-    let next = at.join(answer.location.as_deref().filter(|_| leads)?).ok()?;
-    (next.host_str() == at.host_str()).then_some(next)
+fn redirect_target(url: &Url, response: &Response) -> Option<Url> {
+    let is_redirect = matches!(response.status, 301 | 302 | 303 | 307 | 308);
+    let next = url.join(response.location.as_deref().filter(|_| is_redirect)?).ok()?;
+    (next.host_str() == url.host_str()).then_some(next)
 }
 
 async fn get_once(url: &Url, headers: &[HTTPHeader]) -> Result<Response, RequestError> {
@@ -113,13 +113,14 @@ async fn get_once(url: &Url, headers: &[HTTPHeader]) -> Result<Response, Request
         .query()
         .map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
     let mut request = Request::get(path).header("connection", "close");
-    let given = |name: &str| headers.iter().any(|header| header.name.eq_ignore_ascii_case(name));
-    let usual = [
+    let is_overridden =
+        |name: &str| headers.iter().any(|header| header.name.eq_ignore_ascii_case(name));
+    let default_headers = [
         ("host", format!("{host}:{port}")),
         ("user-agent", "kube-probe/1.36".into()),
         ("accept", "*/*".into()),
     ];
-    for (name, value) in usual.into_iter().filter(|(name, _)| !given(name)) {
+    for (name, value) in default_headers.into_iter().filter(|(name, _)| !is_overridden(name)) {
         request = request.header(name, value);
     }
     for header in headers {
@@ -226,16 +227,20 @@ mod tests {
 
     #[test]
     fn only_same_host_redirects_are_followed() {
-        let at = Url::parse("http://10.0.0.1:8080/redirect?loc=x").unwrap();
-        let lead = |status, location: &str| {
-            let answer =
+        let url = Url::parse("http://10.0.0.1:8080/redirect?loc=x").unwrap();
+        let redirect = |status, location: &str| {
+            let response =
                 Response { status, body: Bytes::new(), location: Some(location.to_owned()) };
-            next(&at, &answer).map(String::from)
+            redirect_target(&url, &response).map(String::from)
         };
-        assert_eq!(lead(302, "/healthz").as_deref(), Some("http://10.0.0.1:8080/healthz"));
-        assert_eq!(lead(302, "http://10.0.0.1:81/").as_deref(), Some("http://10.0.0.1:81/"));
+        assert_eq!(redirect(302, "/healthz").as_deref(), Some("http://10.0.0.1:8080/healthz"));
+        assert_eq!(redirect(302, "http://10.0.0.1:81/").as_deref(), Some("http://10.0.0.1:81/"));
         assert_eq!(
-            (lead(302, "http://0.0.0.0/"), lead(200, "/healthz"), lead(304, "/healthz")),
+            (
+                redirect(302, "http://0.0.0.0/"),
+                redirect(200, "/healthz"),
+                redirect(304, "/healthz")
+            ),
             (None, None, None)
         );
     }

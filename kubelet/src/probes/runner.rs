@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 
 use super::http;
 use crate::{
-    pods::{back_off::format_duration, environment::expand},
+    pods::{backoff::format_duration, environment::expand},
     runtime::{ExecResult, RuntimeError, RuntimeService},
 };
 
@@ -41,7 +41,7 @@ enum PortError {
 }
 
 /// Maximum attempts for a probe that cannot be run.
-const TRIES: usize = 3;
+const ATTEMPTS_MAX: usize = 3;
 /// Limit on the command output included in an event.
 const OUTPUT_BYTES_MAX: usize = 10 * 1024;
 
@@ -60,16 +60,16 @@ pub struct ProbeRunner {
 impl ProbeRunner {
     /// Runs the probe with `timeout`, retrying if it cannot be run.
     pub async fn run(&self, probe: &Probe, timeout: Duration) -> Outcome {
-        let mut outcome = self.once(probe, timeout).await;
-        for _ in 1..TRIES {
+        let mut outcome = self.run_once(probe, timeout).await;
+        for _ in 1..ATTEMPTS_MAX {
             if matches!(outcome, Outcome::Errored(_)) {
-                outcome = self.once(probe, timeout).await;
+                outcome = self.run_once(probe, timeout).await;
             }
         }
         outcome
     }
 
-    async fn once(&self, probe: &Probe, timeout: Duration) -> Outcome {
+    async fn run_once(&self, probe: &Probe, timeout: Duration) -> Outcome {
         if let Some(action) = &probe.exec {
             return self.exec(action, timeout).await;
         }
@@ -78,10 +78,10 @@ impl ProbeRunner {
             .as_ref()
             .map(|action| &action.port)
             .or(probe.tcp_socket.as_ref().map(|action| &action.port));
-        if let Some(Err(error)) = port.map(|port| number(&self.spec, port)) {
+        if let Some(Err(error)) = port.map(|port| resolve_port(&self.spec, port)) {
             return Outcome::Errored(error.to_string());
         }
-        let probe_results = async {
+        let attempt = async {
             if let Some(action) = &probe.http_get {
                 self.http(action).await
             } else if let Some(action) = &probe.tcp_socket {
@@ -92,15 +92,15 @@ impl ProbeRunner {
                 Ok(None)
             }
         };
-        match tokio::time::timeout(timeout, probe_results).await {
+        match tokio::time::timeout(timeout, attempt).await {
             Ok(Ok(None)) => Outcome::Success,
             Ok(Ok(Some(warning))) => Outcome::Warning(warning),
             Ok(Err(error)) => Outcome::Failure(format!("{error:#}")),
-            Err(_) => Outcome::Failure(self.timed_out(probe, timeout)),
+            Err(_) => Outcome::Failure(self.timeout_message(probe, timeout)),
         }
     }
 
-    fn timed_out(&self, probe: &Probe, timeout: Duration) -> String {
+    fn timeout_message(&self, probe: &Probe, timeout: Duration) -> String {
         if let Some(action) = &probe.http_get {
             let url = self.url(action).unwrap_or_default();
             return format!(
@@ -120,12 +120,15 @@ impl ProbeRunner {
 
     async fn exec(&self, action: &ExecAction, timeout: Duration) -> Outcome {
         let command = command(&self.spec, action);
-        let words = command.join(" ");
-        exec_outcome(&words, self.runtime.exec_sync(&self.container_id, command, timeout).await)
+        let command_line = command.join(" ");
+        exec_outcome(
+            &command_line,
+            self.runtime.exec_sync(&self.container_id, command, timeout).await,
+        )
     }
 
     fn address(&self, host: Option<&String>, port: &IntOrString) -> Result<String, PortError> {
-        Ok(address(host, self.address, number(&self.spec, port)?))
+        Ok(address(host, self.address, resolve_port(&self.spec, port)?))
     }
 
     fn tcp_address(&self, action: &TCPSocketAction) -> Result<String, PortError> {
@@ -138,13 +141,13 @@ impl ProbeRunner {
 
     /// Returns a warning for a 3xx response, which still counts as a success.
     async fn http(&self, action: &HTTPGetAction) -> Result<Option<String>> {
-        let answer =
+        let response =
             http::get(&self.url(action)?, action.http_headers.as_deref().unwrap_or_default())
                 .await?;
-        match answer.status {
+        match response.status {
             200..300 => Ok(None),
             300..400 => {
-                let body = String::from_utf8_lossy(&answer.body);
+                let body = String::from_utf8_lossy(&response.body);
                 Ok(Some(format!("Probe terminated redirects, Response body: {body}")))
             }
             status => Err(anyhow!("HTTP probe failed with statuscode: {status}")),
@@ -173,7 +176,7 @@ fn command(spec: &ContainerSpec, action: &ExecAction) -> Vec<String> {
     let variables: Vec<_> = variables
         .map(|variable| (variable.name.clone(), variable.value.clone().unwrap_or_default()))
         .collect();
-    action.command.iter().flatten().map(|word| expand(word, &variables)).collect()
+    action.command.iter().flatten().map(|argument| expand(argument, &variables)).collect()
 }
 
 /// Converts an exec result to a probe outcome.
@@ -194,7 +197,7 @@ fn exec_outcome(command: &str, result: Result<ExecResult, RuntimeError>) -> Outc
 }
 
 /// Resolves a numeric or named port.
-fn number(spec: &ContainerSpec, port: &IntOrString) -> Result<u16, PortError> {
+fn resolve_port(spec: &ContainerSpec, port: &IntOrString) -> Result<u16, PortError> {
     let number = match port {
         IntOrString::Int(number) => *number,
         IntOrString::String(name) => {
@@ -207,30 +210,30 @@ fn number(spec: &ContainerSpec, port: &IntOrString) -> Result<u16, PortError> {
             number.map_err(|_| PortError::UnknownName(name.clone()))?
         }
     };
-    let known = u16::try_from(number).ok().filter(|number| *number > 0);
-    known.ok_or(PortError::OutOfRange(number))
+    let valid = u16::try_from(number).ok().filter(|number| *number > 0);
+    valid.ok_or(PortError::OutOfRange(number))
 }
 
 /// Formats `host:port`. The host defaults to the pod's IP.
-fn address(host: Option<&String>, pod: IpAddr, port: u16) -> String {
-    let host = host.filter(|host| !host.is_empty()).cloned().unwrap_or_else(|| pod.to_string());
+fn address(host: Option<&String>, pod_ip: IpAddr, port: u16) -> String {
+    let host = host.filter(|host| !host.is_empty()).cloned().unwrap_or_else(|| pod_ip.to_string());
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-fn url(spec: &ContainerSpec, pod: IpAddr, action: &HTTPGetAction) -> Result<String, PortError> {
+fn url(spec: &ContainerSpec, pod_ip: IpAddr, action: &HTTPGetAction) -> Result<String, PortError> {
     let scheme = action.scheme.as_deref().unwrap_or("HTTP").to_lowercase();
     let path = action.path.as_deref().unwrap_or("/");
     let slash = if path.starts_with('/') { "" } else { "/" };
     Ok(format!(
         "{scheme}://{}{slash}{path}",
-        address(action.host.as_ref(), pod, number(spec, &action.port)?)
+        address(action.host.as_ref(), pod_ip, resolve_port(spec, &action.port)?)
     ))
 }
 
 /// Sends a GET for a lifecycle hook; any response counts as a success.
-pub async fn get(spec: &ContainerSpec, pod: IpAddr, action: &HTTPGetAction) -> Result<()> {
+pub async fn get(spec: &ContainerSpec, pod_ip: IpAddr, action: &HTTPGetAction) -> Result<()> {
     let headers = action.http_headers.as_deref().unwrap_or_default();
-    Ok(get_with_http_fallback(&url(spec, pod, action)?, headers).await?)
+    Ok(get_with_http_fallback(&url(spec, pod_ip, action)?, headers).await?)
 }
 
 /// Sends a GET and ignores the status. If the server lacks TLS, retries over plain HTTP without the
@@ -241,8 +244,9 @@ async fn get_with_http_fallback(url: &str, headers: &[HTTPHeader]) -> Result<(),
         .as_ref()
         .is_err_and(|error| matches!(error.cause, http::RequestError::ServerLacksTls));
     let Some(rest) = url.strip_prefix("https:").filter(|_| has_no_tls) else { return result };
-    let is_open = |header: &&HTTPHeader| !header.name.eq_ignore_ascii_case("authorization");
-    let headers: Vec<_> = headers.iter().filter(is_open).cloned().collect();
+    let is_not_authorization =
+        |header: &&HTTPHeader| !header.name.eq_ignore_ascii_case("authorization");
+    let headers: Vec<_> = headers.iter().filter(is_not_authorization).cloned().collect();
     http::get(&format!("http:{rest}"), &headers).await.map(drop)
 }
 
@@ -258,15 +262,15 @@ mod tests {
     use super::*;
 
     /// Starts a plain HTTP server that always responds with 500, and returns its port.
-    async fn refusing() -> u16 {
+    async fn start_failing_server() -> u16 {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
         tokio::spawn(async move {
             while let Ok((mut client, _)) = listener.accept().await {
                 let mut request = [0; 4096];
                 let _ = client.read(&mut request).await;
-                let answer = b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-                let _ = client.write_all(answer).await;
+                let response = b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+                let _ = client.write_all(response).await;
             }
         });
         port
@@ -285,17 +289,17 @@ mod tests {
 
     #[test]
     fn runtime_error_is_not_a_probe_failure() {
-        let ended = |exit_code| {
+        let exited = |exit_code| {
             Ok(ExecResult { exit_code, stderr: b"no".to_vec(), ..ExecResult::default() })
         };
         assert_eq!(
-            (exec_outcome("x", ended(0)), exec_outcome("x", ended(1))),
+            (exec_outcome("x", exited(0)), exec_outcome("x", exited(1))),
             (Outcome::Success, Outcome::Failure("no".to_owned()))
         );
-        let late = "command timed out: \"cat /x\" timed out after 1s".to_owned();
+        let timeout_text = "command timed out: \"cat /x\" timed out after 1s".to_owned();
         assert_eq!(
             exec_outcome("cat /x", Err(RuntimeError::Timeout(Duration::from_secs(1)))),
-            Outcome::Failure(late)
+            Outcome::Failure(timeout_text)
         );
         let lost = Err(RuntimeError::Failed { operation: "exec", message: "no shim".to_owned() });
         assert_eq!(exec_outcome("x", lost), Outcome::Errored("exec: no shim".to_owned()));
@@ -307,19 +311,20 @@ mod tests {
             json!({"name": "a", "ports": [{"name": "web", "containerPort": 80}]}),
         )
         .unwrap();
-        let resolve = |port: IntOrString| number(&spec, &port).map_err(|error| error.to_string());
+        let resolve =
+            |port: IntOrString| resolve_port(&spec, &port).map_err(|error| error.to_string());
         let port = |name: &str| resolve(IntOrString::String(name.to_owned()));
         assert_eq!((port("web"), port("81")), (Ok(80), Ok(81)));
         assert_eq!(port("none"), Err("strconv.Atoi: parsing \"none\": invalid syntax".to_owned()));
         assert_eq!(resolve(IntOrString::Int(0)), Err("invalid port number: 0".to_owned()));
-        let pod = "::1".parse().unwrap();
-        assert_eq!(address(None, pod, 80), "[::1]:80");
-        assert_eq!(address(Some(&"web".to_owned()), pod, 80), "web:80");
+        let pod_ip = "::1".parse().unwrap();
+        assert_eq!(address(None, pod_ip, 80), "[::1]:80");
+        assert_eq!(address(Some(&"web".to_owned()), pod_ip, 80), "web:80");
     }
 
     #[tokio::test]
     async fn http_hook_succeeds_on_any_response() {
-        let port = refusing().await;
+        let port = start_failing_server().await;
         for scheme in ["http", "https"] {
             assert_eq!(
                 get_with_http_fallback(&format!("{scheme}://127.0.0.1:{port}/"), &[])

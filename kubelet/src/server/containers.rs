@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use crate::{
     pods::{
         config,
-        lost_containers::{last_seen, runtime_id},
+        lost_containers::{container_from_status, runtime_id},
         model,
     },
     runtime::{Container, ContainerState},
@@ -42,7 +42,7 @@ pub fn choose(
 /// Like `choose`, but reconstructs the container and its log path from the pod's status. A power
 /// loss removes containers from the runtime, but their logs remain.
 pub fn lost(pod: &Pod, name: &str, previous: bool, logs: &Path) -> Option<Container> {
-    let newest = last_seen(status(pod, name)?)?;
+    let newest = container_from_status(status(pod, name)?)?;
     let is_newest = !previous || last_ended(pod, name)? == newest.id;
     let attempt = if is_newest { newest.attempt } else { newest.attempt.checked_sub(1)? };
     Some(Container { attempt, log_path: logs.join(config::log_path(name, attempt)), ..newest })

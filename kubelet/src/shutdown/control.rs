@@ -104,16 +104,16 @@ pub async fn serve(options: &Options, health: &NodeHealth, pods: &Handle, record
             return std::future::pending().await;
         }
     };
-    let mut has_begun = false;
-    while !has_begun {
+    let mut has_started = false;
+    while !has_started {
         let mut stream = listener.accept_root().await;
         while let Ok(byte) = stream.read_u8().await {
-            let known = [Request::Withdraw, Request::Suspend, Request::Release];
-            let Some(request) = known.into_iter().find(|request| *request as u8 == byte) else {
+            let requests = [Request::Withdraw, Request::Suspend, Request::Release];
+            let Some(request) = requests.into_iter().find(|request| *request as u8 == byte) else {
                 break;
             };
             tracing::info!(?request, "a command is shutting the node down");
-            has_begun = true;
+            has_started = true;
             match request {
                 Request::Withdraw => {
                     super::announce(options, health, recorder);

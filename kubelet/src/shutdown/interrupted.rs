@@ -33,13 +33,13 @@ fn file(kubelet_root: &Path, pod: &Pod, container: &Container) -> PathBuf {
 
 /// Whether exit code 0 means that the container's work is done.
 fn runs_to_completion(pod: &Pod, name: &str) -> bool {
-    let own_policy =
+    let container_policy =
         model::container(pod, name).and_then(|spec| model::container_restart_policy(&spec));
-    match own_policy {
+    match container_policy {
         Some(policy) => policy != RestartPolicy::Always,
         None => {
             model::restart_policy(pod) != RestartPolicy::Always
-                || model::list_of(pod, name) == ContainerType::Init
+                || model::container_type(pod, name) == ContainerType::Init
         }
     }
 }
@@ -86,7 +86,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::pods::lost_containers::last_seen;
+    use crate::pods::lost_containers::container_from_status;
 
     fn completed(name: &str, id: &str) -> Container {
         let id = format!("kontiki://{id}");
@@ -95,7 +95,7 @@ mod tests {
             "containerID": id,
             "state": {"terminated": {"exitCode": 0, "containerID": id}},
         });
-        last_seen(&serde_json::from_value(status).unwrap()).unwrap()
+        container_from_status(&serde_json::from_value(status).unwrap()).unwrap()
     }
 
     #[test]

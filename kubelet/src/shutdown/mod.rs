@@ -109,7 +109,7 @@ pub async fn run(options: &Options, health: &NodeHealth, pods: &Handle, recorder
             grace = ?group.grace,
             "terminating pods for node shutdown",
         );
-        end_pods(options, pods, &group.pods, group.grace).await;
+        terminate_pods(options, pods, &group.pods, group.grace).await;
     }
     health.until_reported(REPORT_TIMEOUT).await;
 }
@@ -123,7 +123,7 @@ fn announce(options: &Options, health: &NodeHealth, recorder: &Recorder) {
 /// Reports the replaceable pods as terminated. Their containers have been stopped.
 async fn release(options: &Options, health: &NodeHealth, pods: &Handle) {
     let replaceable = pods.active().into_iter().filter(|pod| is_replaceable(pod));
-    end_pods(
+    terminate_pods(
         options,
         pods,
         &replaceable.map(|pod| (pod, Duration::ZERO)).collect::<Vec<_>>(),
@@ -142,12 +142,12 @@ fn is_replaceable(pod: &Pod) -> bool {
         && owners.any(|owner| owner.controller == Some(true) && owner.kind != "DaemonSet")
 }
 
-/// Terminates each pod with its grace period, and waits for up to `longest` and the status reports.
-async fn end_pods(
+/// Terminates each pod with its grace period, and waits for up to `timeout` and the status reports.
+async fn terminate_pods(
     options: &Options,
     handle: &Handle,
     pods: &[(Arc<Pod>, Duration)],
-    longest: Duration,
+    timeout: Duration,
 ) {
     for (pod, grace) in pods {
         for container in running_containers(options, pod).await {
@@ -159,28 +159,28 @@ async fn end_pods(
                 );
             }
         }
-        let ended = model::Termination {
+        let termination = model::Termination {
             reason: "Terminated".to_owned(),
             message: MESSAGE.to_owned(),
             grace: Some(*grace),
             is_disruption: true,
             ..model::Termination::default()
         };
-        handle.end(model::uid(pod), ended);
+        handle.terminate(model::uid(pod), termination);
     }
-    let over = async {
+    let terminated = async {
         for (pod, _) in pods {
-            until_over(options, handle, pod).await;
+            wait_for_termination(options, handle, pod).await;
         }
     };
-    if tokio::time::timeout(longest + REPORT_TIMEOUT, over).await.is_err() {
+    if tokio::time::timeout(timeout + REPORT_TIMEOUT, terminated).await.is_err() {
         tracing::warn!("pods did not terminate within their grace period; continuing the shutdown");
     }
 }
 
 /// Waits until a pod has no running containers and the API reflects its termination.
-async fn until_over(options: &Options, pods: &Handle, pod: &Pod) {
-    while !running_containers(options, pod).await.is_empty() || !pods.is_over(pod) {
+async fn wait_for_termination(options: &Options, pods: &Handle, pod: &Pod) {
+    while !running_containers(options, pod).await.is_empty() || !pods.is_terminated(pod) {
         tokio::time::sleep(POLL_PERIOD).await;
     }
 }

@@ -11,6 +11,7 @@ const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
 /// The grace period for pods from `priority` up to the next period's priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[deprecated(note = "Period=>PriorityGracePeriod")]
 pub struct Period {
     /// Inclusive lower bound.
     pub priority: i32,
@@ -25,9 +26,9 @@ pub(super) static UNLIMITED: [Period; 2] = [
 
 /// Converts `shutdownGracePeriod` and `shutdownGracePeriodCriticalPods` to periods. The former
 /// includes the latter.
-pub fn periods(all: Duration, critical: Duration) -> Vec<Period> {
-    match all.checked_sub(critical) {
-        Some(others) if !all.is_zero() => {
+pub fn periods(total_grace: Duration, critical: Duration) -> Vec<Period> {
+    match total_grace.checked_sub(critical) {
+        Some(others) if !total_grace.is_zero() => {
             vec![
                 Period { priority: 0, grace: others },
                 Period { priority: CRITICAL_PRIORITY, grace: critical },
@@ -38,6 +39,7 @@ pub fn periods(all: Duration, critical: Duration) -> Vec<Period> {
 }
 
 /// The sum of all grace periods.
+#[deprecated(note = "total=>total_grace_period")]
 pub fn total(periods: &[Period]) -> Duration {
     periods.iter().map(|period| period.grace).sum()
 }
@@ -60,8 +62,8 @@ pub fn groups(periods: &[Period], pods: &[Arc<Pod>]) -> Vec<Group> {
         let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
         let above = periods.partition_point(|period| period.priority <= priority);
         let Some(group) = groups.get_mut(above.saturating_sub(1)) else { continue };
-        let own = Duration::from_secs(u64::try_from(model::grace_seconds(pod)).unwrap_or(0));
-        group.pods.push((Arc::clone(pod), own.min(group.grace)));
+        let pod_grace = Duration::from_secs(u64::try_from(model::grace_seconds(pod)).unwrap_or(0));
+        group.pods.push((Arc::clone(pod), pod_grace.min(group.grace)));
     }
     groups.retain(|group| !group.pods.is_empty());
     groups
@@ -81,12 +83,12 @@ mod tests {
     }
 
     fn summarize(groups: &[Group]) -> Vec<String> {
-        let one = |(pod, grace): &(Arc<Pod>, Duration)| {
+        let describe = |(pod, grace): &(Arc<Pod>, Duration)| {
             format!("{}:{}", model::name(pod), grace.as_secs())
         };
         groups
             .iter()
-            .map(|group| group.pods.iter().map(one).collect::<Vec<_>>().join(" "))
+            .map(|group| group.pods.iter().map(describe).collect::<Vec<_>>().join(" "))
             .collect()
     }
 

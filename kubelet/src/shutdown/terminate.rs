@@ -23,7 +23,7 @@ use crate::{
         hooks,
         model::{self, Observed},
         plan::{Stop, stops},
-        stopping::{Ended, GRACE_MIN, end_after},
+        stopping::{ExitedContainers, GRACE_MIN, stop_after_hook},
     },
     runtime::{ContainerState, RuntimeError, Sandbox},
 };
@@ -93,11 +93,11 @@ impl Termination<'_> {
         let is_same = |pod: &&Pod| {
             model::name(pod) == sandbox.pod_name && model::namespace(pod) == sandbox.pod_namespace
         };
-        let known = checkpoint::read(self.kubelet_root, &sandbox.pod_uid)
+        let recorded = checkpoint::read(self.kubelet_root, &sandbox.pod_uid)
             .or_else(|| self.api_pods.iter().find(is_same).cloned());
         // An unknown pod may be a Job's, so its containers are recorded as interrupted.
         let unknown = PodSpec { restart_policy: Some("Never".to_owned()), ..PodSpec::default() };
-        let mut pod = known.unwrap_or_else(|| Pod { spec: Some(unknown), ..Pod::default() });
+        let mut pod = recorded.unwrap_or_else(|| Pod { spec: Some(unknown), ..Pod::default() });
         pod.metadata.name = Some(sandbox.pod_name.clone());
         pod.metadata.namespace = Some(sandbox.pod_namespace.clone());
         pod.metadata.uid = Some(sandbox.pod_uid.clone());
@@ -150,9 +150,9 @@ impl Termination<'_> {
                 ));
             }
         }
-        let ended = Ended::default();
-        let stops = stops::all(pod, observed, grace);
-        join_all(stops.iter().map(|stop| self.stop_container(pod, observed, stop, &ended)))
+        let exited = ExitedContainers::default();
+        let stops = stops::for_running_containers(pod, observed, grace);
+        join_all(stops.iter().map(|stop| self.stop_container(pod, observed, stop, &exited)))
             .await
             .into_iter()
             .collect()
@@ -163,12 +163,12 @@ impl Termination<'_> {
         pod: &Pod,
         observed: &Observed,
         stop: &Stop,
-        ended: &Ended,
+        exited: &ExitedContainers,
     ) -> Result<(), RuntimeError> {
         let start = Instant::now();
         let mut result = Ok(());
         let signal = async {
-            ended.wait(&stop.after, stop.grace.saturating_sub(start.elapsed())).await;
+            exited.wait(&stop.after, stop.grace.saturating_sub(start.elapsed())).await;
             let remaining = stop.grace.saturating_sub(start.elapsed()).max(GRACE_MIN);
             let limit = remaining.saturating_add(KILL_TIMEOUT);
             let signalled = Instant::now();
@@ -182,8 +182,8 @@ impl Termination<'_> {
                 ));
             }
         };
-        Box::pin(end_after(self.pre_stop(pod, observed, stop), stop.grace, signal)).await;
-        ended.note(&stop.id);
+        Box::pin(stop_after_hook(self.pre_stop(pod, observed, stop), stop.grace, signal)).await;
+        exited.record(&stop.id);
         result
     }
 
@@ -225,9 +225,12 @@ fn by_pod(node: &Observed) -> BTreeMap<&str, Observed> {
 
 /// The address for an HTTP hook. A sandbox without one is on the node's network.
 fn address(pod: &Pod, observed: &Observed) -> IpAddr {
-    let own = observed.sandboxes.iter().flat_map(|sandbox| &sandbox.ips);
+    let sandbox_ips = observed.sandboxes.iter().flat_map(|sandbox| &sandbox.ips);
     let node = pod.status.as_ref().and_then(|status| status.host_ip.as_ref());
-    own.chain(node).find_map(|address| address.parse().ok()).unwrap_or(IpAddr::from([127, 0, 0, 1]))
+    sandbox_ips
+        .chain(node)
+        .find_map(|address| address.parse().ok())
+        .unwrap_or(IpAddr::from([127, 0, 0, 1]))
 }
 
 /// `waiting` holds the grace period of each pod that still runs.

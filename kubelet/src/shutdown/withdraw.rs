@@ -14,9 +14,9 @@ use crate::pods::{Handle, model};
 const SLICES_TIMEOUT: Duration = Duration::from_secs(7);
 /// Delay after the EndpointSlice update, so that all proxies can apply it and in-flight requests
 /// can finish.
-const SETTLE: Duration = Duration::from_secs(2);
+const DRAIN_DELAY: Duration = Duration::from_secs(2);
 /// The maximum time needed to remove one group of pods from their Services.
-pub const WITHDRAWAL_MAX: Duration = SLICES_TIMEOUT.saturating_add(SETTLE);
+pub const WITHDRAWAL_MAX: Duration = SLICES_TIMEOUT.saturating_add(DRAIN_DELAY);
 
 /// The fields of an EndpointSlice that show whether a pod receives requests.
 #[derive(Deserialize)]
@@ -60,7 +60,7 @@ pub async fn run(client: &Client, handle: &Handle, pods: Vec<Arc<Pod>>) {
 /// Like [`run`], for a command that acts in place of a frozen kubelet. The kubelet restores the
 /// conditions when it starts.
 pub async fn withdraw_for_kubelet(client: &Client, pods: &[Pod]) {
-    let active = || pods.iter().filter(|pod| !model::is_over(pod));
+    let active = || pods.iter().filter(|pod| !model::is_terminal(pod));
     let condition = json!({
         "type": "Ready",
         "status": "False",
@@ -87,9 +87,9 @@ pub async fn withdraw_for_kubelet(client: &Client, pods: &[Pod]) {
 /// Waits until the pods with these namespaces and names receive no requests.
 async fn wait(client: &Client, names: BTreeSet<(&str, &str)>) {
     let mut has_endpoints = false;
-    let unlisted = async {
+    let withdrawn = async {
         for namespace in names.iter().map(|(namespace, _)| *namespace).collect::<BTreeSet<_>>() {
-            let is_own = |endpoint: &&Endpoint| {
+            let targets_pod = |endpoint: &&Endpoint| {
                 endpoint.pod_name().is_some_and(|pod| names.contains(&(namespace, pod)))
             };
             loop {
@@ -97,17 +97,17 @@ async fn wait(client: &Client, names: BTreeSet<(&str, &str)>) {
                     .list::<EndpointSlice>(ENDPOINT_SLICES, namespace, &ListParams::default())
                     .await
                 {
-                    let own: Vec<_> = slices
+                    let endpoints: Vec<_> = slices
                         .items
                         .iter()
                         .filter_map(|slice| slice.endpoints.as_ref())
                         .flatten()
-                        .filter(is_own)
+                        .filter(targets_pod)
                         .collect();
-                    has_endpoints |= !own.is_empty();
+                    has_endpoints |= !endpoints.is_empty();
                     // Check `serving`, because `ready` stays true in a Service with
                     // `publishNotReadyAddresses`.
-                    if own.iter().all(|endpoint| !endpoint.is_serving()) {
+                    if endpoints.iter().all(|endpoint| !endpoint.is_serving()) {
                         break;
                     }
                 }
@@ -115,10 +115,10 @@ async fn wait(client: &Client, names: BTreeSet<(&str, &str)>) {
             }
         }
     };
-    if tokio::time::timeout(SLICES_TIMEOUT, unlisted).await.is_err() {
+    if tokio::time::timeout(SLICES_TIMEOUT, withdrawn).await.is_err() {
         tracing::warn!("pods may still be in their Services; continuing the shutdown");
     }
     if has_endpoints {
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(DRAIN_DELAY).await;
     }
 }

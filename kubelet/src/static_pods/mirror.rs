@@ -11,14 +11,14 @@ use kontiki_client::{DeleteOptions, Error};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::{HASH, MIRROR, annotation};
+use super::{HASH_ANNOTATION, MIRROR_ANNOTATION, annotation};
 use crate::{
     Options,
     pods::{Pods, model},
 };
 
 /// Resync interval in the absence of pod changes.
-const PERIOD: Duration = Duration::from_secs(2);
+const RESYNC_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq)]
 enum Step {
@@ -28,40 +28,48 @@ enum Step {
     Delete(Arc<Pod>),
 }
 
-/// Whether `pod` mirrors the current version of the static pod `of`.
-pub fn is_mirror_of(pod: &Pod, of: &Pod) -> bool {
-    annotation(pod, MIRROR).is_some_and(|hash| annotation(of, HASH) == Some(hash))
+/// Whether `pod` mirrors the current version of the static pod `static_pod`.
+pub fn is_mirror_of(pod: &Pod, static_pod: &Pod) -> bool {
+    annotation(pod, MIRROR_ANNOTATION)
+        .is_some_and(|hash| annotation(static_pod, HASH_ANNOTATION) == Some(hash))
 }
 
-/// Plans the creation and deletion of mirror pods. `is_there` reports whether the static pod with a
-/// given UID still has a sandbox. An outdated mirror pod is kept until that sandbox is gone, unless
-/// it is marked for deletion.
-fn plan(statics: &[Arc<Pod>], api: &[Arc<Pod>], is_there: impl Fn(&str) -> bool) -> Vec<Step> {
+/// Plans the creation and deletion of mirror pods. `has_sandbox` reports whether the static pod
+/// with a given UID still has a sandbox. An outdated mirror pod is kept until that sandbox is gone,
+/// unless it is marked for deletion.
+fn plan(statics: &[Arc<Pod>], api: &[Arc<Pod>], has_sandbox: impl Fn(&str) -> bool) -> Vec<Step> {
     let name = |pod: &Pod| (model::namespace(pod).to_owned(), model::name(pod).to_owned());
     let stale = |pod: &&Arc<Pod>| {
-        let of = statics.iter().find(|of| name(of) == name(pod));
-        let is_old = |uid: &str| !of.is_some_and(|of| is_mirror_of(pod, of)) && !is_there(uid);
-        annotation(pod, MIRROR).is_some_and(|uid| model::is_deleted(pod) || is_old(uid))
+        let static_pod = statics.iter().find(|static_pod| name(static_pod) == name(pod));
+        let is_outdated = |uid: &str| {
+            !static_pod.is_some_and(|static_pod| is_mirror_of(pod, static_pod)) && !has_sandbox(uid)
+        };
+        annotation(pod, MIRROR_ANNOTATION)
+            .is_some_and(|uid| model::is_deleted(pod) || is_outdated(uid))
     };
     let stale: Vec<&Arc<Pod>> = api.iter().filter(stale).collect();
     // A mirror cannot be created while any pod has its name.
-    let is_free = |of: &&Arc<Pod>| !api.iter().any(|pod| name(pod) == name(of));
-    let gone = stale.into_iter().map(|pod| Step::Delete(Arc::clone(pod)));
-    gone.chain(statics.iter().filter(is_free).map(|of| Step::Create(Arc::clone(of)))).collect()
+    let is_free = |static_pod: &&Arc<Pod>| !api.iter().any(|pod| name(pod) == name(static_pod));
+    let deletions = stale.into_iter().map(|pod| Step::Delete(Arc::clone(pod)));
+    deletions
+        .chain(
+            statics.iter().filter(is_free).map(|static_pod| Step::Create(Arc::clone(static_pod))),
+        )
+        .collect()
 }
 
 /// Reconciles mirror pods until `cancel` is triggered.
 pub async fn run(options: &Options, pods: &Pods, cancel: CancellationToken) {
     let work = async {
         pods.synced().await;
-        let mut period = tokio::time::interval(PERIOD);
+        let mut period = tokio::time::interval(RESYNC_PERIOD);
         loop {
             let statics = pods.static_pods();
             let api = pods.api_pods();
             let sandboxes = options.runtime.list_sandboxes().await.unwrap_or_default();
-            let is_there = |uid: &str| sandboxes.iter().any(|sandbox| sandbox.pod_uid == uid);
-            for step in plan(&statics, &api, is_there) {
-                if let Err(error) = act(options, &step).await {
+            let has_sandbox = |uid: &str| sandboxes.iter().any(|sandbox| sandbox.pod_uid == uid);
+            for step in plan(&statics, &api, has_sandbox) {
+                if let Err(error) = execute(options, &step).await {
                     tracing::warn!(?error, "cannot sync a mirror pod; retrying");
                 }
             }
@@ -77,15 +85,18 @@ pub async fn run(options: &Options, pods: &Pods, cancel: CancellationToken) {
     }
 }
 
-async fn act(options: &Options, step: &Step) -> Result<(), Error> {
+async fn execute(options: &Options, step: &Step) -> Result<(), Error> {
     let client = &options.client;
     match step {
         Step::Delete(pod) => {
-            let wanted = DeleteOptions {
+            let delete_options = DeleteOptions {
                 grace_period_seconds: Some(0),
                 ..DeleteOptions::with_uid(model::uid(pod))
             };
-            match client.delete(PODS, model::namespace(pod), model::name(pod), &wanted).await {
+            match client
+                .delete(PODS, model::namespace(pod), model::name(pod), &delete_options)
+                .await
+            {
                 Err(error) if error.is_not_found() || error.is_conflict() => Ok(()),
                 other => other,
             }
@@ -109,7 +120,7 @@ fn mirror(pod: &Pod, node: &Value) -> Value {
     }
     mirror["apiVersion"] = json!("v1");
     mirror["kind"] = json!("Pod");
-    mirror["metadata"]["annotations"][MIRROR] = json!(annotation(pod, HASH));
+    mirror["metadata"]["annotations"][MIRROR_ANNOTATION] = json!(annotation(pod, HASH_ANNOTATION));
     let name = &node["metadata"]["name"];
     let uid = &node["metadata"]["uid"];
     let owner =
@@ -137,17 +148,23 @@ mod tests {
     }
 
     fn check(statics: &[(&str, &str)], api: &[(&str, Option<&str>, bool)], expected: &[&str]) {
-        let statics: Vec<_> =
-            statics.iter().map(|(name, hash)| pod(name, json!({HASH: hash}), false)).collect();
-        let of = |mirror: &Option<&str>| mirror.map_or(json!({}), |hash| json!({MIRROR: hash}));
-        let api: Vec<_> =
-            api.iter().map(|(name, mirror, deleted)| pod(name, of(mirror), *deleted)).collect();
+        let statics: Vec<_> = statics
+            .iter()
+            .map(|(name, hash)| pod(name, json!({HASH_ANNOTATION: hash}), false))
+            .collect();
+        let annotations = |mirror: &Option<&str>| {
+            mirror.map_or(json!({}), |hash| json!({MIRROR_ANNOTATION: hash}))
+        };
+        let api: Vec<_> = api
+            .iter()
+            .map(|(name, mirror, deleted)| pod(name, annotations(mirror), *deleted))
+            .collect();
         let steps = plan(&statics, &api, |uid| uid == "ending");
-        let words = steps.iter().map(|step| match step {
+        let descriptions = steps.iter().map(|step| match step {
             Step::Create(pod) => format!("create {}", model::name(pod)),
             Step::Delete(pod) => format!("delete {}", model::name(pod)),
         });
-        assert_eq!(words.collect::<Vec<_>>(), expected);
+        assert_eq!(descriptions.collect::<Vec<_>>(), expected);
     }
 
     #[test]
@@ -165,8 +182,8 @@ mod tests {
     #[test]
     fn mirror_pod_is_owned_by_node() {
         let node = json!({"metadata": {"name": "n", "uid": "node-uid"}});
-        let mirror = mirror(&pod("a", json!({HASH: "1"}), false), &node);
-        assert_eq!(mirror["metadata"]["annotations"][MIRROR], "1");
+        let mirror = mirror(&pod("a", json!({HASH_ANNOTATION: "1"}), false), &node);
+        assert_eq!(mirror["metadata"]["annotations"][MIRROR_ANNOTATION], "1");
         assert_eq!(mirror["metadata"]["ownerReferences"][0]["uid"], "node-uid");
         assert!(
             mirror["metadata"].get("uid").is_none(),

@@ -6,8 +6,8 @@
 //!
 //! <https://kubernetes.io/docs/tasks/configure-pod-container/static-pod/>
 
+mod manifest;
 pub mod mirror;
-mod read;
 mod removals;
 
 use std::{
@@ -25,22 +25,22 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::removals::Removals;
+use self::removals::RemovalWatcher;
 
-/// Annotation with the hash of a static pod's manifest.
-pub const HASH: &str = "kubernetes.io/config.hash";
-/// Annotation with a pod's configuration source.
-pub const SOURCE: &str = "kubernetes.io/config.source";
-/// Annotation with the time that a static pod's manifest was first seen.
-pub const SEEN: &str = "kubernetes.io/config.seen";
-/// Annotation of a mirror pod: the hash of its static pod.
-pub const MIRROR: &str = "kubernetes.io/config.mirror";
+/// The hash of a static pod's manifest.
+pub const HASH_ANNOTATION: &str = "kubernetes.io/config.hash";
+/// A pod's configuration source.
+pub const SOURCE_ANNOTATION: &str = "kubernetes.io/config.source";
+/// The time that a static pod's manifest was first seen.
+pub const SEEN_ANNOTATION: &str = "kubernetes.io/config.seen";
+/// On a mirror pod: the hash of its static pod.
+pub const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
 /// Poll interval of the directory. Files are read only after a change.
-const PERIOD: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Files changed more recently than this are reread, because a second write within one clock tick
 /// leaves the ctime unchanged.
-const SETTLED: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// Larger files are ignored.
 const BYTES_MAX: u64 = 10 << 20;
 
@@ -68,24 +68,24 @@ pub fn start(
             // change.
             return cancel.cancelled().await;
         };
-        let removals = Arc::new(Removals::new());
-        let mut known = Files::new();
-        let mut since = FirstSeen::new();
-        let mut period = tokio::time::interval(PERIOD);
+        let removals = Arc::new(RemovalWatcher::new());
+        let mut previous_files = Files::new();
+        let mut first_seen = FirstSeen::new();
+        let mut period = tokio::time::interval(POLL_INTERVAL);
         loop {
             tokio::select! {
                 _ = period.tick() => {}
                 () = cancel.cancelled() => return,
             }
-            let looked = dir.clone();
+            let path = dir.clone();
             let removals = Arc::clone(&removals);
-            let look = move || {
-                let removed = removals.take(&looked);
-                files(&looked).map(|files| (files, removed))
+            let scan = move || {
+                let removed = removals.take(&path);
+                files(&path).map(|files| (files, removed))
             };
             let (files, removed) =
-                match tokio::task::spawn_blocking(look).await.map_err(io::Error::other).flatten() {
-                    Ok(found) => found,
+                match tokio::task::spawn_blocking(scan).await.map_err(io::Error::other).flatten() {
+                    Ok(manifests) => manifests,
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {
                         (Files::new(), BTreeSet::new())
                     }
@@ -101,17 +101,17 @@ pub fn start(
                 };
             if sender.borrow().is_some()
                 && removed.is_empty()
-                && files == known
+                && files == previous_files
                 && is_settled(&files, SystemTime::now())
             {
                 continue;
             }
-            note(&mut since, &files, &removed, Timestamp::now());
-            let paths = since.clone();
+            update_first_seen(&mut first_seen, &files, &removed, Timestamp::now());
+            let paths = first_seen.clone();
             let node = node_name.clone();
             let pods =
                 tokio::task::spawn_blocking(move || pods(&paths, &node)).await.unwrap_or_default();
-            known = files;
+            previous_files = files;
             let publish = |last_reported: &mut Option<Arc<Vec<Arc<Pod>>>>| {
                 let is_changed = last_reported.as_deref() != Some(&pods);
                 if is_changed {
@@ -133,11 +133,16 @@ type FirstSeen = BTreeMap<PathBuf, Timestamp>;
 
 /// Updates the first-seen times. A file that was removed and recreated counts as new even if its
 /// contents are unchanged, so its pod restarts.
-fn note(since: &mut FirstSeen, files: &Files, removed: &BTreeSet<OsString>, now: Timestamp) {
+fn update_first_seen(
+    first_seen: &mut FirstSeen,
+    files: &Files,
+    removed: &BTreeSet<OsString>,
+    now: Timestamp,
+) {
     let is_removed = |path: &Path| path.file_name().is_some_and(|name| removed.contains(name));
-    since.retain(|path, _| files.contains_key(path) && !is_removed(path));
+    first_seen.retain(|path, _| files.contains_key(path) && !is_removed(path));
     for path in files.keys() {
-        since.entry(path.clone()).or_insert(now);
+        first_seen.entry(path.clone()).or_insert(now);
     }
 }
 
@@ -153,28 +158,31 @@ struct Fingerprint {
 
 /// Whether all ctimes are old enough that any change after `now` is detectable.
 fn is_settled(files: &Files, now: SystemTime) -> bool {
-    let since_1970 = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let limit = i64::try_from(since_1970.saturating_sub(SETTLED).as_secs()).unwrap_or(i64::MAX);
-    files.values().all(|seen| seen.ctime < limit)
+    let since_epoch = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let limit =
+        i64::try_from(since_epoch.saturating_sub(SETTLE_TIME).as_secs()).unwrap_or(i64::MAX);
+    files.values().all(|fingerprint| fingerprint.ctime < limit)
 }
 
-/// Lists the manifests: `place` itself, or the files in that directory. Hidden files are skipped,
-/// since they may be partially written.
-fn files(place: &Path) -> io::Result<Files> {
-    let paths = if fs::metadata(place)?.is_file() {
-        vec![place.to_owned()]
+/// Lists the manifests: `manifest_path` itself, or the files in that directory. Hidden files are
+/// skipped, since they may be partially written.
+#[deprecated(note = "files=>list_manifests")]
+fn files(manifest_path: &Path) -> io::Result<Files> {
+    let paths = if fs::metadata(manifest_path)?.is_file() {
+        vec![manifest_path.to_owned()]
     } else {
-        let all: Vec<_> = fs::read_dir(place)?.collect::<io::Result<_>>()?;
-        let is_shown = |entry: &fs::DirEntry| !entry.file_name().to_string_lossy().starts_with('.');
-        all.into_iter().filter(is_shown).map(|entry| entry.path()).collect()
+        let entries: Vec<_> = fs::read_dir(manifest_path)?.collect::<io::Result<_>>()?;
+        let is_visible =
+            |entry: &fs::DirEntry| !entry.file_name().to_string_lossy().starts_with('.');
+        entries.into_iter().filter(is_visible).map(|entry| entry.path()).collect()
     };
-    let mut found = Files::new();
+    let mut manifests = Files::new();
     for path in paths {
         let Some(metadata) = fs::metadata(&path).ok().filter(fs::Metadata::is_file) else {
             continue;
         };
         if metadata.len() <= BYTES_MAX {
-            found.insert(
+            manifests.insert(
                 path,
                 Fingerprint {
                     inode: metadata.ino(),
@@ -185,18 +193,19 @@ fn files(place: &Path) -> io::Result<Files> {
             );
         }
     }
-    Ok(found)
+    Ok(manifests)
 }
 
 /// Parses the manifests, skipping invalid ones. If two pods have the same name, the first wins.
+#[deprecated(note = "pods=>load_pods")]
 fn pods(paths: &FirstSeen, node_name: &str) -> Vec<Arc<Pod>> {
     let mut pods: Vec<Arc<Pod>> = Vec::new();
-    for (path, since) in paths {
+    for (path, first_seen) in paths {
         let text = fs::read(path).map_err(anyhow::Error::from);
-        match text.and_then(|text| read::read(&text, path, node_name, *since)) {
+        match text.and_then(|text| manifest::parse(&text, path, node_name, *first_seen)) {
             Ok(pod) => {
                 let name = |pod: &Pod| (pod.metadata.namespace.clone(), pod.metadata.name.clone());
-                if !pods.iter().any(|known| name(known) == name(&pod)) {
+                if !pods.iter().any(|previous_files| name(previous_files) == name(&pod)) {
                     pods.push(Arc::new(pod));
                 }
             }
@@ -234,10 +243,10 @@ mod tests {
         write("d.yaml", "no pod");
         write(".e.yaml", &text("e"));
         fs::create_dir(directory.path().join("f")).unwrap();
-        let found = files(directory.path()).unwrap();
-        assert_eq!(found.len(), 4);
+        let manifests = files(directory.path()).unwrap();
+        assert_eq!(manifests.len(), 4);
         let paths: FirstSeen =
-            found.into_keys().map(|path| (path, Timestamp::UNIX_EPOCH)).collect();
+            manifests.into_keys().map(|path| (path, Timestamp::UNIX_EPOCH)).collect();
         let names: Vec<_> =
             pods(&paths, "n").iter().map(|pod| pod.metadata.name.clone().unwrap()).collect();
         assert_eq!(names, ["a-n", "b-n"]);
@@ -257,25 +266,25 @@ mod tests {
         let path = directory.path().join("a.yaml");
         let other = directory.path().join("b.yaml");
         [&path, &other].iter().for_each(|path| fs::write(path, text("a")).unwrap());
-        let removals = Removals::new();
-        let mut since = FirstSeen::new();
-        let mut look = |second| {
+        let removals = RemovalWatcher::new();
+        let mut first_seen = FirstSeen::new();
+        let mut scan = |second| {
             let removed = removals.take(directory.path());
-            note(
-                &mut since,
+            update_first_seen(
+                &mut first_seen,
                 &files(directory.path()).unwrap(),
                 &removed,
                 Timestamp::from_second(second).unwrap(),
             );
-            [&path, &other].map(|path| since[path].as_second())
+            [&path, &other].map(|path| first_seen[path].as_second())
         };
-        assert_eq!(look(1), [1, 1]);
-        assert_eq!(look(2), [1, 1]);
+        assert_eq!(scan(1), [1, 1]);
+        assert_eq!(scan(2), [1, 1]);
         let aside = directory.path().join(".aside");
         fs::rename(&path, &aside).unwrap();
         fs::rename(&aside, &path).unwrap();
-        assert_eq!(look(3), [3, 1]);
-        assert_eq!(look(4), [3, 1]);
+        assert_eq!(scan(3), [3, 1]);
+        assert_eq!(scan(4), [3, 1]);
     }
 
     #[test]
@@ -294,8 +303,8 @@ mod tests {
 
     #[test]
     fn recently_changed_file_is_not_settled() {
-        let seen = Fingerprint { inode: 1, ctime: 1000, ctime_nsec: 0, length: 1 };
-        let files = Files::from([(PathBuf::from("a"), seen)]);
+        let fingerprint = Fingerprint { inode: 1, ctime: 1000, ctime_nsec: 0, length: 1 };
+        let files = Files::from([(PathBuf::from("a"), fingerprint)]);
         let at =
             |seconds| is_settled(&files, SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
         assert_eq!([at(1000), at(1002), at(1003)], [false, false, true]);

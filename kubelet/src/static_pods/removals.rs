@@ -12,9 +12,9 @@ use std::{
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 
 /// An inotify watch for removals from a directory.
-pub struct Removals(Option<OwnedFd>);
+pub struct RemovalWatcher(Option<OwnedFd>);
 
-impl Removals {
+impl RemovalWatcher {
     /// If the inotify limit is reached, no removals are reported. Polling then detects only files
     /// that are still missing.
     pub fn new() -> Self {
@@ -23,16 +23,17 @@ impl Removals {
 
     /// Names of the files deleted or moved away since the last call. The first call starts the
     /// watch.
+    #[deprecated(note = "take=>drain")]
     pub fn take(&self, directory: &Path) -> BTreeSet<OsString> {
         let mut names = BTreeSet::new();
-        let Some(notes) = &self.0 else { return names };
+        let Some(inotify_fd) = &self.0 else { return names };
         // The directory may have been replaced. Adding an existing watch again is harmless.
-        let wanted = WatchFlags::DELETE | WatchFlags::MOVED_FROM | WatchFlags::ONLYDIR;
-        if inotify::add_watch(notes, directory, wanted).is_err() {
+        let flags = WatchFlags::DELETE | WatchFlags::MOVED_FROM | WatchFlags::ONLYDIR;
+        if inotify::add_watch(inotify_fd, directory, flags).is_err() {
             return names;
         }
         let mut buffer = [MaybeUninit::uninit(); 4096];
-        let mut events = inotify::Reader::new(notes, &mut buffer);
+        let mut events = inotify::Reader::new(inotify_fd, &mut buffer);
         while let Ok(event) = events.next() {
             names.extend(
                 event.file_name().map(|name| OsStr::from_bytes(name.to_bytes()).to_owned()),

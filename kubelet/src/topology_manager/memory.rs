@@ -102,7 +102,8 @@ impl MemoryManager {
         // Regular init containers are not counted, because they exit before the app containers
         // start.
         for spec in containers.filter(|spec| {
-            model::list_of(pod, &spec.name) == ContainerType::Regular || model::is_sidecar(spec)
+            model::container_type(pod, &spec.name) == ContainerType::Regular
+                || model::is_sidecar(spec)
         }) {
             let resources = spec.resources.as_ref();
             let all = [

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::Mode;
 use crate::{
     network::addresses::PodRange,
-    node::own::{Condition, ConditionStatus},
+    node::watcher::{Condition, ConditionStatus},
 };
 
 /// The Node annotation that holds an [`Announcement`] as JSON.

@@ -26,12 +26,12 @@ pub struct Stop {
     /// IDs of containers that are stopping concurrently and must exit before this one is stopped.
     pub after: Vec<String>,
     /// Whether the container is restarted afterwards, regardless of its exit code.
-    pub restarts: bool,
+    pub will_restart: bool,
 }
 
 impl Stop {
     /// Stops one container with the default message.
-    pub fn of(container: &Container, grace: Duration) -> Self {
+    pub fn new(container: &Container, grace: Duration) -> Self {
         Self {
             id: container.id.clone(),
             container: container.name.clone(),
@@ -44,25 +44,26 @@ impl Stop {
 /// Stops all running containers. Termination begins for all at once, but sidecars stop after the
 /// regular containers, in reverse order.
 /// <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#termination-with-sidecars>
-pub fn all(pod: &Pod, observed: &Observed, grace: Duration) -> Vec<Stop> {
+pub fn for_running_containers(pod: &Pod, observed: &Observed, grace: Duration) -> Vec<Stop> {
     let running: Vec<_> = observed
         .containers
         .iter()
         .filter(|container| container.state == ContainerState::Running)
         .collect();
-    let is_main = |container: &Container| {
+    let is_regular = |container: &Container| {
         model::containers(pod).iter().any(|spec| spec.name == container.name)
     };
-    let sidecar = |container: &Container| {
+    let sidecar_index = |container: &Container| {
         let sidecars = model::init_containers(pod).iter().filter(|spec| is_sidecar(spec));
         sidecars.map(|spec| &spec.name).position(|name| *name == container.name)
     };
-    let one = |container: &&Container| {
-        let own = sidecar(container);
-        let is_before =
-            |other: &&&Container| own.is_some() && (is_main(other) || sidecar(other) > own);
-        let after = running.iter().filter(is_before).map(|other| other.id.clone()).collect();
-        Stop { after, ..Stop::of(container, grace.max(GRACE_MIN)) }
+    let to_stop = |container: &&Container| {
+        let index = sidecar_index(container);
+        let stops_first = |other: &&&Container| {
+            index.is_some() && (is_regular(other) || sidecar_index(other) > index)
+        };
+        let after = running.iter().filter(stops_first).map(|other| other.id.clone()).collect();
+        Stop { after, ..Stop::new(container, grace.max(GRACE_MIN)) }
     };
-    running.iter().map(one).collect()
+    running.iter().map(to_stop).collect()
 }

@@ -1,10 +1,13 @@
 //! Table-driven tests of the planned actions.
 #![allow(clippy::unwrap_used)]
 
+mod power_loss;
+mod restart_all;
+
 use serde_json::json;
 
 use super::*;
-use crate::{pods::model::Failure, probes::Verdicts};
+use crate::{pods::model::StartFailure, probes::ProbeResults};
 
 fn pod(extra: serde_json::Value) -> Pod {
     let mut pod = json!({
@@ -50,7 +53,7 @@ fn container(name: &str, attempt: u32, state: ContainerState, exit_code: i32) ->
         state,
         created_at: 0,
         started_at: 1,
-        finished_at: i64::from(has_end(state)) * 1_000_000_000,
+        finished_at: i64::from(has_exited(state)) * 1_000_000_000,
         exit_code,
         reason: String::new(),
         message: String::new(),
@@ -61,11 +64,11 @@ fn container(name: &str, attempt: u32, state: ContainerState, exit_code: i32) ->
     }
 }
 
-fn has_end(state: ContainerState) -> bool {
+fn has_exited(state: ContainerState) -> bool {
     matches!(state, ContainerState::Exited | ContainerState::Unknown)
 }
 
-fn with(containers: Vec<Container>) -> Observed {
+fn in_ready_sandbox(containers: Vec<Container>) -> Observed {
     Observed { sandboxes: vec![sandbox(SandboxState::Ready)], containers }
 }
 
@@ -86,58 +89,69 @@ fn stop(name: &str, seconds: u64) -> Stop {
     }
 }
 
-fn decide(pod: &Pod, observed: &Observed, memory: &WorkerState) -> Plan {
-    plan(pod, false, observed, memory, at(5))
+fn decide(pod: &Pod, observed: &Observed, worker_state: &WorkerState) -> Plan {
+    plan(pod, false, observed, worker_state, at(5))
 }
 
 #[test]
 fn sandbox_is_created_before_containers() {
-    let memory = WorkerState::default();
+    let worker_state = WorkerState::default();
     let pod = pod(json!({}));
     assert_eq!(
-        decide(&pod, &Observed::default(), &memory).actions,
+        decide(&pod, &Observed::default(), &worker_state).actions,
         [Action::RunSandbox { attempt: 0 }]
     );
-    assert_eq!(decide(&pod, &with(vec![]), &memory).actions, [start("a", 0)]);
+    assert_eq!(decide(&pod, &in_ready_sandbox(vec![]), &worker_state).actions, [start("a", 0)]);
     assert_eq!(
-        decide(&pod, &with(vec![container("a", 0, ContainerState::Running, 0)]), &memory).actions,
+        decide(
+            &pod,
+            &in_ready_sandbox(vec![container("a", 0, ContainerState::Running, 0)]),
+            &worker_state
+        )
+        .actions,
         []
     );
 }
 
 #[test]
 fn a_dead_sandbox_is_replaced_only_after_its_teardown() {
-    let mut observed = with(vec![container("a", 0, ContainerState::Unknown, 0)]);
+    let mut observed = in_ready_sandbox(vec![container("a", 0, ContainerState::Unknown, 0)]);
     observed.sandboxes[0].state = SandboxState::NotReady;
     let pod = pod(json!({}));
-    let mut memory = WorkerState::default();
-    assert_eq!(decide(&pod, &observed, &memory).actions, [Action::StopSandbox { id: "s".into() }]);
-    memory.teardown.record_success("s");
-    assert_eq!(decide(&pod, &observed, &memory).actions, [Action::RunSandbox { attempt: 1 }]);
+    let mut worker_state = WorkerState::default();
+    assert_eq!(
+        decide(&pod, &observed, &worker_state).actions,
+        [Action::StopSandbox { id: "s".into() }]
+    );
+    worker_state.teardown.record_success("s");
+    assert_eq!(decide(&pod, &observed, &worker_state).actions, [Action::RunSandbox { attempt: 1 }]);
 }
 
 #[test]
 fn a_failed_teardown_is_retried_with_backoff_in_every_phase() {
     let old = Sandbox { id: "old".into(), ..sandbox(SandboxState::NotReady) };
     let dead = Observed { sandboxes: vec![old.clone()], containers: vec![] };
-    let mut replaced = with(vec![container("a", 0, ContainerState::Running, 0)]);
+    let mut replaced = in_ready_sandbox(vec![container("a", 0, ContainerState::Running, 0)]);
     replaced.sandboxes = vec![old, Sandbox { attempt: 1, ..sandbox(SandboxState::Ready) }];
     let retry = Action::StopSandbox { id: "old".into() };
     for (phase, observed) in
         [("Pending", &dead), ("Running", &replaced), ("Succeeded", &dead), ("Failed", &dead)]
     {
         let pod = pod(json!({"status": {"phase": phase}}));
-        let mut memory = WorkerState::default();
-        memory.teardown.record_failure(at(5), 1.0);
-        let waiting = decide(&pod, observed, &memory);
+        let mut worker_state = WorkerState::default();
+        worker_state.teardown.record_failure(at(5), 1.0);
+        let waiting = decide(&pod, observed, &worker_state);
         assert!(waiting.actions.is_empty() && waiting.wake.is_some(), "{phase}: {waiting:?}");
         assert_eq!(
-            plan(&pod, false, observed, &memory, at(6)).actions,
+            plan(&pod, false, observed, &worker_state, at(6)).actions,
             std::slice::from_ref(&retry),
             "{phase}"
         );
-        memory.teardown.record_success("old");
-        assert!(!plan(&pod, false, observed, &memory, at(6)).actions.contains(&retry), "{phase}");
+        worker_state.teardown.record_success("old");
+        assert!(
+            !plan(&pod, false, observed, &worker_state, at(6)).actions.contains(&retry),
+            "{phase}"
+        );
     }
 }
 
@@ -145,39 +159,39 @@ fn a_failed_teardown_is_retried_with_backoff_in_every_phase() {
 fn no_actions_are_planned_during_sandbox_backoff() {
     let observed =
         Observed { sandboxes: vec![sandbox(SandboxState::NotReady)], containers: vec![] };
-    let failure = Failure {
+    let failure = StartFailure {
         image: String::new(),
         reason: WaitingReason::FailedCreatePodSandBox,
         message: String::new(),
         retry_at: at(7),
-        times: 1,
+        count: 1,
         waiting: Default::default(),
     };
-    let memory = WorkerState {
+    let worker_state = WorkerState {
         failures: BTreeMap::from([(String::new(), failure)]),
         ..WorkerState::default()
     };
     let pod = pod(json!({}));
-    let waiting = decide(&pod, &observed, &memory);
+    let waiting = decide(&pod, &observed, &worker_state);
     assert_eq!((waiting.actions, waiting.wake), (vec![], Some(at(7))));
-    let actions = plan(&pod, false, &observed, &memory, at(7)).actions;
+    let actions = plan(&pod, false, &observed, &worker_state, at(7)).actions;
     assert_eq!(actions, [Action::StopSandbox { id: "s".into() }]);
 }
 
 #[test]
 fn terminal_pod_has_no_active_deadline() {
-    let memory = WorkerState { start_time: Some(at(1)), ..WorkerState::default() };
-    for (phase, wanted) in
+    let worker_state = WorkerState { start_time: Some(at(1)), ..WorkerState::default() };
+    for (phase, expected) in
         [("Pending", Some(at(4))), ("Running", Some(at(4))), ("Succeeded", None), ("Failed", None)]
     {
         let pod = pod(json!({"spec": {"activeDeadlineSeconds": 3}, "status": {"phase": phase}}));
-        assert_eq!(deadline(&pod, &memory), wanted, "{phase}");
+        assert_eq!(deadline(&pod, &worker_state), expected, "{phase}");
     }
 }
 
 #[test]
 fn exited_container_restarts_according_to_the_restart_policy() {
-    for (policy, exit_code, again) in [
+    for (policy, exit_code, restarts) in [
         ("Always", 0, true),
         ("Always", 1, true),
         ("OnFailure", 0, false),
@@ -185,20 +199,21 @@ fn exited_container_restarts_according_to_the_restart_policy() {
         ("Never", 1, false),
     ] {
         let pod = pod(json!({"spec": {"restartPolicy": policy}}));
-        let observed = with(vec![container("a", 0, ContainerState::Exited, exit_code)]);
+        let observed = in_ready_sandbox(vec![container("a", 0, ContainerState::Exited, exit_code)]);
         let actions = decide(&pod, &observed, &WorkerState::default()).actions;
-        let wanted = if again { start("a", 1) } else { Action::StopSandbox { id: "s".into() } };
-        assert_eq!(actions, [wanted], "{policy} {exit_code}");
+        let expected =
+            if restarts { start("a", 1) } else { Action::StopSandbox { id: "s".into() } };
+        assert_eq!(actions, [expected], "{policy} {exit_code}");
     }
 }
 
 #[test]
 fn repeated_failures_cause_crash_loop_backoff() {
     let pod = pod(json!({}));
-    let observed = with(vec![container("a", 2, ContainerState::Exited, 1)]);
-    let memory =
+    let observed = in_ready_sandbox(vec![container("a", 2, ContainerState::Exited, 1)]);
+    let worker_state =
         WorkerState { restarts: BTreeMap::from([("a".into(), 2)]), ..WorkerState::default() };
-    let plan = decide(&pod, &observed, &memory);
+    let plan = decide(&pod, &observed, &worker_state);
     assert_eq!(plan.actions, []);
     assert_eq!(plan.wake, Some(at(21)), "exit at second 1 plus a 20 s backoff");
     let message = "back-off 20s restarting failed container=a pod=p_n(u)".to_owned();
@@ -208,25 +223,31 @@ fn repeated_failures_cause_crash_loop_backoff() {
 #[test]
 fn init_containers_run_one_after_the_other() {
     let pod = pod(json!({"spec": {"initContainers": [{"name": "i"}, {"name": "j"}]}}));
-    let memory = WorkerState::default();
-    assert_eq!(decide(&pod, &with(vec![]), &memory).actions, [start("i", 0)]);
-    let running = with(vec![container("i", 0, ContainerState::Running, 0)]);
-    assert_eq!(decide(&pod, &running, &memory).actions, []);
+    let worker_state = WorkerState::default();
+    assert_eq!(decide(&pod, &in_ready_sandbox(vec![]), &worker_state).actions, [start("i", 0)]);
+    let running = in_ready_sandbox(vec![container("i", 0, ContainerState::Running, 0)]);
+    assert_eq!(decide(&pod, &running, &worker_state).actions, []);
     let mut containers = vec![container("i", 0, ContainerState::Exited, 0)];
-    assert_eq!(decide(&pod, &with(containers.clone()), &memory).actions, [start("j", 0)]);
+    assert_eq!(
+        decide(&pod, &in_ready_sandbox(containers.clone()), &worker_state).actions,
+        [start("j", 0)]
+    );
     containers.push(container("j", 0, ContainerState::Exited, 1));
-    assert_eq!(decide(&pod, &with(containers.clone()), &memory).actions, [start("j", 1)]);
+    assert_eq!(
+        decide(&pod, &in_ready_sandbox(containers.clone()), &worker_state).actions,
+        [start("j", 1)]
+    );
     containers.push(container("j", 1, ContainerState::Exited, 0));
-    assert_eq!(decide(&pod, &with(containers), &memory).actions, [start("a", 0)]);
+    assert_eq!(decide(&pod, &in_ready_sandbox(containers), &worker_state).actions, [start("a", 0)]);
 }
 
 #[test]
 fn sidecar_starts_first_and_does_not_block_regular_containers() {
     let pod = pod(json!({"spec": {"initContainers": [{"name": "i", "restartPolicy": "Always"}]}}));
-    let memory = WorkerState::default();
-    assert_eq!(decide(&pod, &with(vec![]), &memory).actions, [start("i", 0)]);
-    let running = with(vec![container("i", 0, ContainerState::Running, 0)]);
-    assert_eq!(decide(&pod, &running, &memory).actions, [start("a", 0)]);
+    let worker_state = WorkerState::default();
+    assert_eq!(decide(&pod, &in_ready_sandbox(vec![]), &worker_state).actions, [start("i", 0)]);
+    let running = in_ready_sandbox(vec![container("i", 0, ContainerState::Running, 0)]);
+    assert_eq!(decide(&pod, &running, &worker_state).actions, [start("a", 0)]);
 }
 
 #[test]
@@ -234,36 +255,50 @@ fn sidecar_backoff_does_not_block_init_once_a_later_container_has_started() {
     let pod = pod(json!({
         "spec": {"initContainers": [{"name": "s", "restartPolicy": "Always"}, {"name": "i"}]},
     }));
-    let memory =
+    let worker_state =
         WorkerState { restarts: BTreeMap::from([("s".into(), 3)]), ..WorkerState::default() };
-    let tired = container("s", 3, ContainerState::Exited, 1);
+    let backing_off = container("s", 3, ContainerState::Exited, 1);
     assert_eq!(
-        decide(&pod, &with(vec![tired.clone()]), &memory).actions,
+        decide(&pod, &in_ready_sandbox(vec![backing_off.clone()]), &worker_state).actions,
         [],
         "no later container has started"
     );
     let done = container("i", 0, ContainerState::Exited, 0);
-    assert_eq!(decide(&pod, &with(vec![tired.clone(), done]), &memory).actions, [start("a", 0)]);
+    assert_eq!(
+        decide(&pod, &in_ready_sandbox(vec![backing_off.clone(), done]), &worker_state).actions,
+        [start("a", 0)]
+    );
     let failed = container("i", 0, ContainerState::Exited, 1);
-    assert_eq!(decide(&pod, &with(vec![tired, failed]), &memory).actions, [start("i", 1)]);
+    assert_eq!(
+        decide(&pod, &in_ready_sandbox(vec![backing_off, failed]), &worker_state).actions,
+        [start("i", 1)]
+    );
 }
 
 #[test]
 fn a_failed_liveness_probe_stops_the_container() {
     let pod = pod(json!({"spec": {"terminationGracePeriodSeconds": 7}}));
-    let verdicts = Verdicts { live: Some(false), ..Verdicts::default() };
-    let memory = WorkerState {
-        verdicts: BTreeMap::from([("a0".into(), verdicts)]),
+    let probe_results = ProbeResults { live: Some(false), ..ProbeResults::default() };
+    let worker_state = WorkerState {
+        probe_results: BTreeMap::from([("a0".into(), probe_results)]),
         ..WorkerState::default()
     };
-    let plan = decide(&pod, &with(vec![container("a", 0, ContainerState::Running, 0)]), &memory);
+    let plan = decide(
+        &pod,
+        &in_ready_sandbox(vec![container("a", 0, ContainerState::Running, 0)]),
+        &worker_state,
+    );
     let message = "Container a failed liveness probe, will be restarted".to_owned();
-    assert_eq!(plan.actions, [Action::Stop(Stop { message, restarts: true, ..stop("a", 7) })]);
+    assert_eq!(plan.actions, [Action::Stop(Stop { message, will_restart: true, ..stop("a", 7) })]);
     let sidecar = json!([{"name": "a", "restartPolicy": "Always"}]);
     let pod =
         self::pod(json!({"spec": {"initContainers": sidecar, "containers": [{"name": "b"}]}}));
-    let actions =
-        decide(&pod, &with(vec![container("a", 0, ContainerState::Running, 0)]), &memory).actions;
+    let actions = decide(
+        &pod,
+        &in_ready_sandbox(vec![container("a", 0, ContainerState::Running, 0)]),
+        &worker_state,
+    )
+    .actions;
     assert!(
         matches!(
             &actions[0],
@@ -275,32 +310,35 @@ fn a_failed_liveness_probe_stops_the_container() {
 
 #[test]
 fn container_stopped_for_restart_is_restarted_regardless_of_exit_code() {
-    let verdicts = Verdicts { live: Some(false), ..Verdicts::default() };
-    let mut memory = WorkerState {
-        verdicts: BTreeMap::from([("a0".into(), verdicts)]),
+    let probe_results = ProbeResults { live: Some(false), ..ProbeResults::default() };
+    let mut worker_state = WorkerState {
+        probe_results: BTreeMap::from([("a0".into(), probe_results)]),
         ..WorkerState::default()
     };
     for (policy, will_restart) in [("OnFailure", true), ("Never", false)] {
         let pod = pod(json!({"spec": {"restartPolicy": policy}}));
-        let found =
-            decide(&pod, &with(vec![container("a", 0, ContainerState::Running, 0)]), &memory)
-                .actions;
+        let actual = decide(
+            &pod,
+            &in_ready_sandbox(vec![container("a", 0, ContainerState::Running, 0)]),
+            &worker_state,
+        )
+        .actions;
         assert!(
-            matches!(&found[..], [Action::Stop(stop)] if stop.restarts == will_restart),
-            "{policy}: {found:?}"
+            matches!(&actual[..], [Action::Stop(stop)] if stop.will_restart == will_restart),
+            "{policy}: {actual:?}"
         );
     }
     let pod = pod(json!({"spec": {"restartPolicy": "OnFailure"}}));
-    let ended = with(vec![container("a", 0, ContainerState::Exited, 0)]);
+    let exited = in_ready_sandbox(vec![container("a", 0, ContainerState::Exited, 0)]);
     assert_eq!(
-        decide(&pod, &ended, &memory).actions,
+        decide(&pod, &exited, &worker_state).actions,
         [Action::StopSandbox { id: "s".into() }],
         "a container that exited successfully on its own is not restarted"
     );
-    memory.replaced.insert("a0".into());
-    assert_eq!(decide(&pod, &ended, &memory).actions, [start("a", 1)]);
-    memory.forget_gone(&with(vec![]));
-    assert!(memory.replaced.is_empty() && memory.verdicts.is_empty());
+    worker_state.stopped_for_restart.insert("a0".into());
+    assert_eq!(decide(&pod, &exited, &worker_state).actions, [start("a", 1)]);
+    worker_state.prune_removed(&in_ready_sandbox(vec![]));
+    assert!(worker_state.stopped_for_restart.is_empty() && worker_state.probe_results.is_empty());
     // After a kubelet restart, the pending container restart is recovered from the pod's status.
     let reported = json!({
         "name": "a",
@@ -316,9 +354,9 @@ fn container_stopped_for_restart_is_restarted_regardless_of_exit_code() {
         "spec": {"restartPolicy": "OnFailure"},
         "status": {"containerStatuses": [reported]},
     }));
-    let mut memory = WorkerState::default();
-    memory.restore_pending_restarts(&pod);
-    assert_eq!(decide(&pod, &ended, &memory).actions, [start("a", 1)]);
+    let mut worker_state = WorkerState::default();
+    worker_state.restore_pending_restarts(&pod);
+    assert_eq!(decide(&pod, &exited, &worker_state).actions, [start("a", 1)]);
 }
 
 #[test]
@@ -326,47 +364,47 @@ fn image_change_restarts_the_container_without_backoff() {
     let pod = pod(
         json!({"spec": {"restartPolicy": "Never", "containers": [{"name": "a", "image": "b:2"}]}}),
     );
-    let made_of = |image: &str, state| {
-        let labels = BTreeMap::from([(config::IMAGE.to_owned(), image.to_owned())]);
+    let with_image = |image: &str, state| {
+        let labels = BTreeMap::from([(config::IMAGE_LABEL.to_owned(), image.to_owned())]);
         Container { labels, ..container("a", 2, state, 1) }
     };
-    let mut memory =
+    let mut worker_state =
         WorkerState { restarts: BTreeMap::from([("a".into(), 5)]), ..WorkerState::default() };
-    let running = |image| with(vec![made_of(image, ContainerState::Running)]);
+    let running = |image| in_ready_sandbox(vec![with_image(image, ContainerState::Running)]);
     let message = "Container a definition changed, will be restarted".to_owned();
-    let wanted = Stop { id: "a2".into(), message, restarts: true, ..stop("a", 30) };
-    assert_eq!(decide(&pod, &running("b:1"), &memory).actions, [Action::Stop(wanted)]);
-    assert_eq!(decide(&pod, &running("b:2"), &memory).actions, []);
-    memory.replaced.insert("a2".into());
-    let ended = with(vec![made_of("b:1", ContainerState::Exited)]);
+    let expected = Stop { id: "a2".into(), message, will_restart: true, ..stop("a", 30) };
+    assert_eq!(decide(&pod, &running("b:1"), &worker_state).actions, [Action::Stop(expected)]);
+    assert_eq!(decide(&pod, &running("b:2"), &worker_state).actions, []);
+    worker_state.stopped_for_restart.insert("a2".into());
+    let exited = in_ready_sandbox(vec![with_image("b:1", ContainerState::Exited)]);
     assert_eq!(
-        decide(&pod, &ended, &memory).actions,
+        decide(&pod, &exited, &worker_state).actions,
         [start("a", 3)],
         "restarts immediately despite restartPolicy Never"
     );
-    let failure = Failure {
+    let failure = StartFailure {
         image: "b:1".into(),
         reason: WaitingReason::ErrImagePull,
         message: String::new(),
         retry_at: at(60),
-        times: 1,
+        count: 1,
         waiting: Default::default(),
     };
-    memory.failures.insert("a".into(), failure.clone());
+    worker_state.failures.insert("a".into(), failure.clone());
     assert_eq!(
-        decide(&pod, &ended, &memory).actions,
+        decide(&pod, &exited, &worker_state).actions,
         [start("a", 3)],
         "the pull backoff of the old image does not apply"
     );
-    memory.failures.insert("a".into(), Failure { image: "b:2".into(), ..failure });
-    assert_eq!(decide(&pod, &ended, &memory).actions, []);
+    worker_state.failures.insert("a".into(), StartFailure { image: "b:2".into(), ..failure });
+    assert_eq!(decide(&pod, &exited, &worker_state).actions, []);
 }
 
 #[test]
 fn created_container_is_removed_before_the_next_attempt() {
-    let made = with(vec![container("a", 0, ContainerState::Created, 0)]);
+    let created = in_ready_sandbox(vec![container("a", 0, ContainerState::Created, 0)]);
     assert_eq!(
-        decide(&pod(json!({})), &made, &WorkerState::default()).actions,
+        decide(&pod(json!({})), &created, &WorkerState::default()).actions,
         [Action::Remove { id: "a0".into() }]
     );
 }
@@ -379,17 +417,20 @@ fn deletion_stops_containers_then_stops_and_removes_the_sandbox() {
             "deletionGracePeriodSeconds": 3,
         },
     }));
-    let memory = WorkerState::default();
-    let mut observed = with(vec![container("a", 0, ContainerState::Running, 0)]);
-    assert_eq!(decide(&pod, &observed, &memory).actions, [Action::Stop(stop("a", 3))]);
+    let worker_state = WorkerState::default();
+    let mut observed = in_ready_sandbox(vec![container("a", 0, ContainerState::Running, 0)]);
+    assert_eq!(decide(&pod, &observed, &worker_state).actions, [Action::Stop(stop("a", 3))]);
     observed.containers[0].state = ContainerState::Exited;
-    assert_eq!(decide(&pod, &observed, &memory).actions, [Action::StopSandbox { id: "s".into() }]);
+    assert_eq!(
+        decide(&pod, &observed, &worker_state).actions,
+        [Action::StopSandbox { id: "s".into() }]
+    );
     observed.sandboxes[0].state = SandboxState::NotReady;
     assert_eq!(
-        decide(&pod, &observed, &memory).actions,
+        decide(&pod, &observed, &worker_state).actions,
         [Action::RemoveSandbox { id: "s".into() }]
     );
-    assert!(decide(&pod, &Observed::default(), &memory).gone);
+    assert!(decide(&pod, &Observed::default(), &worker_state).is_torn_down);
 }
 
 #[test]
@@ -400,7 +441,7 @@ fn zero_grace_period_is_raised_to_one_second() {
             "deletionGracePeriodSeconds": 0,
         },
     }));
-    let observed = with(vec![container("a", 0, ContainerState::Running, 0)]);
+    let observed = in_ready_sandbox(vec![container("a", 0, ContainerState::Running, 0)]);
     assert_eq!(
         decide(&pod, &observed, &WorkerState::default()).actions,
         [Action::Stop(stop("a", 1))]
@@ -420,216 +461,21 @@ fn sidecars_stop_after_regular_containers_in_reverse_order() {
         let after = after.iter().map(|id| (*id).to_owned()).collect();
         Action::Stop(Stop { after, ..stop(name, 3) })
     };
-    let wanted =
+    let expected =
         [after("s", &["t0", "a0"]), after("t", &["a0"]), after("a", &[]), after("debugger", &[])];
-    assert_eq!(decide(&pod, &with(running.into()), &WorkerState::default()).actions, wanted);
-}
-
-#[test]
-fn restart_count_continues_after_power_loss() {
-    let status = json!({
-        "containerStatuses": [{
-            "name": "a",
-            "restartCount": 4,
-            "containerID": "kontiki://x",
-            "image": "",
-            "imageID": "",
-            "ready": true,
-        }],
-    });
-    let pod = pod(json!({"status": status}));
-    let mut memory = WorkerState::default();
-    memory.count_known(&pod);
-    assert_eq!(decide(&pod, &with(vec![]), &memory).actions, [start("a", 5)]);
-    memory.count_runs(&with(vec![container("a", 5, ContainerState::Running, 0)]));
     assert_eq!(
-        decide(&pod, &with(vec![]), &memory).actions,
-        [start("a", 6)],
-        "the restart count survives the removal of the containers"
+        decide(&pod, &in_ready_sandbox(running.into()), &WorkerState::default()).actions,
+        expected
     );
-}
-
-/// A pod that had run, on a node that has lost its containers.
-fn after_a_power_cut(policy: &str, statuses: serde_json::Value) -> (Pod, Observed) {
-    let names = ["a", "b"].map(|name| json!({"name": name}));
-    let status = json!({"phase": "Running", "containerStatuses": statuses});
-    let pod =
-        pod(json!({"spec": {"restartPolicy": policy, "containers": names}, "status": status}));
-    let observed = Observed::default().recall(&pod);
-    (pod, observed)
-}
-
-#[test]
-fn containers_restart_after_power_loss_according_to_the_restart_policy() {
-    let status = |name: &str, state: serde_json::Value| {
-        json!({
-            "name": name,
-            "restartCount": 0,
-            "containerID": format!("kontiki://{name}"),
-            "image": "",
-            "imageID": "",
-            "ready": true,
-            "state": state,
-        })
-    };
-    let running = |name| status(name, json!({"running": {"startedAt": "1970-01-01T00:00:01Z"}}));
-    let done = |name: &str| {
-        status(
-            name,
-            json!({
-                "terminated": {
-                    "exitCode": 0,
-                    "reason": "Completed",
-                    "containerID": format!("kontiki://{name}"),
-                },
-            }),
-        )
-    };
-    let sandbox = [Action::RunSandbox { attempt: 0 }];
-    let memory = WorkerState::default();
-    for (policy, statuses, wanted) in [
-        ("Always", json!([done("a"), running("b")]), &sandbox[..]),
-        ("OnFailure", json!([done("a"), running("b")]), &sandbox),
-        ("OnFailure", json!([done("a"), done("b")]), &[]),
-        ("Never", json!([done("a"), running("b")]), &[]),
-        ("Never", json!([running("a")]), &[]),
-        ("Never", json!([]), &sandbox),
-    ] {
-        let (pod, observed) = after_a_power_cut(policy, statuses.clone());
-        assert_eq!(decide(&pod, &observed, &memory).actions, wanted, "{policy} {statuses}");
-    }
-    // Only containers that had not completed start in the new sandbox.
-    let (pod, mut observed) = after_a_power_cut("OnFailure", json!([done("a"), running("b")]));
-    observed.sandboxes = with(vec![]).sandboxes;
-    assert_eq!(decide(&pod, &observed, &memory).actions, [start("b", 1)]);
-}
-
-#[test]
-fn sidecar_does_not_cause_a_rerun_under_restart_policy_never() {
-    let running = |name: &str| {
-        json!({
-            "name": name,
-            "restartCount": 0,
-            "containerID": format!("kontiki://{name}"),
-            "image": "",
-            "imageID": "",
-            "ready": true,
-            "state": {"running": {"startedAt": "1970-01-01T00:00:01Z"}},
-        })
-    };
-    let init = json!([{"name": "s", "restartPolicy": "Always"}, {"name": "i"}]);
-    let status = json!({"phase": "Pending", "initContainerStatuses": [running("s"), running("i")]});
-    for (policy, is_done) in [("Never", true), ("OnFailure", false)] {
-        let pod = pod(
-            json!({"spec": {"restartPolicy": policy, "initContainers": init}, "status": status}),
-        );
-        let observed = Observed::default().recall(&pod);
-        let memory = WorkerState::default();
-        assert_eq!(is_over(&pod, &observed, &memory, at(5)), is_done, "{policy}");
-        assert_eq!(decide(&pod, &observed, &memory).actions.is_empty(), is_done, "{policy}");
-    }
 }
 
 #[test]
 fn only_the_last_two_container_instances_are_kept() {
     let old = |attempt| container("a", attempt, ContainerState::Exited, 1);
-    let observed = with(vec![old(0), old(1), container("a", 2, ContainerState::Running, 0)]);
+    let observed =
+        in_ready_sandbox(vec![old(0), old(1), container("a", 2, ContainerState::Running, 0)]);
     assert_eq!(
         decide(&pod(json!({})), &observed, &WorkerState::default()).actions,
         [Action::Remove { id: "a0".into() }]
     );
-}
-
-#[test]
-fn matching_exit_code_restarts_all_containers() {
-    let all = json!([{
-        "action": "RestartAllContainers",
-        "exitCodes": {"operator": "In", "values": [42]},
-    }]);
-    let pod = pod(json!({
-        "spec": {
-            "restartPolicy": "Never",
-            "initContainers": [{"name": "i"}],
-            "containers": [
-                {"name": "a", "restartPolicy": "Never", "restartPolicyRules": all},
-                {"name": "b"},
-            ],
-        },
-    }));
-    let exited = |name: &str, attempt, code| container(name, attempt, ContainerState::Exited, code);
-    let since = |second: i64, container: Container| Container {
-        started_at: second * 1_000_000_000,
-        ..container
-    };
-    let running = |name: &str, attempt| container(name, attempt, ContainerState::Running, 0);
-    let mut memory = WorkerState::default();
-    let mut decide = |second, containers: &[Container]| {
-        let observed = with(containers.to_vec());
-        memory.record_restart_all_exits(&pod, &observed, at(second));
-        plan(&pod, false, &observed, &memory, at(second)).actions
-    };
-    // All running containers are killed immediately, including those started after the triggering
-    // exit.
-    let init = exited("i", 0, 0);
-    let end = exited("a", 0, 42);
-    let late = since(2, running("b", 0));
-    let stopped = decide(3, &[init.clone(), end.clone(), late]);
-    assert!(
-        matches!(
-            &stopped[..],
-            [Action::Stop(stop)] if stop.container == "b" && stop.grace.is_zero(),
-        ),
-        "{stopped:?}"
-    );
-    // Then all containers start again in order, including completed ones and those with the policy
-    // `Never`.
-    let mut found = vec![init, end, since(2, exited("b", 0, 137))];
-    assert_eq!(decide(4, &found), [start("i", 1)]);
-    found.push(since(5, exited("i", 1, 0)));
-    assert_eq!(decide(6, &found), [start("a", 1), start("b", 1)]);
-    let unstartable = Container { created_at: 7_000_000_000, started_at: 0, ..exited("b", 1, 128) };
-    let also = [&found[..], &[since(7, running("a", 1)), unstartable]].concat();
-    assert_eq!(
-        decide(8, &also),
-        [],
-        "a container that failed to start counts as already restarted"
-    );
-    // A container that repeatedly triggers `RestartAllContainers` backs off without delaying the
-    // other containers.
-    let tired = WorkerState {
-        restarts: BTreeMap::from([("a".into(), 3)]),
-        restart_all_at: [("a0".into(), 3_000_000_000)].into(),
-        ..WorkerState::default()
-    };
-    assert_eq!(plan(&pod, false, &with(found.clone()), &tired, at(6)).actions, [start("b", 1)]);
-    found.extend([since(7, running("a", 1)), since(7, running("b", 1))]);
-    assert_eq!(decide(8, &found), [], "once");
-    // A restarted kubelet has no record of the exit, and must not trigger the restart again.
-    memory = WorkerState::default();
-    memory.record_restart_all_exits(&pod, &with(found.clone()), at(9));
-    assert_eq!(plan(&pod, false, &with(found), &memory, at(9)).actions, []);
-}
-
-#[test]
-fn non_matching_exit_code_restarts_no_containers() {
-    let all = json!([{
-        "action": "RestartAllContainers",
-        "exitCodes": {"operator": "In", "values": [42]},
-    }]);
-    let pod = pod(json!({
-        "spec": {
-            "restartPolicy": "Never",
-            "containers": [
-                {"name": "a", "restartPolicy": "Never", "restartPolicyRules": all},
-                {"name": "b"},
-            ],
-        },
-    }));
-    let observed = with(vec![
-        container("a", 0, ContainerState::Exited, 1),
-        container("b", 0, ContainerState::Running, 0),
-    ]);
-    let mut memory = WorkerState::default();
-    memory.record_restart_all_exits(&pod, &observed, at(5));
-    assert_eq!(decide(&pod, &observed, &memory).actions, []);
 }

@@ -36,7 +36,7 @@ const DISRUPTION: &str = "DisruptionTarget";
 
 /// Condition types that the kubelet overwrites, and removes when it does not report them. Includes
 /// `DisruptionTarget` for static pods, which only the kubelet terminates.
-pub fn owned(is_static: bool) -> impl Iterator<Item = &'static str> {
+pub fn owned_condition_types(is_static: bool) -> impl Iterator<Item = &'static str> {
     CONDITIONS.into_iter().chain(is_static.then_some(DISRUPTION))
 }
 
@@ -83,13 +83,13 @@ impl Input<'_> {
         let before = conditions
             .iter()
             .find(|condition| condition.type_ == kind && condition.status == status);
-        let since =
+        let transition_time =
             before.and_then(|before| before.last_transition_time.as_ref()).map(|time| time.0);
         let mut condition = json!({
             "type": kind,
             "status": status,
             "lastProbeTime": null,
-            "lastTransitionTime": time(since.unwrap_or(self.now)),
+            "lastTransitionTime": time(transition_time.unwrap_or(self.now)),
         });
         if let Some(generation) = self.pod.metadata.generation {
             condition["observedGeneration"] = json!(generation);
@@ -116,7 +116,7 @@ impl Input<'_> {
             .collect();
         let ready = match ConditionState::for_terminal_phase(phase) {
             Some(state) => state,
-            None if self.memory.is_withdrawn => ConditionState::new(false)
+            None if self.state.is_withdrawn => ConditionState::new(false)
                 .with_reason("NodeShutdown")
                 .with_message("the node is shutting down"),
             None if unready.is_empty() => ConditionState::new(true),
@@ -150,7 +150,7 @@ impl Input<'_> {
         if restart::has_restart_all_rule(self.pod) {
             conditions.push(self.all_containers_restarting(phase));
         }
-        if let Some(has_volumes) = self.memory.has_image_volumes {
+        if let Some(has_volumes) = self.state.has_image_volumes {
             conditions
                 .push(self.condition(IMAGE_VOLUMES_CONDITION, ConditionState::new(has_volumes)));
         }
@@ -170,7 +170,7 @@ impl Input<'_> {
     /// Whether containers can start: a sandbox is ready and the volumes are mounted.
     fn is_ready_to_start_containers(&self) -> bool {
         let lacks_volumes = self
-            .memory
+            .state
             .failures
             .values()
             .any(|failure| failure.reason == WaitingReason::ContainerCreating);
@@ -181,11 +181,11 @@ impl Input<'_> {
 
     /// The `AllContainersRestarting` condition.
     fn all_containers_restarting(&self, phase: Phase) -> Value {
-        let is_beginning = restart::Round::of(self.pod, self.observed, self.memory, self.now)
-            .is_beginning(self.pod, self.observed);
+        let is_restarting = restart::Round::current(self.pod, self.observed, self.state, self.now)
+            .is_restarting(self.pod, self.observed);
         let state = match ConditionState::for_terminal_phase(phase) {
             Some(state) => state,
-            None if is_beginning => ConditionState::new(true)
+            None if is_restarting => ConditionState::new(true)
                 .with_reason("RestartAllContainersStarted")
                 .with_message("container exited with restart policy rule"),
             None => ConditionState::new(false),
@@ -196,11 +196,12 @@ impl Input<'_> {
     /// The `DisruptionTarget` condition, if the kubelet disrupted the pod.
     /// <https://kubernetes.io/docs/concepts/workloads/pods/disruptions/#pod-disruption-conditions>
     fn disruption(&self) -> Option<Value> {
-        let ended = self.memory.ended.as_ref().filter(|ended| ended.is_disruption)?;
-        let message = if ended.reason == preemption::REASON {
+        let termination =
+            self.state.termination.as_ref().filter(|termination| termination.is_disruption)?;
+        let message = if termination.reason == preemption::REASON {
             "Pod was preempted by Kubelet to accommodate a critical pod."
         } else {
-            &ended.message
+            &termination.message
         };
         let state =
             ConditionState::new(true).with_reason("TerminationByKubelet").with_message(message);
@@ -208,6 +209,7 @@ impl Input<'_> {
     }
 
     /// Combines `ready` with the readiness gates, whose conditions are set by other controllers.
+    #[deprecated(note = "gates=>apply_readiness_gates")]
     fn gates(&self, ready: ConditionState) -> ConditionState {
         if !ready.is_true {
             return ready;
@@ -252,17 +254,17 @@ impl Input<'_> {
     /// The conditions of a pending or ongoing in-place resize.
     fn resize_conditions(&self) -> Vec<Value> {
         let mut conditions = Vec::new();
-        if let Some(pending) = &self.memory.allocation.pending {
+        if let Some(pending) = &self.state.allocation.pending {
             let state = ConditionState::new(true)
                 .with_reason(pending.reason.as_str())
                 .with_message(&pending.message);
             conditions.push(self.condition("PodResizePending", state));
         }
-        let unfit = |container: &&Container| {
-            let given = self.memory.allocation.containers.get(&container.name);
-            let has = self.memory.actuated.get(&container.id);
-            given.zip(has).is_some_and(|(given, has)| {
-                !resize::alike(&resize::effective(self.pod, given), has)
+        let needs_resize = |container: &&Container| {
+            let allocated = self.state.allocation.containers.get(&container.name);
+            let actuated = self.state.actuated.get(&container.id);
+            allocated.zip(actuated).is_some_and(|(allocated, actuated)| {
+                !resize::same_cpu_and_memory(&resize::effective(self.pod, allocated), actuated)
             })
         };
         let mut running = self
@@ -270,8 +272,8 @@ impl Input<'_> {
             .containers
             .iter()
             .filter(|container| container.state == ContainerState::Running);
-        if running.any(|container| unfit(&container)) || !self.pod_limits_applied() {
-            let state = match &self.memory.resize_error {
+        if running.any(|container| needs_resize(&container)) || !self.pod_limits_applied() {
+            let state = match &self.state.resize_error {
                 Some(error) => ConditionState::new(true).with_reason("Error").with_message(error),
                 None => ConditionState::new(true),
             };

@@ -50,7 +50,7 @@ fn observed(state: ContainerState, exit_code: i32) -> Observed {
 fn build(
     pod: &Pod,
     observed: &Observed,
-    memory: &WorkerState,
+    worker_state: &WorkerState,
     waiting: &BTreeMap<String, Waiting>,
 ) -> Value {
     let node_ips = ["10.0.0.1", "fd00::1"].map(|address| address.parse().unwrap());
@@ -59,7 +59,7 @@ fn build(
     Input {
         pod,
         observed,
-        memory,
+        state: worker_state,
         waiting,
         node_ips,
         runtime_name: "kontiki",
@@ -73,17 +73,18 @@ fn build(
 fn running_container_is_ready_once_readiness_probe_succeeds() {
     let pod = pod("Always");
     let observed = observed(ContainerState::Running, 0);
-    let mut memory = WorkerState::default();
-    let status = build(&pod, &observed, &memory, &BTreeMap::new());
+    let mut worker_state = WorkerState::default();
+    let status = build(&pod, &observed, &worker_state, &BTreeMap::new());
     assert_eq!(
         (status["phase"].as_str(), status["conditions"][2]["status"].as_str()),
         (Some("Running"), Some("False"))
     );
     assert_eq!(status["conditions"][3]["message"], "containers with unready status: [a]");
-    memory
-        .verdicts
-        .insert("c".into(), crate::probes::Verdicts { ready: Some(true), ..Default::default() });
-    let status = build(&pod, &observed, &memory, &BTreeMap::new());
+    worker_state.probe_results.insert(
+        "c".into(),
+        crate::probes::ProbeResults { ready: Some(true), ..Default::default() },
+    );
+    let status = build(&pod, &observed, &worker_state, &BTreeMap::new());
     assert_eq!(status["conditions"][2]["status"], "True");
     assert_eq!(status["containerStatuses"][0]["image"], "docker.io/library/nginx:latest");
     assert_eq!(status["podIP"], "10.244.1.2");
@@ -100,17 +101,19 @@ fn pod_readiness_requires_ready_sidecars() {
         name: "s".into(),
         ..observed.containers[0].clone()
     });
-    let mut memory = WorkerState::default();
-    memory
-        .verdicts
-        .insert("c".into(), crate::probes::Verdicts { ready: Some(true), ..Default::default() });
-    let status = build(&pod, &observed, &memory, &BTreeMap::new());
+    let mut worker_state = WorkerState::default();
+    worker_state.probe_results.insert(
+        "c".into(),
+        crate::probes::ProbeResults { ready: Some(true), ..Default::default() },
+    );
+    let status = build(&pod, &observed, &worker_state, &BTreeMap::new());
     assert_eq!(status["conditions"][2]["message"], "containers with unready status: [s]");
-    memory
-        .verdicts
-        .insert("d".into(), crate::probes::Verdicts { ready: Some(true), ..Default::default() });
+    worker_state.probe_results.insert(
+        "d".into(),
+        crate::probes::ProbeResults { ready: Some(true), ..Default::default() },
+    );
     assert_eq!(
-        build(&pod, &observed, &memory, &BTreeMap::new())["conditions"][2]["status"],
+        build(&pod, &observed, &worker_state, &BTreeMap::new())["conditions"][2]["status"],
         "True"
     );
 }
@@ -124,25 +127,25 @@ fn phase_after_exit_depends_on_restart_policy_and_exit_code() {
         ("OnFailure", 1, "Running"),
         ("Always", 0, "Running"),
     ] {
-        let found = build(
+        let actual = build(
             &pod(policy),
             &observed(ContainerState::Exited, exit_code),
             &WorkerState::default(),
             &BTreeMap::new(),
         );
-        assert_eq!(found["phase"], phase, "{policy} {exit_code}");
+        assert_eq!(actual["phase"], phase, "{policy} {exit_code}");
     }
     let mut deleted = pod("Always");
     deleted.metadata.deletion_timestamp =
         serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
     for (exit_code, phase) in [(0, "Succeeded"), (143, "Failed")] {
-        let found = build(
+        let actual = build(
             &deleted,
             &observed(ContainerState::Exited, exit_code),
             &WorkerState::default(),
             &BTreeMap::new(),
         );
-        assert_eq!(found["phase"], phase, "containers of a deleted pod do not restart");
+        assert_eq!(actual["phase"], phase, "containers of a deleted pod do not restart");
     }
 }
 
@@ -165,14 +168,14 @@ fn waiting_container_reports_reason_and_last_state() {
 
 #[test]
 fn rejected_pod_has_no_container_statuses() {
-    let ended = model::Termination {
+    let termination = model::Termination {
         reason: "OutOfcpu".into(),
         message: "Pod was rejected: no".into(),
-        refused: true,
+        is_rejected: true,
         ..model::Termination::default()
     };
-    let memory = WorkerState { ended: Some(ended), ..WorkerState::default() };
-    let status = build(&pod("Always"), &Observed::default(), &memory, &BTreeMap::new());
+    let worker_state = WorkerState { termination: Some(termination), ..WorkerState::default() };
+    let status = build(&pod("Always"), &Observed::default(), &worker_state, &BTreeMap::new());
     assert_eq!(
         (status["phase"].as_str(), status["reason"].as_str()),
         (Some("Failed"), Some("OutOfcpu"))
@@ -183,12 +186,14 @@ fn rejected_pod_has_no_container_statuses() {
 /// The status of a pod terminated by the kubelet: phase, reason, message, and the type and reason
 /// of its last condition.
 fn status_summary(
-    ended: &model::Termination,
+    termination: &model::Termination,
     state: ContainerState,
     exit_code: i32,
 ) -> [String; 5] {
-    let memory = WorkerState { ended: Some(ended.clone()), ..WorkerState::default() };
-    let status = build(&pod("Always"), &observed(state, exit_code), &memory, &BTreeMap::new());
+    let worker_state =
+        WorkerState { termination: Some(termination.clone()), ..WorkerState::default() };
+    let status =
+        build(&pod("Always"), &observed(state, exit_code), &worker_state, &BTreeMap::new());
     let last = status["conditions"].as_array().unwrap().last().unwrap().clone();
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     [&status["phase"], &status["reason"], &status["message"], &last["type"], &last["reason"]]
@@ -202,7 +207,7 @@ fn shut_down() -> model::Termination {
         message: "down".into(),
         grace,
         is_disruption: true,
-        refused: false,
+        is_rejected: false,
     }
 }
 
@@ -213,14 +218,14 @@ fn pod_terminated_by_kubelet_fails_once_its_containers_exit() {
         ["Running", "", "", "PodScheduled", ""],
         "the pod stays Running until its containers exit"
     );
-    let over = ["Failed", "Terminated", "down", "DisruptionTarget", "TerminationByKubelet"];
-    assert_eq!(status_summary(&shut_down(), ContainerState::Exited, 143), over);
+    let expected = ["Failed", "Terminated", "down", "DisruptionTarget", "TerminationByKubelet"];
+    assert_eq!(status_summary(&shut_down(), ContainerState::Exited, 143), expected);
 }
 
 #[test]
 fn pod_that_exits_cleanly_on_graceful_termination_succeeds() {
-    let over = ["Succeeded", "", "", "DisruptionTarget", "TerminationByKubelet"];
-    assert_eq!(status_summary(&shut_down(), ContainerState::Exited, 0), over);
+    let expected = ["Succeeded", "", "", "DisruptionTarget", "TerminationByKubelet"];
+    assert_eq!(status_summary(&shut_down(), ContainerState::Exited, 0), expected);
     let too_long =
         model::Termination { reason: "DeadlineExceeded".into(), ..model::Termination::default() };
     assert_eq!(
@@ -254,13 +259,13 @@ fn pod_deleted_before_starting_fails() {
     deleted.spec.as_mut().unwrap().init_containers =
         serde_json::from_value(json!([{"name": "i"}, {"name": "j"}])).unwrap();
     let status = build(&deleted, &Observed::default(), &WorkerState::default(), &BTreeMap::new());
-    let states = |list: &str, at: usize| {
-        status[list][at]["state"].as_object().unwrap().keys().next().unwrap().clone()
+    let states = |list: &str, index: usize| {
+        status[list][index]["state"].as_object().unwrap().keys().next().unwrap().clone()
     };
-    let found =
+    let actual =
         [("initContainerStatuses", 0), ("initContainerStatuses", 1), ("containerStatuses", 0)];
     assert_eq!(
-        found.map(|(list, at)| states(list, at)),
+        actual.map(|(list, index)| states(list, index)),
         ["terminated", "waiting", "waiting"],
         "only the first init container was due to start"
     );
@@ -296,24 +301,25 @@ fn pod_is_pending_while_init_containers_rerun() {
 fn ready_to_start_containers_requires_mounted_volumes() {
     let mut observed = observed(ContainerState::Running, 0);
     let containers = std::mem::take(&mut observed.containers);
-    let mut memory = WorkerState::default();
-    let can_start = |observed: &Observed, memory: &WorkerState| {
-        build(&pod("Always"), observed, memory, &BTreeMap::new())["conditions"][0]["status"].clone()
+    let mut worker_state = WorkerState::default();
+    let can_start = |observed: &Observed, worker_state: &WorkerState| {
+        build(&pod("Always"), observed, worker_state, &BTreeMap::new())["conditions"][0]["status"]
+            .clone()
     };
-    assert_eq!(can_start(&observed, &memory), "True");
-    let failure = model::Failure {
+    assert_eq!(can_start(&observed, &worker_state), "True");
+    let failure = model::StartFailure {
         image: String::new(),
         reason: WaitingReason::ContainerCreating,
         message: "MountVolume.SetUp failed".into(),
         retry_at: Timestamp::MAX,
-        times: 1,
+        count: 1,
         waiting: Default::default(),
     };
-    memory.failures.insert("a".into(), failure);
-    assert_eq!(can_start(&observed, &memory), "False");
+    worker_state.failures.insert("a".into(), failure);
+    assert_eq!(can_start(&observed, &worker_state), "False");
     observed.containers = containers;
     assert_eq!(
-        can_start(&observed, &memory),
+        can_start(&observed, &worker_state),
         "True",
         "an existing container shows that the volumes were mounted"
     );
@@ -333,7 +339,7 @@ fn status_reports_image_of_running_container() {
     let pod = pod("Always");
     let mut observed = observed(ContainerState::Running, 0);
     observed.containers[0].labels =
-        BTreeMap::from([(config::IMAGE.to_owned(), "nginx:1.25".to_owned())]);
+        BTreeMap::from([(config::IMAGE_LABEL.to_owned(), "nginx:1.25".to_owned())]);
     let status = build(&pod, &observed, &WorkerState::default(), &BTreeMap::new());
     assert_eq!(
         status["containerStatuses"][0]["image"], "docker.io/library/nginx:1.25",
@@ -343,11 +349,11 @@ fn status_reports_image_of_running_container() {
 
 #[test]
 fn last_state_reports_container_lost_to_power_failure() {
-    let last = |known: Value| {
+    let last = |reported: Value| {
         let mut pod = pod("Always");
         let mut status =
             json!({"name": "a", "image": "", "imageID": "", "ready": true, "restartCount": 1});
-        status.as_object_mut().unwrap().extend(known.as_object().unwrap().clone());
+        status.as_object_mut().unwrap().extend(reported.as_object().unwrap().clone());
         pod.status = serde_json::from_value(json!({"containerStatuses": [status]})).unwrap();
         let built = build(
             &pod,
@@ -363,18 +369,29 @@ fn last_state_reports_container_lost_to_power_failure() {
         (&lost["reason"], &lost["exitCode"]),
         (&json!("ContainerStatusUnknown"), &json!(137))
     );
-    let end = json!({"terminated": {"exitCode": 3, "containerID": "kontiki://before"}});
-    assert_eq!(last(json!({"containerID": "kontiki://before", "state": end}))["exitCode"], 3);
+    let terminated = json!({"terminated": {"exitCode": 3, "containerID": "kontiki://before"}});
     assert_eq!(
-        last(json!({"containerID": "kontiki://c", "state": running, "lastState": end}))["exitCode"],
+        last(json!({"containerID": "kontiki://before", "state": terminated}))["exitCode"],
+        3
+    );
+    assert_eq!(
+        last(json!({
+            "containerID": "kontiki://c",
+            "state": running,
+            "lastState": terminated,
+        }))["exitCode"],
         3,
         "the reported lastState is preserved"
     );
     assert!(
         last(json!({"containerID": "kontiki://c", "state": running, "lastState": {}})).is_null()
     );
-    let own = json!({"terminated": {"exitCode": 3, "containerID": "kontiki://c"}});
-    let waited = json!({"containerID": "kontiki://c", "state": {"waiting": {}}, "lastState": own});
+    let own_termination = json!({"terminated": {"exitCode": 3, "containerID": "kontiki://c"}});
+    let waited = json!({
+        "containerID": "kontiki://c",
+        "state": {"waiting": {}},
+        "lastState": own_termination,
+    });
     assert!(
         last(waited).is_null(),
         "a container's own termination is not reported as its lastState"
@@ -383,9 +400,9 @@ fn last_state_reports_container_lost_to_power_failure() {
 
 #[test]
 fn lost_container_finished_at_is_the_time_its_loss_was_detected() {
-    let sync = |pod: &Pod, observed: &Observed, memory: &mut WorkerState, second: i64| {
-        memory.note_losses(pod, observed, Timestamp::from_second(second).unwrap());
-        build(pod, observed, memory, &BTreeMap::new())
+    let sync = |pod: &Pod, observed: &Observed, worker_state: &mut WorkerState, second: i64| {
+        worker_state.record_losses(pod, observed, Timestamp::from_second(second).unwrap());
+        build(pod, observed, worker_state, &BTreeMap::new())
     };
     let with_status = |status: Value| Pod {
         status: Some(serde_json::from_value(status).unwrap()),
@@ -403,16 +420,18 @@ fn lost_container_finished_at_is_the_time_its_loss_was_detected() {
     let mut replaced = observed(ContainerState::Running, 0);
     (replaced.containers[0].id, replaced.containers[0].attempt) = ("next".into(), 1);
     // The node lost power, or only the container's shim died.
-    for lost in [Observed::default().recall(&running), observed(ContainerState::Unknown, 0)] {
-        let mut memory = WorkerState::default();
-        let reported = sync(&running, &lost, &mut memory, 50);
+    for lost in
+        [Observed::default().with_lost_containers(&running), observed(ContainerState::Unknown, 0)]
+    {
+        let mut worker_state = WorkerState::default();
+        let reported = sync(&running, &lost, &mut worker_state, 50);
         assert_eq!(finished_at(&reported, "state"), "1970-01-01T00:00:50Z");
         assert_eq!(
-            finished_at(&sync(&running, &lost, &mut memory, 51), "state"),
+            finished_at(&sync(&running, &lost, &mut worker_state, 51), "state"),
             "1970-01-01T00:00:50Z"
         );
         assert_eq!(
-            finished_at(&sync(&running, &replaced, &mut memory, 52), "lastState"),
+            finished_at(&sync(&running, &replaced, &mut worker_state, 52), "lastState"),
             "1970-01-01T00:00:50Z"
         );
         let after_restart = sync(&with_status(reported), &lost, &mut WorkerState::default(), 53);

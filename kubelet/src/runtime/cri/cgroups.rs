@@ -14,7 +14,7 @@ use crate::{
     cgroups::{CgroupDriver, Hierarchies, table::Version},
     disk::{device, file_system},
     network::{pod::INTERFACE, traffic},
-    pods::config::GROUPS,
+    pods::config::QOS_CGROUPS,
     runtime::{
         CgroupDetails, CgroupManager, ContainerStats, NodeStats, Resources, RuntimeError,
         SandboxConfig, SandboxStats, Usage,
@@ -37,7 +37,7 @@ impl Cgroups<'_> {
         let exists = |name: &String| {
             self.directory(&self.driver.path(name)).is_some_and(|directory| directory.is_dir())
         };
-        GROUPS.iter().map(|parent| format!("{parent}/pod{uid}")).find(exists)
+        QOS_CGROUPS.iter().map(|parent| format!("{parent}/pod{uid}")).find(exists)
     }
 
     /// The path of a container's or sandbox's cgroup, named `ID`, `cri-containerd-ID.scope` or
@@ -92,7 +92,7 @@ impl Cri {
     pub(super) fn cgroup_features(&self) -> Result<CgroupFeatures, RuntimeError> {
         let hierarchies = &self.shared.options.hierarchies;
         let is_v2 = hierarchies.version() == Version::V2;
-        let pods = hierarchies.folder("memory", &self.info()?.cgroup_driver.path(GROUPS[0]));
+        let pods = hierarchies.folder("memory", &self.info()?.cgroup_driver.path(QOS_CGROUPS[0]));
         let swap_limit = if is_v2 { "memory.swap.max" } else { "memory.memsw.limit_in_bytes" };
         Ok(CgroupFeatures {
             is_v2,

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     cgroups::huge_pages,
     network::{host_ports::HostPort, resolv_conf::ResolvConf},
-    pods::config::IMAGE,
+    pods::config::IMAGE_LABEL,
     runtime::{
         ContainerConfig, Device, ImageMount, Mount, Processes, Propagation, Resources,
         SandboxConfig, Seccomp, masked_paths,
@@ -124,7 +124,7 @@ pub(super) fn container(
         one.container_path.as_ref().map_or_else(|| mounted(one), |path| vec![device(one, path)])
     };
     let devices = config.devices.iter().flat_map(devices).collect();
-    let user_specified_image = config.labels.get(IMAGE).cloned().unwrap_or_default();
+    let user_specified_image = config.labels.get(IMAGE_LABEL).cloned().unwrap_or_default();
     api::ContainerConfig {
         metadata: Some(api::ContainerMetadata { name: config.name, attempt: config.attempt }),
         image: Some(api::ImageSpec {

@@ -48,7 +48,7 @@ pub async fn cadvisor(options: &Options, pods: &Pods) -> String {
 async fn cgroups(options: &Options, stats: &Stats) -> Vec<Cgroup> {
     let mut cgroups = Vec::new();
     let file_system = stats.node.file_system;
-    for name in [""].into_iter().chain(config::GROUPS) {
+    for name in [""].into_iter().chain(config::QOS_CGROUPS) {
         let Ok(details) = options.cgroups.cgroup_details(name).await else { continue };
         let stored_bytes = name
             .is_empty()

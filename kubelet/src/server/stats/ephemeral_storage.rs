@@ -56,7 +56,7 @@ async fn of_pod(root: PathBuf, pod: Arc<Pod>, logs: Vec<PathBuf>) -> EphemeralUs
         all.iter().filter_map(|volume| Some((volume, volumes::own_folder(&root, &pod, volume)?)));
     let volumes = own.map(|(volume, directory)| measured(volume, directory));
     let (logs, volumes) = future::join(
-        future::join_all(logs.into_iter().map(dir_size::of)),
+        future::join_all(logs.into_iter().map(dir_size::cached_usage)),
         future::join_all(volumes),
     )
     .await;
@@ -72,7 +72,7 @@ async fn measured(volume: &Volume, directory: PathBuf) -> VolumeUsage {
     );
     VolumeUsage {
         name: volume.name.clone(),
-        size: dir_size::of(directory).await,
+        size: dir_size::cached_usage(directory).await,
         file_system: room,
         is_on_disk: on_disk || volume.config_map.is_some(),
     }

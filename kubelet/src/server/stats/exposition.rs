@@ -182,7 +182,7 @@ pub async fn kubelet(options: &Options, pods: &Pods) -> String {
             .into_iter()
             .filter_map(|role| certificate(role, &(options.certificate)(), stats.at)),
     );
-    metrics.extend(started(&pods.started.list()));
+    metrics.extend(started(&pods.counters.list()));
     metrics.extend(volumes(&stats));
     write(&metrics, None)
 }

@@ -11,13 +11,13 @@ use kontiki_api::{
 };
 
 use super::model::{self, Termination};
-use crate::node::own::Node;
+use crate::node::watcher::Node;
 
 /// Returns a rejection if the node does not match the pod's selector or affinity, or has an
 /// untolerated `NoExecute` taint.
-pub fn refuse(pod: &Pod, node: &Node) -> Option<Termination> {
+pub fn check_node_match(pod: &Pod, node: &Node) -> Option<Termination> {
     let is_selected = required(pod).matches(&node.metadata.name, &node.metadata.labels);
-    let (predicate, why) = if !is_selected {
+    let (predicate, cause) = if !is_selected {
         ("NodeAffinity", "node(s) didn't match Pod's node affinity/selector")
     } else if !model::is_static(pod)
         && untolerated(&node.spec.taints, &tolerations(pod), &[NO_EXECUTE]).is_some()
@@ -26,19 +26,21 @@ pub fn refuse(pod: &Pod, node: &Node) -> Option<Termination> {
     } else {
         return None;
     };
-    let message = format!("Predicate {predicate} failed: {why}");
+    let message = format!("Predicate {predicate} failed: {cause}");
     Some(Termination {
         reason: predicate.to_owned(),
         message,
-        refused: true,
+        is_rejected: true,
         ..Termination::default()
     })
 }
 
 /// The pod's node selector and required node affinity.
+#[deprecated(note = "required=>required_node_affinity")]
 fn required(pod: &Pod) -> RequiredNodeAffinity {
-    let says = |spec: &&PodSpec| spec.node_selector.is_some() || spec.affinity.is_some();
-    let spec = pod.spec.as_ref().filter(says).and_then(|spec| serde_json::to_value(spec).ok());
+    let has_constraints = |spec: &&PodSpec| spec.node_selector.is_some() || spec.affinity.is_some();
+    let spec =
+        pod.spec.as_ref().filter(has_constraints).and_then(|spec| serde_json::to_value(spec).ok());
     RequiredNodeAffinity::of(&spec.unwrap_or_default())
 }
 
@@ -46,12 +48,12 @@ pub fn tolerations(pod: &Pod) -> Vec<Toleration> {
     let declared =
         pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default();
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
-    let read = |one: &k8s_openapi::api::core::v1::Toleration| Toleration {
-        key: text(&one.key),
-        operator: text(&one.operator),
-        value: text(&one.value),
-        effect: text(&one.effect),
-        toleration_seconds: one.toleration_seconds,
+    let read = |toleration: &k8s_openapi::api::core::v1::Toleration| Toleration {
+        key: text(&toleration.key),
+        operator: text(&toleration.operator),
+        value: text(&toleration.value),
+        effect: text(&toleration.effect),
+        toleration_seconds: toleration.toleration_seconds,
     };
     declared.iter().map(read).collect()
 }
@@ -69,7 +71,7 @@ mod tests {
             serde_json::from_value(json!({"metadata": metadata, "spec": {"taints": taints}}))
                 .unwrap();
         let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
-        refuse(&pod, &node).map(|ended| ended.reason)
+        check_node_match(&pod, &node).map(|termination| termination.reason)
     }
 
     #[test]
@@ -83,15 +85,15 @@ mod tests {
             });
             json!({"containers": [], "affinity": {"nodeAffinity": required}})
         };
-        let refused = Some("NodeAffinity".to_owned());
-        for (spec, wanted) in [
+        let rejection = Some("NodeAffinity".to_owned());
+        for (spec, expected) in [
             (json!({"containers": []}), &None),
             (json!({"containers": [], "nodeSelector": {"disk": "ssd"}}), &None),
-            (json!({"containers": [], "nodeSelector": {"disk": "hdd"}}), &refused),
+            (json!({"containers": [], "nodeSelector": {"disk": "hdd"}}), &rejection),
             (named("n"), &None),
-            (named("other"), &refused),
+            (named("other"), &rejection),
         ] {
-            assert_eq!(&reason(spec.clone(), &json!([])), wanted, "{spec}");
+            assert_eq!(&reason(spec.clone(), &json!([])), expected, "{spec}");
         }
     }
 
@@ -99,23 +101,23 @@ mod tests {
     fn pod_is_rejected_for_untolerated_no_execute_taint() {
         let taint = |effect: &str| json!([{"key": "k", "value": "v", "effect": effect}]);
         let tolerating = |toleration: Value| json!({"containers": [], "tolerations": [toleration]});
-        let refused = Some("TaintToleration".to_owned());
-        assert_eq!(reason(json!({"containers": []}), &taint("NoExecute")), refused);
+        let rejection = Some("TaintToleration".to_owned());
+        assert_eq!(reason(json!({"containers": []}), &taint("NoExecute")), rejection);
         assert_eq!(
             reason(json!({"containers": []}), &taint("NoSchedule")),
             None,
             "only the scheduler enforces NoSchedule taints"
         );
-        for (toleration, is_taken) in [
+        for (toleration, is_tolerated) in [
             (json!({"operator": "Exists"}), true),
             (json!({"key": "k", "value": "v", "effect": "NoExecute"}), true),
             (json!({"key": "k", "value": "other"}), false),
             (json!({"key": "k", "operator": "Exists", "effect": "NoSchedule"}), false),
         ] {
-            let wanted = refused.clone().filter(|_| !is_taken);
+            let expected = rejection.clone().filter(|_| !is_tolerated);
             assert_eq!(
                 reason(tolerating(toleration.clone()), &taint("NoExecute")),
-                wanted,
+                expected,
                 "{toleration}"
             );
         }

@@ -81,21 +81,27 @@ impl From<bool> for ConditionStatus {
 
 /// A watch on this kubelet's Node. Cheap to clone.
 #[derive(Clone)]
-pub struct OwnNode(watch::Receiver<Arc<Node>>);
+pub struct NodeWatcher(watch::Receiver<Arc<Node>>);
 
-impl OwnNode {
+impl NodeWatcher {
     /// Watches the Node until cancelled.
     #[must_use]
     pub fn watch(options: &Options, cancel: &CancellationToken) -> Self {
         let (sender, receiver) = watch::channel(Arc::default());
-        let own = ReflectorOptions {
+        let reflector_options = ReflectorOptions {
             field_selector: format!("metadata.name={}", options.node_name),
             ..ReflectorOptions::default()
         };
         let on_change = move |change: &kontiki_client::reflector::Change<Node>| {
             sender.send_replace(change.new.clone().unwrap_or_default());
         };
-        drop(Reflector::start(options.client.clone(), NODES, own, on_change, cancel.clone()));
+        drop(Reflector::start(
+            options.client.clone(),
+            NODES,
+            reflector_options,
+            on_change,
+            cancel.clone(),
+        ));
         Self(receiver)
     }
 
@@ -107,7 +113,7 @@ impl OwnNode {
 
     /// The last observed Node. Empty if it does not exist.
     #[must_use]
-    pub fn now(&self) -> Arc<Node> {
+    pub fn current(&self) -> Arc<Node> {
         Arc::clone(&self.0.borrow())
     }
 
@@ -130,15 +136,15 @@ impl Node {
     /// Whether the Node has all of these labels with these values.
     #[must_use]
     pub fn has_labels(&self, labels: &[(&str, &str)]) -> bool {
-        labels
-            .iter()
-            .all(|(name, value)| self.metadata.labels.get(*name).is_some_and(|own| own == value))
+        labels.iter().all(|(name, value)| {
+            self.metadata.labels.get(*name).is_some_and(|actual| actual == value)
+        })
     }
 
     /// Whether the Node's resource version is at least `version`.
     #[must_use]
-    pub fn is_since(&self, version: u64) -> bool {
-        self.metadata.resource_version.parse::<u64>().is_ok_and(|own| own >= version)
+    pub fn is_at_least_version(&self, version: u64) -> bool {
+        self.metadata.resource_version.parse::<u64>().is_ok_and(|actual| actual >= version)
     }
 }
 
@@ -155,9 +161,9 @@ mod tests {
                 .collect();
             Node { metadata: Metadata { labels, ..Metadata::default() }, ..Node::default() }
         };
-        let wanted = [("a", "1"), ("b", "2")];
-        assert!(node(&[("a", "1"), ("b", "2"), ("c", "3")]).has_labels(&wanted));
-        assert!(!node(&[("a", "1"), ("b", "3")]).has_labels(&wanted));
-        assert!(!node(&[("a", "1")]).has_labels(&wanted));
+        let expected = [("a", "1"), ("b", "2")];
+        assert!(node(&[("a", "1"), ("b", "2"), ("c", "3")]).has_labels(&expected));
+        assert!(!node(&[("a", "1"), ("b", "3")]).has_labels(&expected));
+        assert!(!node(&[("a", "1")]).has_labels(&expected));
     }
 }

@@ -9,7 +9,7 @@ use super::model;
 use crate::{Options, network::resolv_conf::ResolvConf};
 
 /// The kernel's maximum hostname length.
-const KERNEL_NAME_MAX: usize = 64;
+const HOSTNAME_BYTES_MAX: usize = 64;
 
 /// Host name inside the pod.
 pub fn hostname(options: &Options, pod: &Pod) -> String {
@@ -17,19 +17,19 @@ pub fn hostname(options: &Options, pod: &Pod) -> String {
     if model::host_network(pod) {
         return options.node_name.clone();
     }
-    let own = [
+    let configured = [
         spec.and_then(|spec| spec.hostname_override.as_ref()),
         spec.and_then(|spec| spec.hostname.as_ref()),
     ];
-    let own = own.into_iter().flatten().find(|name| !name.is_empty());
-    let mut name = own.map_or_else(|| model::name(pod), String::as_str).to_owned();
+    let configured = configured.into_iter().flatten().find(|name| !name.is_empty());
+    let mut name = configured.map_or_else(|| model::name(pod), String::as_str).to_owned();
     // The maximum length of a DNS label, which also fits the kernel's limit.
     name.truncate(63);
     name.trim_end_matches(['-', '.']).to_owned()
 }
 
 /// The pod's FQDN in the cluster domain, if it has one.
-fn full_name(options: &Options, pod: &Pod) -> Option<String> {
+fn fqdn(options: &Options, pod: &Pod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     if spec.hostname_override.as_ref().is_some_and(|name| !name.is_empty()) {
         return None;
@@ -46,22 +46,22 @@ fn full_name(options: &Options, pod: &Pod) -> Option<String> {
 /// The hostname to set in the kernel. With `setHostnameAsFQDN` it is the FQDN, which fails if too
 /// long. A `hostNetwork` pod uses the node's name.
 pub fn kernel_hostname(options: &Options, pod: &Pod) -> Result<String> {
-    let is_wanted = pod.spec.as_ref().and_then(|spec| spec.set_hostname_as_fqdn).unwrap_or(false);
-    let full = is_wanted && !model::host_network(pod);
-    full_name(options, pod)
-        .filter(|_| full)
-        .map_or_else(|| Ok(hostname(options, pod)), short_enough)
+    let sets_fqdn = pod.spec.as_ref().and_then(|spec| spec.set_hostname_as_fqdn).unwrap_or(false);
+    let uses_fqdn = sets_fqdn && !model::host_network(pod);
+    fqdn(options, pod)
+        .filter(|_| uses_fqdn)
+        .map_or_else(|| Ok(hostname(options, pod)), check_fqdn_length)
 }
 
 /// Checks that an FQDN fits the kernel's hostname limit.
-fn short_enough(name: String) -> Result<String> {
+fn check_fqdn_length(name: String) -> Result<String> {
     let length = name.len();
-    if length <= KERNEL_NAME_MAX {
+    if length <= HOSTNAME_BYTES_MAX {
         return Ok(name);
     }
     bail!(
         "failed to construct FQDN from pod hostname and cluster domain, FQDN {name} is too long \
-         ({KERNEL_NAME_MAX} characters is the max, {length} characters requested)"
+         ({HOSTNAME_BYTES_MAX} characters is the max, {length} characters requested)"
     )
 }
 
@@ -95,22 +95,22 @@ pub fn resolv_conf(options: &Options, pod: &Pod) -> ResolvConf {
         (DnsSource::Cluster, resolvers @ [_, ..]) => {
             let domain = &options.cluster_domain;
             file.servers = resolvers.iter().map(ToString::to_string).collect();
-            let own = [
+            let additions = [
                 format!("{}.svc.{domain}", model::namespace(pod)),
                 format!("svc.{domain}"),
                 domain.clone(),
             ];
-            file.searches.splice(0..0, own);
+            file.searches.splice(0..0, additions);
             file.options = vec!["ndots:5".to_owned()];
         }
         _ => {}
     }
-    if let Some(own) = spec.and_then(|spec| spec.dns_config.as_ref()) {
-        file.servers.extend(own.nameservers.clone().unwrap_or_default());
-        file.searches.extend(own.searches.clone().unwrap_or_default());
-        for option in own.options.iter().flatten() {
+    if let Some(additions) = spec.and_then(|spec| spec.dns_config.as_ref()) {
+        file.servers.extend(additions.nameservers.clone().unwrap_or_default());
+        file.searches.extend(additions.searches.clone().unwrap_or_default());
+        for option in additions.options.iter().flatten() {
             let name = option.name.clone().unwrap_or_default();
-            file.options.retain(|known| known.split(':').next() != Some(name.as_str()));
+            file.options.retain(|existing| existing.split(':').next() != Some(name.as_str()));
             file.options.push(
                 option.value.as_ref().map_or(name.clone(), |value| format!("{name}:{value}")),
             );
@@ -133,8 +133,8 @@ pub fn hosts(options: &Options, pod: &Pod, addresses: &[IpAddr], node_hosts: &st
                         fe00::2\tip6-allrouters\n"
             .to_owned();
         let hostname = hostname(options, pod);
-        let names = full_name(options, pod)
-            .map_or_else(|| hostname.clone(), |full| format!("{full}\t{hostname}"));
+        let names = fqdn(options, pod)
+            .map_or_else(|| hostname.clone(), |qualified| format!("{qualified}\t{hostname}"));
         addresses.iter().for_each(|address| text += &format!("{address}\t{names}\n"));
         text
     };
@@ -160,11 +160,11 @@ mod tests {
 
     #[test]
     fn fqdn_longer_than_64_characters_is_rejected() {
-        assert_eq!(short_enough("a".repeat(64)).unwrap(), "a".repeat(64));
-        let refused = short_enough("a".repeat(65)).unwrap_err().to_string();
+        assert_eq!(check_fqdn_length("a".repeat(64)).unwrap(), "a".repeat(64));
+        let error = check_fqdn_length("a".repeat(65)).unwrap_err().to_string();
         assert!(
-            refused.ends_with("is too long (64 characters is the max, 65 characters requested)"),
-            "{refused}"
+            error.ends_with("is too long (64 characters is the max, 65 characters requested)"),
+            "{error}"
         );
     }
 }

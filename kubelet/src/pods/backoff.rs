@@ -9,10 +9,10 @@ pub const DEFAULT: Exponential =
     Exponential::new(Duration::from_secs(10), Duration::from_secs(300));
 /// The backoff resets after a container has run this long: twice the maximum backoff, as in
 /// Kubernetes.
-pub const LONG_RUN: Duration = Duration::from_secs(600);
+pub const RESET_AFTER: Duration = Duration::from_secs(600);
 
 /// Delay before retrying a start that failed because of a missing dependency.
-pub const RETRY: Duration = Duration::from_secs(10);
+pub const DEPENDENCY_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Formats whole seconds as a Go duration: `10s`, `2m40s`, `5m0s`.
 pub fn format_duration(duration: Duration) -> String {
@@ -26,9 +26,9 @@ mod tests {
 
     #[test]
     fn backoff_doubles_up_to_five_minutes() {
-        let waits: Vec<_> =
+        let delays: Vec<_> =
             (0..8).map(|failures| format_duration(DEFAULT.delay_after(failures))).collect();
-        assert_eq!(waits, ["0s", "10s", "20s", "40s", "1m20s", "2m40s", "5m0s", "5m0s"]);
+        assert_eq!(delays, ["0s", "10s", "20s", "40s", "1m20s", "2m40s", "5m0s", "5m0s"]);
         assert_eq!(
             Exponential { max: Duration::from_secs(4), ..DEFAULT }.delay_after(1),
             Duration::from_secs(4)

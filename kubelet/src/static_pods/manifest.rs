@@ -11,23 +11,28 @@ use kontiki_api::{kinds, registry, resources::PODS};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::{HASH, SEEN, SOURCE};
+use super::{HASH_ANNOTATION, SEEN_ANNOTATION, SOURCE_ANNOTATION};
 
-/// Parses a manifest into a pod of this node. `seen` is when the file was first seen.
-pub fn read(text: &[u8], path: &Path, node_name: &str, seen: Timestamp) -> Result<Pod> {
-    let complete = |pod| complete(pod, path, node_name, seen);
+/// Parses a manifest into a pod of this node. `first_seen` is when the file was first seen.
+pub fn parse(text: &[u8], path: &Path, node_name: &str, first_seen: Timestamp) -> Result<Pod> {
+    let convert = |pod| into_static_pod(pod, path, node_name, first_seen);
     let pod = kontiki_yaml::from_slice(text)
         .map_err(|error| anyhow!("couldn't parse as pod({error})"))
-        .and_then(complete);
+        .and_then(convert);
     // Fall back to YAML 1.2, where `yes` is a string. Earlier Kontiki releases parse manifests that
     // way, and their static pods must survive an upgrade.
     pod.or_else(|error| {
-        serde_norway::from_slice(text).ok().and_then(|pod| complete(pod).ok()).ok_or(error)
+        serde_norway::from_slice(text).ok().and_then(|pod| convert(pod).ok()).ok_or(error)
     })
 }
 
 /// Defaults and validates a decoded manifest.
-fn complete(mut pod: Value, path: &Path, node_name: &str, seen: Timestamp) -> Result<Pod> {
+fn into_static_pod(
+    mut pod: Value,
+    path: &Path,
+    node_name: &str,
+    first_seen: Timestamp,
+) -> Result<Pod> {
     if pod["kind"] != "Pod" || pod["apiVersion"] != "v1" {
         bail!("couldn't parse as pod(it is a {} of {})", pod["kind"], pod["apiVersion"]);
     }
@@ -51,19 +56,19 @@ fn complete(mut pod: Value, path: &Path, node_name: &str, seen: Timestamp) -> Re
     metadata["name"] = json!(format!("{name}-{}", node_name.to_lowercase()));
     metadata["namespace"] = json!(namespace);
     metadata["uid"] = json!(uid);
-    metadata["annotations"][HASH] = json!(uid);
-    metadata["annotations"][SOURCE] = json!("file");
-    metadata["annotations"][SEEN] = json!(seen.to_string());
+    metadata["annotations"][HASH_ANNOTATION] = json!(uid);
+    metadata["annotations"][SOURCE_ANNOTATION] = json!("file");
+    metadata["annotations"][SEEN_ANNOTATION] = json!(first_seen.to_string());
     // A manifest copied from the API has a `resourceVersion`, which would mark the pod as
     // non-static.
     metadata.as_object_mut().and_then(|fields| fields.remove("resourceVersion"));
     pod["spec"]["nodeName"] = json!(node_name);
     tolerate_all(&mut pod["spec"]);
     pod["status"] = json!({"phase": "Pending"});
-    if let Some(resource) = reference(&pod) {
+    if let Some(resource) = referenced_resource(&pod) {
         bail!("static pods may not reference {resource}");
     }
-    check(&mut pod)?;
+    default_and_validate(&mut pod)?;
     serde_json::from_value(pod).map_err(|error| anyhow!("couldn't parse as pod({error})"))
 }
 
@@ -86,7 +91,7 @@ fn tolerate_all(spec: &mut Value) {
 }
 
 /// The first kind of API resource that the pod references. Static pods may not reference any.
-fn reference(pod: &Value) -> Option<&'static str> {
+fn referenced_resource(pod: &Value) -> Option<&'static str> {
     let spec = &pod["spec"];
     let volumes: Vec<&Value> = items(&spec["volumes"]).flat_map(sources).collect();
     let containers = items(&spec["initContainers"]).chain(items(&spec["containers"]));
@@ -109,10 +114,10 @@ fn reference(pod: &Value) -> Option<&'static str> {
         (&volumes, "podCertificate", "podcertificates"),
     ];
     let is_set = |value: &Value| !value.is_null() && *value != "" && *value != json!([]);
-    let found = references
+    let reference = references
         .iter()
-        .find(|(places, field, _)| places.iter().any(|place| is_set(&place[*field])));
-    found.map(|(_, _, reference_kind)| *reference_kind)
+        .find(|(objects, field, _)| objects.iter().any(|object| is_set(&object[*field])));
+    reference.map(|(_, _, reference_kind)| *reference_kind)
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
@@ -132,7 +137,7 @@ fn variables(container: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// Applies the API server's defaults and validation, so that it will accept the mirror pod.
-fn check(pod: &mut Value) -> Result<()> {
+fn default_and_validate(pod: &mut Value) -> Result<()> {
     let strategy = kinds::strategy(&PODS);
     strategy.set_defaults(pod);
     let errors = strategy.validate(pod);
@@ -155,19 +160,22 @@ mod tests {
                         metadata: {name: web, labels: {a: b}}\n\
                         spec:\n  containers:\n  - {name: c, image: nginx}\n";
 
-    fn of(text: &str) -> Result<Pod> {
-        read(text.as_bytes(), Path::new("/manifests/web.yaml"), "node-1", Timestamp::UNIX_EPOCH)
+    fn parse_text(text: &str) -> Result<Pod> {
+        parse(text.as_bytes(), Path::new("/manifests/web.yaml"), "node-1", Timestamp::UNIX_EPOCH)
     }
 
     #[test]
     fn manifest_is_bound_to_node_and_defaulted() {
-        let pod = of(TEXT).unwrap();
+        let pod = parse_text(TEXT).unwrap();
         let metadata = &pod.metadata;
         assert_eq!(
             (metadata.name.as_deref(), metadata.namespace.as_deref()),
             (Some("web-node-1"), Some("default"))
         );
-        assert_eq!(metadata.annotations.as_ref().unwrap()[HASH], *metadata.uid.as_ref().unwrap());
+        assert_eq!(
+            metadata.annotations.as_ref().unwrap()[HASH_ANNOTATION],
+            *metadata.uid.as_ref().unwrap()
+        );
         let spec = pod.spec.unwrap();
         assert_eq!(
             (spec.node_name.as_deref(), spec.restart_policy.as_deref()),
@@ -179,12 +187,13 @@ mod tests {
 
     #[test]
     fn uid_is_stable_and_changes_with_manifest() {
-        let uid = |text: &str| of(text).unwrap().metadata.uid.unwrap();
+        let uid = |text: &str| parse_text(text).unwrap().metadata.uid.unwrap();
         assert_eq!(uid(TEXT), uid(TEXT));
         assert_eq!(uid(TEXT), uid(&format!("# a word\n{TEXT}")));
         assert_ne!(uid(TEXT), uid(&TEXT.replace("nginx", "nginx:2")));
         assert_eq!(uid(TEXT).len(), 32);
-        let copied = of(&TEXT.replace("{name: web", "{resourceVersion: \"7\", name: web")).unwrap();
+        let copied =
+            parse_text(&TEXT.replace("{name: web", "{resourceVersion: \"7\", name: web")).unwrap();
         assert!(
             crate::pods::model::is_static(&copied),
             "a manifest with a resourceVersion is still a static pod"
@@ -203,11 +212,11 @@ mod tests {
                 "spec.containers: Required value",
             ),
         ];
-        for (text, wanted) in cases {
-            let error = of(text).unwrap_err().to_string();
-            assert!(error.contains(wanted), "{text}: {error}");
+        for (text, expected) in cases {
+            let error = parse_text(text).unwrap_err().to_string();
+            assert!(error.contains(expected), "{text}: {error}");
         }
-        let with = |more: &str| of(&format!("{TEXT}{more}")).unwrap_err().to_string();
+        let with = |extra: &str| parse_text(&format!("{TEXT}{extra}")).unwrap_err().to_string();
         assert!(with("  serviceAccountName: s\n").ends_with("serviceaccounts"));
         assert!(with("  imagePullSecrets: [{name: s}]\n").ends_with("secrets"));
         assert!(with("  volumes: [{name: v, secret: {secretName: s}}]\n").ends_with("secrets"));
@@ -218,13 +227,15 @@ mod tests {
         let projected = |source: &str| {
             format!("{TEXT}  volumes: [{{name: v, projected: {{sources: [{source}]}}}}]\n")
         };
-        let error = of(&projected("{serviceAccountToken: {path: p}}")).unwrap_err().to_string();
+        let error =
+            parse_text(&projected("{serviceAccountToken: {path: p}}")).unwrap_err().to_string();
         assert!(error.ends_with("serviceaccounts (via projected volumes)"), "{error}");
-        let own = "{downwardAPI: {items: [{path: p, fieldRef: {fieldPath: metadata.name}}]}}";
-        assert!(of(&projected(own)).is_ok(), "downward API volumes are allowed");
+        let downward_api =
+            "{downwardAPI: {items: [{path: p, fieldRef: {fieldPath: metadata.name}}]}}";
+        assert!(parse_text(&projected(downward_api)).is_ok(), "downward API volumes are allowed");
         let environment =
             TEXT.replace("image: nginx", "image: nginx, envFrom: [{configMapRef: {name: m}}]");
-        assert!(of(&environment).unwrap_err().to_string().ends_with("configmaps"));
+        assert!(parse_text(&environment).unwrap_err().to_string().ends_with("configmaps"));
     }
 
     #[test]
@@ -232,9 +243,12 @@ mod tests {
         let fields = "  <<: {hostNetwork: yes}\n  volumes: [{name: v, downwardAPI: {defaultMode: \
                       0600}}]\n\
                       ---\n";
-        let spec = json!(of(&format!("{TEXT}{fields}")).unwrap().spec);
+        let spec = json!(parse_text(&format!("{TEXT}{fields}")).unwrap().spec);
         assert_eq!(spec["hostNetwork"], true);
         assert_eq!(spec["volumes"][0]["downwardAPI"]["defaultMode"], 0o600);
-        assert_eq!(json!(of(&format!("{TEXT}  hostname: yes\n")).unwrap().spec)["hostname"], "yes");
+        assert_eq!(
+            json!(parse_text(&format!("{TEXT}  hostname: yes\n")).unwrap().spec)["hostname"],
+            "yes"
+        );
     }
 }

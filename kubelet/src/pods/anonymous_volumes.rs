@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{
     Pods,
-    actions::NotStarted,
+    actions::LaunchError,
     enums::WaitingReason,
     model::{self, Observed},
     worker::Worker,
@@ -32,7 +32,7 @@ use crate::{
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 /// Mean interval between checks while a terminating pod holds the slot. The wait ends with that
 /// pod's grace period.
-const SLOT_POLL: Duration = Duration::from_millis(250);
+const SLOT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which unused retained layers are removed.
 const RETENTION_PERIOD: Duration = Duration::from_secs(3600);
 
@@ -64,11 +64,11 @@ impl Worker {
     pub(super) async fn inspect_legacy_image(&self, pod: &Pod, observed: &Observed) {
         let Some(spec) = anonymous_volumes::legacy_container(pod) else { return };
         let Some(container) = observed.newest(&spec.name) else { return };
-        if self.memory.lock().has_image_volumes.is_some() {
+        if self.state.lock().has_image_volumes.is_some() {
             return;
         }
         if let Ok(declared) = self.options.images.declared_volumes(&container.image_ref).await {
-            self.memory.lock().has_image_volumes =
+            self.state.lock().has_image_volumes =
                 Some(!Request::default().volumes(spec, &declared).is_empty());
         }
     }
@@ -81,7 +81,7 @@ impl Worker {
         spec: &ContainerSpec,
         image: Option<&str>,
         directories: &VolumePaths,
-    ) -> Result<Option<ContainerSpec>, NotStarted> {
+    ) -> Result<Option<ContainerSpec>, LaunchError> {
         // Containers that a user or a webhook has added to the pod follow Kubernetes' rules.
         let is_service =
             model::containers(pod).first().is_some_and(|first| first.name == spec.name);
@@ -95,7 +95,7 @@ impl Worker {
                 "Failed",
                 &format!("Error: {error:#}"),
             );
-            NotStarted::new(WaitingReason::CreateContainerConfigError, format!("{error:#}"))
+            LaunchError::new(WaitingReason::CreateContainerConfigError, format!("{error:#}"))
         };
         let request = request
             .with_context(|| format!("invalid annotation {}", anonymous_volumes::ANNOTATION))
@@ -118,9 +118,9 @@ impl Worker {
                 "the volume /{} has no storage; `kontiki compose up` adds it",
                 first.path.display()
             );
-            let storage = directories
-                .get(VOLUME)
-                .ok_or_else(|| NotStarted::new(WaitingReason::AnonymousVolumesRequired, message))?;
+            let storage = directories.get(VOLUME).ok_or_else(|| {
+                LaunchError::new(WaitingReason::AnonymousVolumesRequired, message)
+            })?;
             let slot = self
                 .create_missing(pod, &request, &volumes, image, storage)
                 .await
@@ -150,7 +150,7 @@ impl Worker {
         let (slot, predecessors) = match claim {
             Some(claim) => {
                 let slot = self.slot(pod, &claim.claim_name, &request.predecessors).await?;
-                self.rank_for_deletion(pod, slot).await?;
+                self.set_deletion_cost(pod, slot).await?;
                 (slot, request.predecessors.get(slot..=slot).unwrap_or_default())
             }
             None => (0, request.predecessors.as_slice()),
@@ -202,13 +202,13 @@ impl Worker {
                 return Ok(slot);
             }
             drop(lock);
-            tokio::time::sleep(SLOT_POLL.mul_f64(rand::random_range(0.75..1.25))).await;
+            tokio::time::sleep(SLOT_POLL_INTERVAL.mul_f64(rand::random_range(0.75..1.25))).await;
         }
     }
 
     /// Makes the ReplicaSet remove the replica with the highest slot first, so that a service that
     /// shrinks keeps its first data.
-    async fn rank_for_deletion(&self, pod: &Pod, slot: usize) -> Result<()> {
+    async fn set_deletion_cost(&self, pod: &Pod, slot: usize) -> Result<()> {
         if slot == 0 || annotation(pod, DELETION_COST).is_some() {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! Applies an in-place resize: writes the new limits of a running pod and its containers to their
+//! Actuates an in-place resize: writes the new limits of a running pod and its containers to their
 //! cgroups.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -23,40 +23,42 @@ use crate::{eviction::rank::is_critical, runtime::RuntimeError};
 /// A container's swap limit in bytes under `LimitedSwap`, proportional to its requested share of
 /// the node's memory. Zero if its request equals its limit.
 /// <https://kubernetes.io/docs/concepts/cluster-administration/swap-memory-management/>
-pub fn swap(pod: &Pod, spec: &ContainerSpec, memory: u64, swap: u64) -> u64 {
+#[deprecated(note = "swap=>swap_limit")]
+pub fn swap(pod: &Pod, spec: &ContainerSpec, node_memory: u64, node_swap: u64) -> u64 {
     let amount = |list: Option<&BTreeMap<String, QuantityText>>| {
         let bytes = list?.get("memory")?.0.parse::<Quantity>().ok()?.whole();
         u64::try_from(bytes).ok()
     };
-    let own = spec.resources.as_ref();
-    let limit = amount(own.and_then(|own| own.limits.as_ref()));
-    let request =
-        amount(own.and_then(|own| own.requests.as_ref())).filter(|request| Some(*request) != limit);
+    let resources = spec.resources.as_ref();
+    let limit = amount(resources.and_then(|resources| resources.limits.as_ref()));
+    let request = amount(resources.and_then(|resources| resources.requests.as_ref()))
+        .filter(|request| Some(*request) != limit);
     if config::qos_class(pod) != QosClass::Burstable || is_critical(pod) {
         return 0;
     }
-    let part = u128::from(request.unwrap_or(0)) * u128::from(swap) / u128::from(memory.max(1));
-    u64::try_from(part).unwrap_or(swap)
+    let swap_bytes =
+        u128::from(request.unwrap_or(0)) * u128::from(node_swap) / u128::from(node_memory.max(1));
+    u64::try_from(swap_bytes).unwrap_or(node_swap)
 }
 
 impl Worker {
     /// Records a container's actuated resources.
-    pub(super) fn note_limits(&self, pod: &Pod, spec: &ContainerSpec, id: &str) {
-        let own = spec.resources.clone().unwrap_or_default();
-        self.memory.lock().actuated.insert(id.to_owned(), resize::effective(pod, &own));
+    pub(super) fn record_actuated(&self, pod: &Pod, spec: &ContainerSpec, id: &str) {
+        let resources = spec.resources.clone().unwrap_or_default();
+        self.state.lock().actuated.insert(id.to_owned(), resize::effective(pod, &resources));
     }
 
     /// Updates the pod's cgroup to the allocated limits if they differ. The pod's limits cannot be
     /// lower than the limits of its running containers.
-    pub(super) async fn raise_pod_limits(
+    pub(super) async fn update_pod_cgroup(
         &self,
         pod: &Pod,
         sandbox: &str,
     ) -> Result<(), RuntimeError> {
         let limits = config::pod_resources(pod);
-        if self.memory.lock().group_limits.as_ref() != Some(&limits) {
+        if self.state.lock().pod_cgroup_limits.as_ref() != Some(&limits) {
             self.options.cgroups.update_sandbox(sandbox, limits.clone()).await?;
-            self.memory.lock().group_limits = Some(limits);
+            self.state.lock().pod_cgroup_limits = Some(limits);
         }
         Ok(())
     }
@@ -73,7 +75,7 @@ impl Worker {
                 .err()
                 .map(|error| error.to_string()),
         };
-        let before = std::mem::replace(&mut self.memory.lock().resize_error, error.clone());
+        let before = std::mem::replace(&mut self.state.lock().resize_error, error.clone());
         match error {
             None => {
                 let message = format!("Pod resize completed: {}", resize::summary(pod, None));
@@ -106,22 +108,22 @@ impl Worker {
     ) -> Result<(), RuntimeError> {
         // Update the pod's cgroup first. If that fails, as it can below a container's limit, retry
         // after the containers.
-        let grown = self.raise_pod_limits(pod, sandbox).await;
-        let mut done = Ok(());
+        let pod_result = self.update_pod_cgroup(pod, sandbox).await;
+        let mut result = Ok(());
         for ContainerRef { id, name } in containers {
             let Some(spec) = model::container(pod, name) else { continue };
             let mut limits =
                 config::resources(pod, spec.resources.as_ref(), self.options.capacity.memory_bytes);
             limits.oom_score_adj = None;
             match self.options.runtime.update_container(id, limits).await {
-                Ok(()) => self.note_limits(pod, &spec, id),
-                Err(error) => done = Err(error),
+                Ok(()) => self.record_actuated(pod, &spec, id),
+                Err(error) => result = Err(error),
             }
         }
-        if grown.is_err() {
-            self.raise_pod_limits(pod, sandbox).await?;
+        if pod_result.is_err() {
+            self.update_pod_cgroup(pod, sandbox).await?;
         }
-        done
+        result
     }
 
     /// Returns an error message if a new memory limit is at or below the working set, which would
@@ -133,14 +135,17 @@ impl Worker {
         sandbox: &str,
     ) -> Option<String> {
         let cgroups = &self.options.cgroups;
-        let mut refused = Vec::new();
-        let has = self.memory.lock().group_limits.as_ref().and_then(|limits| limits.memory_limit);
-        let wanted = config::pod_resources(pod).memory_limit;
-        if let Some(limit) = wanted.filter(|limit| has.is_none_or(|has| *limit < has))
+        let mut errors = Vec::new();
+        let current_limit =
+            self.state.lock().pod_cgroup_limits.as_ref().and_then(|limits| limits.memory_limit);
+        let desired_limit = config::pod_resources(pod).memory_limit;
+        if let Some(limit) = desired_limit
+            .filter(|limit| current_limit.is_none_or(|current_limit| *limit < current_limit))
             && let Ok(stats) = cgroups.sandbox_stats(sandbox).await
-            && let Some(why) = resize::is_in_use("pod", limit, stats.usage.memory_working_set)
+            && let Some(message) =
+                resize::memory_limit_error("pod", limit, stats.usage.memory_working_set)
         {
-            refused.push(why);
+            errors.push(message);
         }
         for ContainerRef { id, name } in containers {
             let Some(spec) = model::container(pod, name) else { continue };
@@ -149,17 +154,17 @@ impl Worker {
                 continue;
             };
             if let Ok(stats) = cgroups.container_stats(id).await
-                && let Some(why) = resize::is_in_use(
+                && let Some(message) = resize::memory_limit_error(
                     &format!("container {name:?}"),
                     limit,
                     stats.usage.memory_working_set,
                 )
             {
-                refused.push(why);
+                errors.push(message);
             }
         }
-        (!refused.is_empty())
-            .then(|| format!("cannot decrease memory limits: [{}]", refused.join(", ")))
+        (!errors.is_empty())
+            .then(|| format!("cannot decrease memory limits: [{}]", errors.join(", ")))
     }
 }
 
@@ -180,11 +185,15 @@ mod tests {
             let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
             swap(&pod, &model::containers(&pod)[0], 8 << 30, 4 << 30)
         };
-        let asks = json!({"requests": {"memory": "2Gi"}});
-        assert_eq!(allowed(asks.clone(), 0), 1 << 30);
-        assert_eq!(allowed(asks, 2_000_000_000), 0, "critical pods get no swap");
+        let burstable = json!({"requests": {"memory": "2Gi"}});
+        assert_eq!(allowed(burstable.clone(), 0), 1 << 30);
+        assert_eq!(allowed(burstable, 2_000_000_000), 0, "critical pods get no swap");
         assert_eq!(allowed(json!({}), 0), 0);
-        let whole = json!({"requests": {"memory": "2Gi"}, "limits": {"memory": "2Gi"}});
-        assert_eq!(allowed(whole, 0), 0, "a container whose request equals its limit gets no swap");
+        let guaranteed = json!({"requests": {"memory": "2Gi"}, "limits": {"memory": "2Gi"}});
+        assert_eq!(
+            allowed(guaranteed, 0),
+            0,
+            "a container whose request equals its limit gets no swap"
+        );
     }
 }

@@ -19,11 +19,11 @@ use crate::{
 };
 
 /// The prefix of annotations in which older plugins list CDI devices.
-const CDI_ANNOTATIONS: &str = "cdi.k8s.io/";
+const CDI_ANNOTATION_PREFIX: &str = "cdi.k8s.io/";
 
-/// The node's resource managers. Cheap to clone.
+/// Cheap to clone.
 #[derive(Clone)]
-pub struct Drivers {
+pub struct ResourceManagers {
     pub csi: Arc<Csi>,
     pub devices: Arc<DevicePlugins>,
     /// DRA drivers and prepared claims.
@@ -31,9 +31,9 @@ pub struct Drivers {
     /// Assigns exclusive CPUs.
     pub cpu_manager: Arc<CpuManager>,
     /// Assigns memory from specific NUMA nodes.
-    pub memory: Arc<MemoryManager>,
+    pub memory_manager: Arc<MemoryManager>,
     /// Aligns devices, CPUs and memory on NUMA nodes.
-    pub placement: Arc<TopologyManager>,
+    pub topology_manager: Arc<TopologyManager>,
 }
 
 /// Additions to a container's configuration from device plugins and DRA drivers.
@@ -47,31 +47,35 @@ pub struct ContainerEdits {
     pub cdi_devices: Vec<String>,
 }
 
-impl Drivers {
+impl ResourceManagers {
     /// Allocates a new pod's devices, CPUs and memory. Rolls back on failure.
     pub async fn admit(&self, pod: &Pod) -> Result<(), AdmissionError> {
-        let _turn = self.placement.admission_lock().await;
-        let given = Box::pin(self.place(pod)).await;
-        if given.is_err() {
+        let _guard = self.topology_manager.admission_lock().await;
+        let result = Box::pin(self.allocate_containers(pod)).await;
+        if result.is_err() {
             self.devices.release(model::uid(pod));
-            self.memory.release(model::uid(pod));
+            self.memory_manager.release(model::uid(pod));
             self.cpu_manager.release(model::uid(pod)).await;
         } else if self.cpu_manager.has(model::uid(pod)) {
             self.cpu_manager.changed().await;
         }
-        given
+        result
     }
 
-    async fn place(&self, pod: &Pod) -> Result<(), AdmissionError> {
-        let all = || model::init_containers(pod).iter().chain(model::containers(pod));
-        let together = self.placement.rules.is_per_pod;
-        let of_pod =
-            if together { self.merge_hints(pod, &all().collect::<Vec<_>>())? } else { None };
-        for spec in all() {
-            let near = if together { of_pod } else { self.merge_hints(pod, &[spec])? };
-            self.devices.allocate(pod, spec, near).await?;
-            self.cpu_manager.allocate(pod, spec, near)?;
-            self.memory.allocate(pod, spec, near)?;
+    async fn allocate_containers(&self, pod: &Pod) -> Result<(), AdmissionError> {
+        let containers = || model::init_containers(pod).iter().chain(model::containers(pod));
+        let is_pod_scope = self.topology_manager.rules.is_per_pod;
+        let pod_affinity = if is_pod_scope {
+            self.merge_hints(pod, &containers().collect::<Vec<_>>())?
+        } else {
+            None
+        };
+        for spec in containers() {
+            let affinity =
+                if is_pod_scope { pod_affinity } else { self.merge_hints(pod, &[spec])? };
+            self.devices.allocate(pod, spec, affinity).await?;
+            self.cpu_manager.allocate(pod, spec, affinity)?;
+            self.memory_manager.allocate(pod, spec, affinity)?;
         }
         Ok(())
     }
@@ -82,69 +86,75 @@ impl Drivers {
         pod: &Pod,
         containers: &[&ContainerSpec],
     ) -> Result<Option<Nodes>, AdmissionError> {
-        if self.placement.rules.policy == Policy::None {
+        if self.topology_manager.rules.policy == Policy::None {
             return Ok(None);
         }
-        let processors = self.cpu_manager.wanted(pod, containers.iter().copied());
-        let memory = self.memory.wanted(pod, containers.iter().copied());
+        let cpu_count = self.cpu_manager.wanted(pod, containers.iter().copied());
+        let memory = self.memory_manager.wanted(pod, containers.iter().copied());
         let mut all_hints: Vec<Hints> = self.devices.topology_hints(pod, containers);
-        all_hints.extend((processors > 0).then(|| self.cpu_manager.hints(processors)));
-        all_hints.extend((!memory.is_empty()).then(|| self.memory.hints(&memory)));
-        self.placement.merge_hints(&all_hints)
+        all_hints.extend((cpu_count > 0).then(|| self.cpu_manager.hints(cpu_count)));
+        all_hints.extend((!memory.is_empty()).then(|| self.memory_manager.hints(&memory)));
+        self.topology_manager.merge_hints(&all_hints)
     }
 
     /// Prepares a container's devices and claims, and returns the additions to its configuration.
-    pub async fn give(&self, pod: &Pod, spec: &ContainerSpec) -> anyhow::Result<ContainerEdits> {
-        let mut given = ContainerEdits::default();
+    pub async fn prepare_container(
+        &self,
+        pod: &Pod,
+        spec: &ContainerSpec,
+    ) -> anyhow::Result<ContainerEdits> {
+        let mut edits = ContainerEdits::default();
         // Box these large futures to keep each pod's worker small.
         let responses =
             Box::pin(self.devices.start(pod, spec)).await.map_err(|error| anyhow!(error))?;
-        responses.into_iter().for_each(|response| given.add(response));
+        responses.into_iter().for_each(|response| edits.add(response));
         Box::pin(self.claims.prepare(pod)).await.map_err(|error| anyhow!(error))?;
-        given.cdi_devices.extend(self.claims.needs(pod, spec).map_err(|error| anyhow!(error))?);
-        Ok(given)
+        edits.cdi_devices.extend(self.claims.needs(pod, spec).map_err(|error| anyhow!(error))?);
+        Ok(edits)
     }
 
     /// Whether a pod holds resources that must be released.
-    pub fn hold(&self, pod: &Pod) -> bool {
+    pub fn has_allocations(&self, pod: &Pod) -> bool {
         let uid = model::uid(pod);
         self.devices.has(uid)
             || self.claims.has(uid)
             || self.cpu_manager.has(uid)
-            || self.memory.has(uid)
+            || self.memory_manager.has(uid)
     }
 
     /// Releases the resources of a pod whose containers have terminated.
     pub async fn release(&self, pod: &Pod) {
         self.devices.release(model::uid(pod));
-        self.memory.release(model::uid(pod));
+        self.memory_manager.release(model::uid(pod));
         self.cpu_manager.release(model::uid(pod)).await;
         Box::pin(self.claims.release(model::uid(pod))).await;
     }
 }
 
 impl ContainerEdits {
-    fn add(&mut self, needs: ContainerAllocateResponse) {
-        let mut variables: Vec<_> = needs.envs.into_iter().collect();
+    fn add(&mut self, response: ContainerAllocateResponse) {
+        let mut variables: Vec<_> = response.envs.into_iter().collect();
         variables.sort();
         self.environment.append(&mut variables);
-        self.mounts.extend(needs.mounts.into_iter().map(|mount| Mount {
+        self.mounts.extend(response.mounts.into_iter().map(|mount| Mount {
             host_path: mount.host_path.into(),
             container_path: mount.container_path.into(),
             read_only: mount.read_only,
             ..Mount::default()
         }));
-        self.devices.extend(needs.devices.into_iter().map(|device| Device {
+        self.devices.extend(response.devices.into_iter().map(|device| Device {
             host_path: device.host_path.into(),
             container_path: Some(device.container_path.into()),
             permissions: device.permissions,
         }));
-        let annotated =
-            needs.annotations.into_iter().filter(|(key, _)| key.starts_with(CDI_ANNOTATIONS));
+        let annotated = response
+            .annotations
+            .into_iter()
+            .filter(|(key, _)| key.starts_with(CDI_ANNOTATION_PREFIX));
         let annotated = annotated
             .flat_map(|(_, names)| names.split(',').map(str::to_owned).collect::<Vec<_>>());
         self.cdi_devices
-            .extend(needs.cdi_devices.into_iter().map(|device| device.name).chain(annotated));
+            .extend(response.cdi_devices.into_iter().map(|device| device.name).chain(annotated));
     }
 }
 
@@ -156,9 +166,9 @@ mod tests {
 
     #[test]
     fn allocate_response_is_converted_to_runtime_settings() {
-        let pair = |one: &str, other: &str| (one.to_owned(), other.to_owned());
-        let mut given = ContainerEdits::default();
-        given.add(ContainerAllocateResponse {
+        let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
+        let mut edits = ContainerEdits::default();
+        edits.add(ContainerAllocateResponse {
             envs: [pair("B", "2"), pair("A", "1")].into(),
             devices: vec![DeviceSpec {
                 container_path: "/dev/x".into(),
@@ -169,13 +179,13 @@ mod tests {
             cdi_devices: vec![CdiDevice { name: "a/b=2".into() }],
             ..ContainerAllocateResponse::default()
         });
-        assert_eq!(given.environment, [pair("A", "1"), pair("B", "2")]);
-        assert_eq!(given.cdi_devices, ["a/b=2", "a/b=0", "a/b=1"]);
+        assert_eq!(edits.environment, [pair("A", "1"), pair("B", "2")]);
+        assert_eq!(edits.cdi_devices, ["a/b=2", "a/b=0", "a/b=1"]);
         let device = Device {
             host_path: "/dev/y".into(),
             container_path: Some("/dev/x".into()),
             permissions: "r".into(),
         };
-        assert_eq!(given.devices, [device]);
+        assert_eq!(edits.devices, [device]);
     }
 }
