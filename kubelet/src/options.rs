@@ -137,8 +137,8 @@ pub enum Error {
     )]
     ImageAccess(#[source] std::io::Error),
     /// The topology manager policy cannot be applied on this machine.
-    #[error("cannot apply topologyManagerPolicy: {0}")]
-    TopologyManager(String),
+    #[error("cannot apply topologyManagerPolicy: {0:#}")]
+    TopologyManager(anyhow::Error),
     /// Kernel parameters differ from the required values, and `protectKernelDefaults` forbids
     /// changing them.
     #[error("protectKernelDefaults: {0:#}")]

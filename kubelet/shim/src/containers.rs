@@ -13,6 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::{Context, Result, bail};
 use jiff::Timestamp;
 use kontiki_shim::protocol::{ContainerStatus, StartContainer};
 use nix::{libc::SIGKILL, poll::PollFlags, unistd::Pid};
@@ -46,9 +47,9 @@ pub struct Containers(BTreeMap<String, Container>);
 
 impl Containers {
     /// Creates and starts a container. The error message is shown to the user.
-    pub fn start(&mut self, request: StartContainer) -> Result<(), String> {
+    pub fn start(&mut self, request: StartContainer) -> Result<()> {
         if self.0.contains_key(&request.id) {
-            return Err("the container was already started".to_owned());
+            bail!("the container was already started");
         }
         let log = open_log(&request.log_path)?;
         let launched = launch::launch(&request)?;
@@ -81,13 +82,13 @@ impl Containers {
     }
 
     /// Sends a signal to a container's init process, unless it has exited.
-    pub fn kill(&self, id: &str, signal: i32) -> Result<(), String> {
+    pub fn kill(&self, id: &str, signal: i32) -> Result<()> {
         let Some(container) = self.0.get(id) else {
-            return Err(format!("container {id} not found"));
+            bail!("container {id} not found");
         };
         if container.status.pid > 0 {
             let sent = processes::signal(Pid::from_raw(container.status.pid), signal);
-            sent.map_err(|errno| format!("cannot send signal {signal}: {errno}"))?;
+            sent.with_context(|| format!("cannot send signal {signal}"))?;
         }
         Ok(())
     }
@@ -114,13 +115,13 @@ impl Containers {
 
     /// Starts copying stdout and stderr to two pipes. Returns the container's stdin or terminal, if
     /// it has one.
-    pub fn attach(&mut self, id: &str, pipes: Vec<OwnedFd>) -> Result<Option<OwnedFd>, String> {
+    pub fn attach(&mut self, id: &str, pipes: Vec<OwnedFd>) -> Result<Option<OwnedFd>> {
         let container = self.0.get_mut(id).filter(|container| container.status.pid > 0);
         let Some(container) = container else {
-            return Err(format!("container {id} is not running"));
+            bail!("container {id} is not running");
         };
         for (stream, pipe) in ["stdout", "stderr"].into_iter().zip(pipes) {
-            launch::set_nonblocking(&pipe).map_err(|errno| format!("cannot attach: {errno}"))?;
+            launch::set_nonblocking(&pipe).context("cannot attach")?;
             if let Some(output) =
                 container.outputs.iter_mut().find(|output| output.stream() == stream)
             {
@@ -129,18 +130,15 @@ impl Containers {
         }
         let terminal = || container.outputs.first().and_then(Output::terminal);
         let input = container.stdin.as_ref().map(AsFd::as_fd).or_else(terminal);
-        input
-            .map(|input| input.try_clone_to_owned())
-            .transpose()
-            .map_err(|error| format!("cannot attach: {error}"))
+        input.map(|input| input.try_clone_to_owned()).transpose().context("cannot attach")
     }
 
     /// Reopens the log file after rotation, creating it if needed. Until that succeeds, output goes
     /// to the old file, so no line is lost.
-    pub fn reopen_log(&mut self, id: &str) -> Result<(), String> {
+    pub fn reopen_log(&mut self, id: &str) -> Result<()> {
         let container = self.0.get_mut(id).filter(|container| container.status.pid > 0);
         let Some(container) = container else {
-            return Err(format!("container {id} is not running"));
+            bail!("container {id} is not running");
         };
         container.log = open_log(&container.log_path)?;
         Ok(())
@@ -154,9 +152,9 @@ impl Containers {
     }
 
     /// Removes the state of an exited container.
-    pub fn delete(&mut self, id: &str) -> Result<(), String> {
+    pub fn delete(&mut self, id: &str) -> Result<()> {
         if self.0.get(id).is_some_and(|container| container.status.pid > 0) {
-            return Err(format!("container {id} is running"));
+            bail!("container {id} is running");
         }
         self.0.remove(id);
         launch::remove_state(id);
@@ -213,11 +211,11 @@ fn kill_cgroup(group: &Path) {
     }
 }
 
-fn open_log(path: &Path) -> Result<File, String> {
+fn open_log(path: &Path) -> Result<File> {
     let made = path.parent().map_or(Ok(()), fs::create_dir_all);
     let opened =
         made.and_then(|()| File::options().append(true).create(true).mode(LOG_MODE).open(path));
-    opened.map_err(|error| format!("cannot open {}: {error}", path.display()))
+    opened.with_context(|| format!("cannot open {}", path.display()))
 }
 
 fn write_status(path: &Path, status: &ContainerStatus, durable: bool) {

@@ -10,6 +10,7 @@ use std::{
     path::Path,
 };
 
+use anyhow::{Result, anyhow};
 use kontiki_shim::protocol::ExecProcess;
 use libcontainer::{container::builder::ContainerBuilder, syscall::syscall::SyscallType};
 use nix::unistd::Pid;
@@ -26,24 +27,27 @@ use crate::{
 /// File for the OCI process spec. Commands are started one at a time, so a fixed name suffices.
 const PROCESS: &str = "exec.json";
 
+/// A started command.
+pub struct ExecChild {
+    pub pid: Pid,
+    /// The master side of its terminal, if it has one.
+    pub terminal: Option<OwnedFd>,
+}
+
 /// Starts a command. The error message is shown to the user.
-pub fn exec(
-    request: &ExecProcess,
-    bundle: &Path,
-    descriptors: Vec<OwnedFd>,
-) -> Result<(Pid, Option<OwnedFd>), String> {
+pub fn exec(request: &ExecProcess, bundle: &Path, descriptors: Vec<OwnedFd>) -> Result<ExecChild> {
     let mark = report::mark();
     let started = build(request, bundle, descriptors);
     sandbox::reset_oom_score();
     clean(&request.id);
-    started.map_err(|error| explain(error.as_ref(), mark))
+    started.map_err(|error| anyhow!(explain(error.as_ref(), mark)))
 }
 
 fn build(
     request: &ExecProcess,
     bundle: &Path,
     descriptors: Vec<OwnedFd>,
-) -> Result<(Pid, Option<OwnedFd>), Box<dyn Error + Send + Sync>> {
+) -> Result<ExecChild, Box<dyn Error + Send + Sync>> {
     let config: Value = serde_json::from_slice(&fs::read(bundle.join("config.json"))?)?;
     let mut process = process(&config, request);
     let identity = Identity::take(&config["linux"]["namespaces"], &mut process)?;
@@ -56,7 +60,10 @@ fn build(
         let console = Console::bind()?;
         let builder = builder.with_console_socket(Some(console.path()));
         let pid = builder.as_tenant().with_process(Some(PROCESS)).with_detach(true).build()?;
-        return Ok((Pid::from_raw(pid.as_raw()), Some(console.terminal()?)));
+        return Ok(ExecChild {
+            pid: Pid::from_raw(pid.as_raw()),
+            terminal: Some(console.terminal()?),
+        });
     }
     let mut descriptors = descriptors.into_iter();
     let input =
@@ -67,7 +74,7 @@ fn build(
     };
     let builder = builder.with_stdin(input).with_stdout(output).with_stderr(errors);
     let pid = builder.as_tenant().with_process(Some(PROCESS)).build()?;
-    Ok((Pid::from_raw(pid.as_raw()), None))
+    Ok(ExecChild { pid: Pid::from_raw(pid.as_raw()), terminal: None })
 }
 
 /// The terminal type for commands with a TTY. Clients' terminals support at least xterm.

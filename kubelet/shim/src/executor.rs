@@ -11,6 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::{Result, anyhow};
 use libcontainer::{
     oci_spec::runtime::Spec,
     workload::{Executor, ExecutorError, ExecutorValidationError},
@@ -70,21 +71,23 @@ impl Executor for ShimExecutor {
                 environment.iter().find_map(|entry| entry.strip_prefix("PATH="))
             })
             .unwrap_or_default();
-        find(program, path).map(drop).map_err(ExecutorValidationError::ArgValidationError)
+        find(program, path)
+            .map(drop)
+            .map_err(|error| ExecutorValidationError::ArgValidationError(format!("{error:#}")))
     }
 }
 
 /// Resolves `program` against the search path and checks that it is executable.
-fn find(program: &str, path: &str) -> Result<PathBuf, String> {
+fn find(program: &str, path: &str) -> Result<PathBuf> {
     if program.contains('/') {
         return runnable(Path::new(program)).map_err(|errno| match errno {
             Errno::ENOENT => {
-                format!("exec: \"{program}\": stat {program}: no such file or directory")
+                anyhow!("exec: \"{program}\": stat {program}: no such file or directory")
             }
-            errno => format!("exec: \"{program}\": {}", errno.desc().to_lowercase()),
+            errno => anyhow!("exec: \"{program}\": {}", errno.desc().to_lowercase()),
         });
     }
-    let not_found = || format!("exec: \"{program}\": executable file not found in $PATH");
+    let not_found = || anyhow!("exec: \"{program}\": executable file not found in $PATH");
     if program.is_empty() {
         return Err(not_found());
     }
@@ -176,7 +179,11 @@ mod tests {
             ("", "/bin", Some("exec: \"\": executable file not found in $PATH")),
         ];
         for (program, path, error) in cases {
-            assert_eq!(find(program, path).err().as_deref(), error, "{program}");
+            assert_eq!(
+                find(program, path).err().map(|error| format!("{error:#}")).as_deref(),
+                error,
+                "{program}"
+            );
         }
     }
 }

@@ -9,6 +9,7 @@ use std::{
     path::Path,
 };
 
+use anyhow::{Result, anyhow};
 use kontiki_shim::protocol::StartContainer;
 use libcontainer::{
     container::{Container, builder::ContainerBuilder},
@@ -37,13 +38,13 @@ pub struct Launched {
 }
 
 /// Creates and starts a container. The error message is shown to the user.
-pub fn launch(request: &StartContainer) -> Result<Launched, String> {
+pub fn launch(request: &StartContainer) -> Result<Launched> {
     let mark = report::mark();
     let launched = build(request);
     sandbox::reset_oom_score();
     launched.map_err(|error| {
         remove_state(&request.id);
-        explain(error.as_ref(), mark)
+        anyhow!(explain(error.as_ref(), mark))
     })
 }
 

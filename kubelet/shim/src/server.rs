@@ -30,7 +30,7 @@ use nix::{
 
 use crate::{
     containers::Containers,
-    exec,
+    exec::{self, ExecChild},
     processes::{self, ProcessExit},
 };
 
@@ -57,6 +57,17 @@ enum Source {
     Signals,
     Connection(u64),
     Output(String, usize),
+}
+
+/// A source for which `poll` reported events.
+struct ReadySource {
+    source: Source,
+    /// Whether the events lack `POLLIN`, as after a hangup.
+    closed: bool,
+}
+
+fn failure_reply(error: &anyhow::Error) -> Reply {
+    Reply::Failed { message: format!("{error:#}") }
 }
 
 /// The shim's state.
@@ -100,7 +111,7 @@ impl Server {
     /// exited.
     pub fn serve(&mut self) -> anyhow::Result<()> {
         while !self.ending || self.containers.any_running() {
-            for (source, closed) in self.wait()? {
+            for ReadySource { source, closed } in self.wait()? {
                 match source {
                     Source::Listener => self.accept(),
                     Source::Signals => self.reap(),
@@ -116,7 +127,7 @@ impl Server {
 
     /// Polls all sources. Outputs are returned in reverse order, so that removing one does not
     /// shift the indices of the rest.
-    fn wait(&self) -> anyhow::Result<Vec<(Source, bool)>> {
+    fn wait(&self) -> anyhow::Result<Vec<ReadySource>> {
         let mut sources = vec![Source::Listener, Source::Signals];
         let mut polled = vec![
             PollFd::new(self.listener.as_fd(), PollFlags::POLLIN),
@@ -144,7 +155,10 @@ impl Server {
             .into_iter()
             .zip(ready)
             .filter(|(_, events)| !events.is_empty())
-            .map(|(source, events)| (source, !events.contains(PollFlags::POLLIN)))
+            .map(|(source, events)| ReadySource {
+                source,
+                closed: !events.contains(PollFlags::POLLIN),
+            })
             .collect())
     }
 
@@ -235,7 +249,7 @@ impl Server {
         };
         self.reply(
             number,
-            &outcome.map_or_else(|message| Reply::Failed { message }, |()| Reply::Done),
+            &outcome.map_or_else(|error| failure_reply(&error), |()| Reply::Done),
             &[],
         );
     }
@@ -250,12 +264,12 @@ impl Server {
             return self.reply(number, &Reply::Failed { message }, &[]);
         };
         match exec::exec(process, &bundle, descriptors) {
-            Ok((pid, terminal)) => {
+            Ok(ExecChild { pid, terminal }) => {
                 connection.command = Some(Command { pid, kill_on_close: process.kill_on_close });
                 let terminal: Vec<RawFd> = terminal.iter().map(AsRawFd::as_raw_fd).collect();
                 self.reply(number, &Reply::ExecStarted, &terminal);
             }
-            Err(message) => self.reply(number, &Reply::Failed { message }, &[]),
+            Err(error) => self.reply(number, &failure_reply(&error), &[]),
         }
     }
 
@@ -269,7 +283,7 @@ impl Server {
                 let input: Vec<RawFd> = input.iter().map(AsRawFd::as_raw_fd).collect();
                 self.reply(number, &Reply::Done, &input);
             }
-            Err(message) => self.reply(number, &Reply::Failed { message }, &[]),
+            Err(error) => self.reply(number, &failure_reply(&error), &[]),
         }
     }
 

@@ -51,11 +51,20 @@ fn instruction(code: u8, to: u8, from: u8, offset: i16, number: i32) -> [u8; 8] 
     [code, registers, offset[0], offset[1], number[0], number[1], number[2], number[3]]
 }
 
-/// Parses a rule into device type, access mask, major and minor number. A number is `None` for the
-/// wildcard.
-fn parse(rule: &str) -> Option<(i32, i32, Option<i32>, Option<i32>)> {
+/// A device rule, with the values of `struct bpf_cgroup_dev_ctx`.
+struct Rule {
+    device_type: i32,
+    /// A bitmask.
+    access: i32,
+    /// `None` for the wildcard.
+    major: Option<i32>,
+    /// `None` for the wildcard.
+    minor: Option<i32>,
+}
+
+fn parse(rule: &str) -> Option<Rule> {
     let mut words = rule.split(' ');
-    let kind = if words.next()? == "b" { 1 } else { 2 };
+    let device_type = if words.next()? == "b" { 1 } else { 2 };
     let (major, minor) = words.next()?.split_once(':')?;
     let access = words.next()?.bytes().map(|letter| match letter {
         b'm' => 1,
@@ -63,7 +72,12 @@ fn parse(rule: &str) -> Option<(i32, i32, Option<i32>, Option<i32>)> {
         _ => 4,
     });
     let number = |text: &str| if text == "*" { Some(None) } else { text.parse().ok().map(Some) };
-    Some((kind, access.fold(0, |all, one| all | one), number(major)?, number(minor)?))
+    Some(Rule {
+        device_type,
+        access: access.fold(0, |mask, bit| mask | bit),
+        major: number(major)?,
+        minor: number(minor)?,
+    })
 }
 
 /// Compiles a program that allows an access if any rule matches.
@@ -76,7 +90,7 @@ fn program<'a>(rules: impl Iterator<Item = &'a str>) -> Vec<[u8; 8]> {
         instruction(LOAD_WORD, MAJOR, CONTEXT, 4, 0),
         instruction(LOAD_WORD, MINOR, CONTEXT, 8, 0),
     ];
-    for (kind, access, major, minor) in rules.filter_map(parse) {
+    for Rule { device_type, access, major, minor } in rules.filter_map(parse) {
         let numbers = [(MAJOR, major), (MINOR, minor)]
             .into_iter()
             .filter_map(|(register, number)| Some((register, number?)));
@@ -84,7 +98,7 @@ fn program<'a>(rules: impl Iterator<Item = &'a str>) -> Vec<[u8; 8]> {
         // Jump offset to the next rule: three instructions for the access check, one per device
         // number, and two to return.
         let mut left = 5 + i16::try_from(numbers.len()).unwrap_or_default();
-        program.push(instruction(JUMP_UNLESS, KIND, 0, left, kind));
+        program.push(instruction(JUMP_UNLESS, KIND, 0, left, device_type));
         program.push(instruction(MOVE_REGISTER, CONTEXT, ACCESS, 0, 0));
         program.push(instruction(AND, CONTEXT, 0, 0, access));
         left -= 3;

@@ -11,7 +11,7 @@ use std::{fs, path::Path};
 use anyhow::{Result, ensure};
 
 use super::{Hierarchies, available_memory, slices, table};
-use crate::runtime::{NodeStats, Resources};
+use crate::runtime::{NodeStats, Resources, SystemCgroupStats};
 
 /// Controller-less hierarchies on cgroup v1 hosts, in which runc also creates a pod's cgroup.
 const TRACKING_HIERARCHIES: [&str; 2] = ["/sys/fs/cgroup/systemd", "/sys/fs/cgroup/unified"];
@@ -127,7 +127,10 @@ impl CgroupDriver {
         NodeStats {
             pods: hierarchies.usage(&pods),
             pods_since: hierarchies.created_at(&pods),
-            system: hierarchies.own().map(|own| (own.usage(""), own.created_at(""))),
+            system: hierarchies.own().map(|own| SystemCgroupStats {
+                usage: own.usage(""),
+                created_at: own.created_at(""),
+            }),
             node: hierarchies.usage(""),
             memory_available: available_memory(hierarchies),
             ..NodeStats::default()

@@ -32,7 +32,8 @@ fn usage_v1(read: impl Fn(&str, &str) -> String) -> Usage {
     Usage {
         cpu_nanoseconds: number(&read("cpuacct", "cpuacct.usage")),
         // `cpuacct.stat` counts in hundredths of a second.
-        cpu_parts: (field(&times, "user") * 10_000_000, field(&times, "system") * 10_000_000),
+        cpu_user_nanoseconds: field(&times, "user") * 10_000_000,
+        cpu_system_nanoseconds: field(&times, "system") * 10_000_000,
         cpu_rate: None,
         memory_working_set: all.saturating_sub(field(&memory, "total_inactive_file")),
         memory_usage: all,
@@ -50,7 +51,8 @@ fn usage_v1(read: impl Fn(&str, &str) -> String) -> Usage {
             throttled: field(&cpu, "nr_throttled"),
             nanoseconds: field(&cpu, "throttled_time"),
         },
-        page_faults: (field(&memory, "total_pgfault"), field(&memory, "total_pgmajfault")),
+        page_faults: field(&memory, "total_pgfault"),
+        major_page_faults: field(&memory, "total_pgmajfault"),
         processes: number(&read("pids", "pids.current")),
         processes_max: parse_limit(&read("pids", "pids.max")),
         pressures: Pressures::default(),
@@ -66,7 +68,8 @@ fn usage_v2(read: impl Fn(&str, &str) -> String) -> Usage {
     let pressure = |controller, file| pressure::read(&read(controller, file));
     Usage {
         cpu_nanoseconds: field(&cpu, "usage_usec") * 1000,
-        cpu_parts: (field(&cpu, "user_usec") * 1000, field(&cpu, "system_usec") * 1000),
+        cpu_user_nanoseconds: field(&cpu, "user_usec") * 1000,
+        cpu_system_nanoseconds: field(&cpu, "system_usec") * 1000,
         cpu_rate: None,
         memory_working_set: all.saturating_sub(field(&memory, "inactive_file")),
         memory_usage: all,
@@ -84,7 +87,8 @@ fn usage_v2(read: impl Fn(&str, &str) -> String) -> Usage {
             throttled: field(&cpu, "nr_throttled"),
             nanoseconds: field(&cpu, "throttled_usec") * 1000,
         },
-        page_faults: (field(&memory, "pgfault"), field(&memory, "pgmajfault")),
+        page_faults: field(&memory, "pgfault"),
+        major_page_faults: field(&memory, "pgmajfault"),
         processes: number(&read("pids", "pids.current")),
         processes_max: parse_limit(&read("pids", "pids.max")),
         pressures: Pressures {

@@ -154,10 +154,10 @@ impl CpuManager {
         };
         let own = own.ok_or_else(|| {
             let available = free.len();
-            format!(
+            AdmissionError::unexpected(format!(
                 "not enough cpus available to satisfy request: requested={count}, \
                  available={available}"
-            )
+            ))
         })?;
         held.entry(model::uid(pod).to_owned()).or_default().insert(spec.name.clone(), own);
         Ok(())

@@ -10,12 +10,20 @@ use crate::topology_manager::numa::Node;
 /// A set of CPU IDs.
 pub type Set = BTreeSet<u32>;
 
+/// A physical core.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Core {
+    pub socket: u32,
+    /// Unique within the socket.
+    pub id: u32,
+}
+
 /// A logical CPU and its position in the topology.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cpu {
     pub id: u32,
-    /// The socket ID and core ID, shared by sibling hardware threads.
-    pub core: (u32, u32),
+    /// Shared by sibling hardware threads.
+    pub core: Core,
     /// The NUMA node ID.
     pub node: u32,
 }
@@ -33,7 +41,10 @@ pub fn read(machine: &[Node]) -> Vec<Cpu> {
     };
     let cpu = |id| Cpu {
         id,
-        core: (place(id, "physical_package_id").unwrap_or(0), place(id, "core_id").unwrap_or(id)),
+        core: Core {
+            socket: place(id, "physical_package_id").unwrap_or(0),
+            id: place(id, "core_id").unwrap_or(id),
+        },
         node: machine.iter().find(|node| node.cpus.contains(&id)).map_or(0, |node| node.id),
     };
     parse(allowed).into_iter().map(cpu).collect()
@@ -85,8 +96,11 @@ pub fn choose(all: &[Cpu], free: &Set, count: usize) -> Option<Set> {
     }
     let mut chosen = Set::new();
     type Group = (u32, Option<u32>);
-    let groups: [fn(&Cpu) -> Group; 3] =
-        [|cpu| (cpu.core.0, None), |cpu| (cpu.node, None), |cpu| (cpu.core.0, Some(cpu.core.1))];
+    let groups: [fn(&Cpu) -> Group; 3] = [
+        |cpu| (cpu.core.socket, None),
+        |cpu| (cpu.node, None),
+        |cpu| (cpu.core.socket, Some(cpu.core.id)),
+    ];
     for group in groups {
         let mut members: BTreeMap<_, Set> = BTreeMap::new();
         for cpu in all {

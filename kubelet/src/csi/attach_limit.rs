@@ -8,6 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::Result;
+
 use super::{Csi, Driver, node_objects};
 
 /// The shortest update period that a CSIDriver may specify.
@@ -32,7 +34,7 @@ pub async fn run(csi: &Csi) {
             if let Err(error) = recount(csi, &name, &driver).await {
                 tracing::warn!(
                     driver = name,
-                    error,
+                    error = format!("{error:#}"),
                     "cannot update the node's volume attach limit"
                 );
             }
@@ -47,11 +49,9 @@ fn is_due(period: u64, since: Duration) -> bool {
 }
 
 /// Queries the driver's current attach limit and writes it to the CSINode.
-pub async fn recount(csi: &Csi, name: &str, driver: &Driver) -> Result<(), String> {
+pub async fn recount(csi: &Csi, name: &str, driver: &Driver) -> Result<()> {
     let info = driver.describe_node().await?;
-    node_objects::update(&csi.client, &csi.node, name, &info)
-        .await
-        .map_err(|error| error.to_string())
+    Ok(node_objects::update(&csi.client, &csi.node, name, &info).await?)
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
+use anyhow::{Result, anyhow, bail};
 use kontiki_api::resources::VOLUME_ATTACHMENTS;
 use serde::Deserialize;
 use tonic::Code;
@@ -44,7 +45,7 @@ struct AttachError {
 
 impl Csi {
     /// Waits until the volume is attached.
-    pub(super) async fn until_attached(&self, wanted: &VolumeSpec) -> Result<(), String> {
+    pub(super) async fn until_attached(&self, wanted: &VolumeSpec) -> Result<()> {
         let name = wanted.unique_name();
         let mut own = self.own.clone();
         let is_there = async {
@@ -54,7 +55,7 @@ impl Csi {
         };
         tokio::time::timeout(DEADLINE, is_there)
             .await
-            .map_err(|_| "context deadline exceeded".to_owned())
+            .map_err(|_| anyhow!("context deadline exceeded"))
     }
 
     /// Whether the attachment failed because the node has reached the driver's attach limit.
@@ -80,9 +81,9 @@ impl Csi {
             .client
             .get::<VolumeAttachment>(VOLUME_ATTACHMENTS, "", &wanted.attachment(&self.node))
             .await;
-        let attachment = found.map_err(|error| error.to_string())?;
+        let attachment = found?;
         if attachment.metadata.deletion_timestamp.is_some() {
-            return Err("volume attachment is being deleted".to_owned());
+            bail!("volume attachment is being deleted");
         }
         Ok(attachment.status.attachment_metadata)
     }

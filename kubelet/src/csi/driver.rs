@@ -2,6 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
+use anyhow::{Result, anyhow, bail};
 use kontiki_proto::{
     csi::{
         NodeExpandVolumeRequest, NodeGetCapabilitiesRequest, NodeGetInfoRequest,
@@ -33,6 +34,11 @@ pub fn may_still_work(status: &Status) -> bool {
         )
 }
 
+/// The error of a failed call, with the text that Kubernetes shows.
+pub fn rpc_error(status: &Status) -> anyhow::Error {
+    anyhow!(plugin::error_message(status))
+}
+
 /// A driver that has registered.
 #[derive(Clone, Debug)]
 pub struct Driver {
@@ -43,29 +49,27 @@ pub struct Driver {
 macro_rules! calls {
     ($($(#[$doc:meta])* $name:ident($request:ty) = $method:ident;)*) => {
         $($(#[$doc])*
-        pub async fn $name(&self, request: $request) -> Result<(), String> {
-            plugin::within(DEADLINE, self.node.clone().$method(request)).await.map(drop).map_err(|status| plugin::error_message(&status))
+        pub async fn $name(&self, request: $request) -> Result<()> {
+            plugin::within(DEADLINE, self.node.clone().$method(request)).await.map(drop).map_err(|status| rpc_error(&status))
         })*
     };
 }
 
 impl Driver {
     /// Connects to the driver's socket and queries its capabilities and node info.
-    pub async fn connect(endpoint: &Path) -> Result<(Self, NodeGetInfoResponse), String> {
+    pub async fn connect(endpoint: &Path) -> Result<(Self, NodeGetInfoResponse)> {
         let mut node = NodeClient::new(plugin::channel(endpoint));
-        let words = |status| plugin::error_message(&status);
+
         let info = plugin::within(INFO_TIMEOUT, node.node_get_info(NodeGetInfoRequest {}))
             .await
-            .map_err(words)?;
+            .map_err(|status| rpc_error(&status))?;
         if info.node_id.is_empty() {
-            return Err(
-                "error adding CSI driver node info: driverNodeID must not be empty".to_owned()
-            );
+            bail!("error adding CSI driver node info: driverNodeID must not be empty");
         }
         let response =
             plugin::within(INFO_TIMEOUT, node.node_get_capabilities(NodeGetCapabilitiesRequest {}))
                 .await
-                .map_err(words)?;
+                .map_err(|status| rpc_error(&status))?;
         let capabilities = response
             .capabilities
             .into_iter()
@@ -74,11 +78,11 @@ impl Driver {
     }
 
     /// Calls `NodeGetInfo`.
-    pub async fn describe_node(&self) -> Result<NodeGetInfoResponse, String> {
+    pub async fn describe_node(&self) -> Result<NodeGetInfoResponse> {
         let response =
             plugin::within(INFO_TIMEOUT, self.node.clone().node_get_info(NodeGetInfoRequest {}))
                 .await;
-        response.map_err(|status| plugin::error_message(&status))
+        response.map_err(|status| rpc_error(&status))
     }
 
     /// Whether the driver has the capability.
@@ -90,10 +94,10 @@ impl Driver {
     pub async fn stats(
         &self,
         request: NodeGetVolumeStatsRequest,
-    ) -> Result<NodeGetVolumeStatsResponse, String> {
+    ) -> Result<NodeGetVolumeStatsResponse> {
         let response =
             plugin::within(DEADLINE, self.node.clone().node_get_volume_stats(request)).await;
-        response.map_err(|status| plugin::error_message(&status))
+        response.map_err(|status| rpc_error(&status))
     }
 
     /// Expands a file system to fill its volume. Returns the gRPC status because error handling

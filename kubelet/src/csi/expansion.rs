@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Result, anyhow};
 use jiff::Timestamp;
 use k8s_openapi::{
-    api::core::v1::{PersistentVolume, PersistentVolumeClaim},
+    api::core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimCondition},
     apimachinery::pkg::api::resource::Quantity as QuantityText,
 };
 use kontiki_api::{quantity::Quantity, resources::PERSISTENT_VOLUME_CLAIMS};
@@ -29,7 +30,7 @@ const FAILED: &str = "NodeResizeError";
 const CONDITIONS: [&str; 4] = [PENDING, FAILED, "Resizing", "ControllerResizeError"];
 
 /// A pending node-side expansion of a PVC.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct PendingExpansion {
     pub namespace: String,
     /// The PVC's name.
@@ -37,7 +38,7 @@ pub struct PendingExpansion {
     /// The target size, as a quantity.
     pub capacity: String,
     /// The PVC's current conditions.
-    pub conditions: Vec<Value>,
+    pub conditions: Vec<PersistentVolumeClaimCondition>,
 }
 
 /// Returns the pending expansion of a PVC, if any. Always `None` for a read-only mount (`is_read`),
@@ -76,24 +77,19 @@ pub fn growth(
         namespace: claim.metadata.namespace.clone().unwrap_or_default(),
         claim: claim.metadata.name.clone().unwrap_or_default(),
         capacity: allocated.unwrap_or(capacity),
-        conditions: conditions.iter().map(|condition| json!(condition)).collect(),
+        conditions: conditions.to_vec(),
     })
 }
 
 impl PendingExpansion {
     /// Records the completed expansion in the PVC's status.
-    pub async fn finish(&self, client: &Client) -> Result<(), String> {
+    pub async fn finish(&self, client: &Client) -> Result<()> {
         self.patch_status(client, self.finished()).await
     }
 
     /// Records a failure in the PVC's status. An infeasible expansion is not retried until a
     /// different size is requested.
-    pub async fn fail(
-        &self,
-        client: &Client,
-        error: &str,
-        is_infeasible: bool,
-    ) -> Result<(), String> {
+    pub async fn fail(&self, client: &Client, error: &str, is_infeasible: bool) -> Result<()> {
         match self.failed(error, is_infeasible, Timestamp::now()) {
             Some(status) => self.patch_status(client, status).await,
             None => Ok(()),
@@ -101,8 +97,9 @@ impl PendingExpansion {
     }
 
     fn finished(&self) -> Value {
-        let is_other =
-            |condition: &&Value| !CONDITIONS.iter().any(|known| condition["type"] == **known);
+        let is_other = |condition: &&PersistentVolumeClaimCondition| {
+            !CONDITIONS.contains(&condition.type_.as_str())
+        };
         let conditions: Vec<_> = self.conditions.iter().filter(is_other).collect();
         json!({
             "capacity": { "storage": self.capacity },
@@ -114,8 +111,9 @@ impl PendingExpansion {
     /// The status patch for a failure, or `None` if the PVC already reports it.
     fn failed(&self, error: &str, is_infeasible: bool, now: Timestamp) -> Option<Value> {
         let message = format!("failed to expand pvc with {error}");
-        let is_known =
-            |condition: &Value| condition["type"] == FAILED && condition["message"] == message;
+        let is_known = |condition: &PersistentVolumeClaimCondition| {
+            condition.type_ == FAILED && condition.message.as_ref() == Some(&message)
+        };
         if !is_infeasible && self.conditions.iter().any(is_known) {
             return None;
         }
@@ -126,8 +124,8 @@ impl PendingExpansion {
             "lastTransitionTime": since,
             "message": message,
         });
-        let others = self.conditions.iter().filter(|condition| condition["type"] != FAILED);
-        let conditions: Vec<_> = others.chain([&failed]).collect();
+        let others = self.conditions.iter().filter(|condition| condition.type_ != FAILED);
+        let conditions: Vec<_> = others.map(|condition| json!(condition)).chain([failed]).collect();
         let mut status = json!({ "conditions": conditions });
         if is_infeasible {
             status["allocatedResourceStatuses"] = json!({"storage": "NodeResizeInfeasible"});
@@ -135,7 +133,7 @@ impl PendingExpansion {
         Some(status)
     }
 
-    async fn patch_status(&self, client: &Client, status: Value) -> Result<(), String> {
+    async fn patch_status(&self, client: &Client, status: Value) -> Result<()> {
         let patch = Patch::Merge(json!({ "status": status }));
         let result = client
             .patch::<Value>(
@@ -146,7 +144,7 @@ impl PendingExpansion {
                 patch,
             )
             .await;
-        result.map(drop).map_err(|error| error.to_string())
+        Ok(result.map(drop)?)
     }
 }
 
@@ -156,7 +154,7 @@ impl Csi {
         &self,
         passage: &MountOperation<'_>,
         growth: &PendingExpansion,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         if passage.driver.can(rpc::Type::ExpandVolume) {
             let required_bytes = growth
                 .capacity
@@ -184,7 +182,11 @@ impl Csi {
                     growth.fail(&self.client, &error, is_infeasible).await?;
                 }
                 // A driver without online expansion must not block the mount.
-                return if status.code() == Code::FailedPrecondition { Ok(()) } else { Err(error) };
+                return if status.code() == Code::FailedPrecondition {
+                    Ok(())
+                } else {
+                    Err(anyhow!(error))
+                };
             }
         }
         growth.finish(&self.client).await

@@ -26,8 +26,10 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_api::resources::{CSI_DRIVERS, SECRETS};
+use kontiki_backoff::Exponential;
 use kontiki_client::Client;
 use kontiki_proto::csi::{
     NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, node_service_capability::rpc,
@@ -54,8 +56,9 @@ use crate::{
     volumes::{self, Access},
 };
 
-/// Initial and maximum backoff for unpublishing a volume, as in Kubernetes.
-const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(122));
+/// Backoff for unpublishing a volume, as in Kubernetes.
+const UNPUBLISH_BACKOFF: Exponential =
+    Exponential::new(Duration::from_millis(500), Duration::from_secs(122));
 
 /// The node's drivers and their volumes.
 pub struct Csi {
@@ -126,9 +129,9 @@ impl Csi {
         self.beyond_limit.lock().remove(uid)
     }
 
-    fn driver(&self, name: &str) -> Result<Driver, String> {
+    fn driver(&self, name: &str) -> Result<Driver> {
         let known = self.drivers.lock().get(name).cloned();
-        known.ok_or_else(|| {
+        known.with_context(|| {
             format!("driver name {name} not found in the list of registered CSI drivers")
         })
     }
@@ -145,32 +148,26 @@ impl Csi {
     }
 
     /// Fetches the driver's CSIDriver spec, or the defaults if it has none.
-    async fn spec(&self, driver: &str) -> Result<DriverSpec, String> {
+    async fn spec(&self, driver: &str) -> Result<DriverSpec> {
         match self.client.get::<DriverObject>(CSI_DRIVERS, "", driver).await {
             Ok(object) => Ok(object.spec),
             Err(error) if error.is_not_found() => Ok(DriverSpec::default()),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         }
     }
 
     async fn secret(&self, name: Option<&SecretName>) -> Result<HashMap<String, String>, String> {
         let Some((namespace, name)) = name else { return Ok(HashMap::new()) };
         let found: Result<serde_json::Value, _> = self.client.get(SECRETS, namespace, name).await;
-        let secret = found.map_err(|error| {
-            format!("fetching the driver's secret {namespace}/{name} failed: {error}")
-        })?;
+        let secret = found
+            .with_context(|| format!("fetching the driver's secret {namespace}/{name} failed"))?;
         let text =
             |(key, value): (String, Vec<u8>)| (key, String::from_utf8_lossy(&value).into_owned());
         Ok(volumes::secret_bytes(&secret).into_iter().map(text).collect())
     }
 
     /// The pod's ServiceAccount tokens, as a JSON object keyed by audience.
-    async fn tokens(
-        &self,
-        access: &Access<'_>,
-        pod: &Pod,
-        spec: &DriverSpec,
-    ) -> Result<String, String> {
+    async fn tokens(&self, access: &Access<'_>, pod: &Pod, spec: &DriverSpec) -> Result<String> {
         let mut tokens = serde_json::Map::new();
         for request in &spec.token_requests {
             let token =
@@ -186,7 +183,7 @@ impl Csi {
     /// indefinitely, because another node may be waiting for the volumes.
     pub async fn unmount_all(&self, volumes: &Path) {
         let own = records::of_pod(volumes);
-        let mut pause = RETRY.0;
+        let mut backoff = UNPUBLISH_BACKOFF.start();
         loop {
             let unpublished = self.unpublish(volumes).await;
             // Unstage the unpublished volumes even if others failed to unpublish.
@@ -194,19 +191,17 @@ impl Csi {
                 .await;
             let Err(error) = unpublished else { return };
             tracing::warn!(
-                volumes = %volumes.display(),
-                error,
+                volumes = %volumes.display(), error = format!("{error:#}"),
                 "cannot unpublish a volume; retrying",
             );
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RETRY.1);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 
     /// Unpublishes a pod's volumes concurrently, so that a missing or unresponsive driver does not
     /// block the others.
-    async fn unpublish(&self, volumes: &Path) -> Result<(), String> {
-        let one = async |(place, record): (PathBuf, Record)| {
+    async fn unpublish(&self, volumes: &Path) -> Result<()> {
+        let one = |(place, record): (PathBuf, Record)| async move {
             let _turn = self.locks.lock(&record.unique_name()).await;
             let target = place.join(MOUNT);
             let request = NodeUnpublishVolumeRequest {
@@ -215,7 +210,7 @@ impl Csi {
             };
             self.driver(&record.driver_name)?.unpublish(request).await?;
             records::remove(&place, MOUNT)
-                .map_err(|error| format!("remove {}: {error}", place.display()))?;
+                .with_context(|| format!("remove {}", place.display()))?;
             self.published.lock().remove(&target);
             Ok(())
         };
@@ -232,12 +227,16 @@ impl Csi {
             records::staged(&self.root).into_iter().filter(|(_, record)| is_meant(record))
         {
             if let Err(error) = self.unstage(&place, &record).await {
-                tracing::debug!(volume = record.name, error, "cannot unstage an unused volume yet");
+                tracing::debug!(
+                    volume = record.name,
+                    error = format!("{error:#}"),
+                    "cannot unstage an unused volume yet"
+                );
             }
         }
     }
 
-    async fn unstage(&self, place: &Path, record: &Record) -> Result<(), String> {
+    async fn unstage(&self, place: &Path, record: &Record) -> Result<()> {
         let name = record.unique_name();
         let _turn = self.locks.lock(&name).await;
         if records::all(&self.root).iter().any(|other| other.is_same_volume(record)) {
@@ -255,7 +254,7 @@ impl Csi {
                 .await?;
         }
         records::remove(place, GLOBAL_MOUNT)
-            .map_err(|error| format!("remove {}: {error}", place.display()))?;
+            .with_context(|| format!("remove {}", place.display()))?;
         self.health.use_volume(&name, false);
         Ok(())
     }

@@ -6,6 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::{Context, Result, anyhow};
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_proto::{
     csi::{
@@ -17,7 +18,7 @@ use kontiki_proto::{
 
 use super::{
     Csi, Driver, Staging, VolumeSpec, attach_limit,
-    driver::may_still_work,
+    driver::{may_still_work, rpc_error},
     records::{self, GLOBAL_MOUNT, MOUNT},
     text,
     volume_spec::DriverSpec,
@@ -82,10 +83,10 @@ impl Csi {
         if is_republished == Some(false) && wanted.growth.is_none() {
             return Ok(());
         }
-        let driver = self.driver(&wanted.driver).map_err(|error| wanted.without_driver(&error))?;
+        let driver = self.driver(&wanted.driver).map_err(|error| wanted.without_driver(error))?;
         let spec = self.spec(&wanted.driver).await?;
         if let Some(refusal) = wanted.refusal(&spec) {
-            return Err(refusal.into());
+            return Err(anyhow!(refusal).into());
         }
         let is_attached = !wanted.is_ephemeral && spec.attach_required != Some(false);
         if is_attached && let Err(late) = self.until_attached(wanted).await {
@@ -95,7 +96,7 @@ impl Csi {
                 if let Err(error) = attach_limit::recount(self, &wanted.driver, &driver).await {
                     tracing::warn!(
                         driver = wanted.driver,
-                        error,
+                        error = format!("{error:#}"),
                         "cannot update the node's volume attach limit"
                     );
                 }
@@ -146,13 +147,13 @@ impl Csi {
         is_attached: bool,
         place: &Path,
         staging: &Path,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let record = self.record(wanted, is_attached);
         let places = [Some(place), Some(staging).filter(|_| !wanted.is_ephemeral)];
         let mut written =
             places.into_iter().flatten().map(|place| (place, records::write(place, &record)));
         written.try_for_each(|(place, written)| {
-            written.map_err(|error| format!("write {}: {error}", place.display()))
+            written.with_context(|| format!("write {}", place.display()))
         })
     }
 
@@ -171,14 +172,13 @@ impl Csi {
     }
 
     /// Stages the volume unless it is already staged.
-    async fn stage(&self, passage: &MountOperation<'_>) -> Result<(), String> {
+    async fn stage(&self, passage: &MountOperation<'_>) -> Result<()> {
         let name = passage.wanted.unique_name();
         if self.staged.lock().get(&name) == Some(&Staging::Done) {
             return Ok(());
         }
         let directory = &passage.staging;
-        std::fs::create_dir_all(directory)
-            .map_err(|error| format!("create {directory}: {error}"))?;
+        std::fs::create_dir_all(directory).with_context(|| format!("create {directory}"))?;
         let request = NodeStageVolumeRequest {
             volume_id: passage.wanted.handle.clone(),
             publish_context: passage.publish_context.clone(),
@@ -194,7 +194,7 @@ impl Csi {
             Err(status) => (!may_still_work(status)).then_some(Staging::Refused),
         };
         self.set_staging(&name, staging);
-        done.map_err(|status| plugin::error_message(&status))
+        done.map_err(|status| rpc_error(&status))
     }
 
     async fn publish(
@@ -202,7 +202,7 @@ impl Csi {
         access: &Access<'_>,
         pod: &Pod,
         passage: &MountOperation<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let MountOperation { wanted, spec, .. } = passage;
         let mut secrets = self.secret(wanted.publish_secret.as_ref()).await?;
         let mut volume_context = wanted.attributes.clone();
@@ -232,7 +232,7 @@ impl Csi {
 
 impl MountOperation<'_> {
     /// Applies the pod's `fsGroup` to the files, unless the driver does so itself.
-    async fn apply_fs_group(&self, pod: &Pod) -> Result<(), String> {
+    async fn apply_fs_group(&self, pod: &Pod) -> Result<()> {
         let is_ours = self.wanted.applies_fs_group(&self.spec)
             && !self.driver.can(rpc::Type::VolumeMountGroup);
         match volumes::group(pod).filter(|_| is_ours) {

@@ -5,9 +5,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use kontiki_api::resources::{CSI_NODES, NODES};
+use anyhow::{Result, bail};
+use kontiki_api::{
+    object::{Identity, Metadata},
+    resources::{CSI_NODES, NODES},
+};
 use kontiki_client::{Client, Error, Patch};
 use kontiki_proto::csi::NodeGetInfoResponse;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 /// Maximum number of attempts to update the Node on conflicts.
@@ -15,11 +20,29 @@ const ATTEMPTS: u32 = 10;
 /// Annotation with a JSON map from driver name to node ID.
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Node {
+    metadata: Metadata,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct CsiNode {
+    metadata: CsiNodeMetadata,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct CsiNodeMetadata {
+    owner_references: Option<Vec<Identity>>,
+}
+
 /// Ensures that the node's CSINode exists. Every node has one, even without drivers.
 pub async fn ensure(client: &Client, node: &str) -> Result<(), Error> {
-    let own: Value = client.get(NODES, "", node).await?;
+    let own: Node = client.get(NODES, "", node).await?;
     let owner =
-        json!({ "apiVersion": "v1", "kind": "Node", "name": node, "uid": own["metadata"]["uid"] });
+        json!({ "apiVersion": "v1", "kind": "Node", "name": node, "uid": own.metadata.uid });
     let object = json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "CSINode",
         "metadata": { "name": node, "ownerReferences": [owner] }, "spec": { "drivers": [] },
@@ -29,11 +52,8 @@ pub async fn ensure(client: &Client, node: &str) -> Result<(), Error> {
         Err(_) => {}
         Ok(_) => return Ok(()),
     }
-    let found: Value = client.get(CSI_NODES, "", node).await?;
-    let owners = found["metadata"]["ownerReferences"].as_array();
-    if owners
-        .is_some_and(|owners| owners.iter().any(|owner| owner["uid"] == own["metadata"]["uid"]))
-    {
+    let found: CsiNode = client.get(CSI_NODES, "", node).await?;
+    if found.metadata.owner_references.iter().flatten().any(|owner| owner.uid == own.metadata.uid) {
         return Ok(());
     }
     // The CSINode is owned by a deleted Node of the same name and would be garbage collected.
@@ -61,8 +81,8 @@ fn segments(info: &NodeGetInfoResponse) -> &HashMap<String, String> {
 }
 
 /// The value of the node ID annotation with one driver set or removed.
-fn node_ids(node: &Value, driver: &str, id: Option<&str>) -> Value {
-    let text = node["metadata"]["annotations"][NODE_IDS].as_str().unwrap_or("{}");
+fn node_ids(node: &Node, driver: &str, id: Option<&str>) -> Value {
+    let text = node.metadata.annotations.get(NODE_IDS).map_or("{}", String::as_str);
     let mut ids: BTreeMap<String, String> = serde_json::from_str(text).unwrap_or_default();
     match id {
         Some(id) => ids.insert(driver.to_owned(), id.to_owned()),
@@ -77,16 +97,15 @@ pub async fn install(
     node: &str,
     driver: &str,
     info: &NodeGetInfoResponse,
-) -> Result<(), String> {
-    let words = |error: Error| error.to_string();
+) -> Result<()> {
     describe(client, node, driver, Some(info)).await?;
-    ensure(client, node).await.map_err(words)?;
+    ensure(client, node).await?;
     if update(client, node, driver, info).await.is_ok() {
         return Ok(());
     }
     // Only an entry's attach limit is mutable. For other changes, remove and recreate the entry.
-    remove(client, node, driver).await.map_err(words)?;
-    update(client, node, driver, info).await.map_err(words)
+    remove(client, node, driver).await?;
+    Ok(update(client, node, driver, info).await?)
 }
 
 /// Writes a driver's node info to the CSINode.
@@ -107,24 +126,24 @@ async fn describe(
     node: &str,
     driver: &str,
     info: Option<&NodeGetInfoResponse>,
-) -> Result<(), String> {
+) -> Result<()> {
     for left in (0..ATTEMPTS).rev() {
-        let own: Value = client.get(NODES, "", node).await.map_err(|error| error.to_string())?;
+        let own: Node = client.get(NODES, "", node).await?;
         let segments = info.map(segments);
         for (key, value) in segments.into_iter().flatten() {
-            let label = own["metadata"]["labels"][key].as_str();
-            if let Some(label) = label.filter(|label| label != value) {
+            let label = own.metadata.labels.get(key);
+            if let Some(label) = label.filter(|label| *label != value) {
                 let reported = format!("{key:?}:{value:?}");
                 let existing = format!("{key:?}:{label:?}");
-                return Err(format!(
+                bail!(
                     "detected topology value collision: driver reported {reported} but existing \
                      label is {existing}"
-                ));
+                );
             }
         }
         let annotations =
             json!({ NODE_IDS: node_ids(&own, driver, info.map(|info| info.node_id.as_str())) });
-        let version = &own["metadata"]["resourceVersion"];
+        let version = &own.metadata.resource_version;
         let metadata = json!({
             "resourceVersion": version,
             "annotations": annotations,
@@ -135,7 +154,7 @@ async fn describe(
             .await
         {
             Err(error) if error.is_conflict() && left > 0 => {}
-            done => return done.map(drop).map_err(|error| error.to_string()),
+            done => return Ok(done.map(drop)?),
         }
     }
     Ok(())
@@ -149,8 +168,8 @@ async fn remove(client: &Client, node: &str, driver: &str) -> Result<(), Error> 
 }
 
 /// Removes a driver from the CSINode and the Node.
-pub async fn uninstall(client: &Client, node: &str, driver: &str) -> Result<(), String> {
-    remove(client, node, driver).await.map_err(|error| error.to_string())?;
+pub async fn uninstall(client: &Client, node: &str, driver: &str) -> Result<()> {
+    remove(client, node, driver).await?;
     describe(client, node, driver, None).await
 }
 

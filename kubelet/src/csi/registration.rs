@@ -2,8 +2,9 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use anyhow::anyhow;
+use anyhow::bail;
 use async_trait::async_trait;
+use kontiki_backoff::Exponential;
 use kontiki_proto::pluginregistration::PluginInfo;
 use tokio_util::sync::CancellationToken;
 
@@ -12,8 +13,9 @@ use crate::plugins::PluginHandler;
 
 /// Interval between scans for unused staged volumes.
 const SWEEP_PERIOD: Duration = Duration::from_secs(30);
-/// Initial and maximum backoff for API requests.
-const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(120));
+/// Backoff for API requests.
+const API_BACKOFF: Exponential =
+    Exponential::new(Duration::from_millis(100), Duration::from_secs(120));
 
 /// Creates the CSINode, then unstages unused volumes and refreshes attach limits until cancelled.
 pub async fn run(csi: Arc<Csi>, cancel: CancellationToken) {
@@ -37,11 +39,10 @@ pub async fn run(csi: Arc<Csi>, cancel: CancellationToken) {
 /// clients can see the empty driver list.
 async fn announce(csi: &Csi) {
     // The Node is being registered concurrently and may not exist yet.
-    let mut pause = RETRY.0;
+    let mut backoff = API_BACKOFF.start();
     while let Err(error) = node_objects::ensure(&csi.client, &csi.node).await {
         tracing::debug!(%error, "the node has no CSINode yet; retrying");
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(RETRY.1);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 
@@ -61,12 +62,10 @@ impl PluginHandler for Csi {
 
     async fn register(self: Arc<Self>, endpoint: &Path, info: &PluginInfo) -> anyhow::Result<()> {
         if let Some(refusal) = refusal(info) {
-            return Err(anyhow!(refusal));
+            bail!(refusal);
         }
-        let (driver, node) = Driver::connect(endpoint).await.map_err(|error| anyhow!(error))?;
-        node_objects::install(&self.client, &self.node, &info.name, &node)
-            .await
-            .map_err(|error| anyhow!(error))?;
+        let (driver, node) = Driver::connect(endpoint).await?;
+        node_objects::install(&self.client, &self.node, &info.name, &node).await?;
         self.drivers.lock().insert(info.name.clone(), driver);
         Ok(())
     }
@@ -75,7 +74,11 @@ impl PluginHandler for Csi {
         tracing::info!(driver, "a CSI driver was deregistered");
         self.drivers.lock().remove(driver);
         if let Err(error) = node_objects::uninstall(&self.client, &self.node, driver).await {
-            tracing::warn!(driver, %error, "cannot remove a deregistered CSI driver from the API");
+            tracing::warn!(
+                driver,
+                error = format!("{error:#}"),
+                "cannot remove a deregistered CSI driver from the API"
+            );
         }
     }
 }

@@ -78,7 +78,7 @@ impl Csi {
             Err(error) => {
                 tracing::debug!(
                     volume = record.name,
-                    error,
+                    error = format!("{error:#}"),
                     "cannot get volume stats from the CSI driver"
                 );
                 VolumeStats::default()

@@ -25,7 +25,7 @@ use crate::{
 pub type SecretName = (String, String);
 
 /// A CSI volume as requested by a pod.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct VolumeSpec {
     pub driver: String,
     /// The driver's ID for the volume.
@@ -64,8 +64,7 @@ pub struct DriverSpec {
     /// Supported modes: `Persistent`, `Ephemeral` (inline) or both. The API server defaults it, so
     /// it is empty only if there is no CSIDriver.
     pub volume_lifecycle_modes: Vec<String>,
-    /// `ReadWriteOnceWithFSType`, `File` or `None`.
-    pub fs_group_policy: String,
+    pub fs_group_policy: FsGroupPolicy,
     /// Whether volumes are republished periodically.
     pub requires_republish: bool,
     /// ServiceAccount tokens to pass to the driver.
@@ -74,6 +73,19 @@ pub struct DriverSpec {
     pub service_account_token_in_secrets: bool,
     /// Interval for refreshing the attach limit. 0 disables it.
     pub node_allocatable_update_period_seconds: u64,
+}
+
+/// For which volumes of a driver the kubelet applies the pod's `fsGroup`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum FsGroupPolicy {
+    /// For none.
+    None,
+    /// For all.
+    File,
+    /// For ReadWriteOnce volumes with an `fsType`. Also stands for any unknown value.
+    #[default]
+    #[serde(other)]
+    ReadWriteOnceWithFsType,
 }
 
 /// A ServiceAccount token that a driver requests.
@@ -163,13 +175,13 @@ impl VolumeSpec {
     }
 
     /// The error for a driver that is not registered.
-    pub fn without_driver(&self, error: &str) -> VolumeError {
+    pub fn without_driver(&self, error: anyhow::Error) -> VolumeError {
         let (step, what) = if self.is_ephemeral {
             (Step::Publish, "mounter.SetUpAt failed to get CSI client")
         } else {
             (Step::Stage, "attacher.MountDevice failed to create newCsiDriverClient")
         };
-        step.failed(format!("kubernetes.io/csi: {what}: {error}"))
+        step.failed(error.context(format!("kubernetes.io/csi: {what}")))
     }
 
     /// The volume's name in the node's status.
@@ -207,11 +219,11 @@ impl VolumeSpec {
     pub fn applies_fs_group(&self, spec: &DriverSpec) -> bool {
         let is_once = self.is_ephemeral
             || self.access_modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
-        match spec.fs_group_policy.as_str() {
+        match spec.fs_group_policy {
             _ if self.read_only || self.is_block => false,
-            "None" => false,
-            "File" => true,
-            _ => !self.fs_type.is_empty() && is_once,
+            FsGroupPolicy::None => false,
+            FsGroupPolicy::File => true,
+            FsGroupPolicy::ReadWriteOnceWithFsType => !self.fs_type.is_empty() && is_once,
         }
     }
 
@@ -310,7 +322,7 @@ mod tests {
     #[test]
     fn fs_group_is_applied_according_to_the_driver_policy() {
         let spec = |policy: &str| DriverSpec {
-            fs_group_policy: policy.to_owned(),
+            fs_group_policy: serde_json::from_value(policy.into()).unwrap(),
             ..DriverSpec::default()
         };
         let with = |fs_type: &str, mode: &str, read_only| VolumeSpec {

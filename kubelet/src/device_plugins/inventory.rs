@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{Result, bail};
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 use kontiki_api::quantity::Quantity;
 use kontiki_proto::deviceplugin::{ContainerAllocateResponse, Device};
@@ -169,7 +170,7 @@ impl Inventory {
         resource: &str,
         amount: usize,
         near: Option<Nodes>,
-    ) -> Result<Choice, String> {
+    ) -> Result<Choice> {
         let devices = self.resources.get(resource).map(Vec::as_slice).unwrap_or_default();
         let healthy: BTreeSet<&String> = devices
             .iter()
@@ -177,9 +178,7 @@ impl Inventory {
             .map(|device| &device.id)
             .collect();
         if healthy.is_empty() {
-            return Err(format!(
-                "no healthy devices present; cannot allocate unhealthy devices {resource}"
-            ));
+            bail!("no healthy devices present; cannot allocate unhealthy devices {resource}");
         }
         let of_resource = || self.held.iter().filter(|held| held.resource == resource);
         let passes = |held: &&Allocation| {
@@ -200,10 +199,10 @@ impl Inventory {
         let free: BTreeSet<String> = rest.map(|device| (*device).clone()).collect();
         if kept.len() + free.len() < amount {
             let available = kept.len() + free.len();
-            return Err(format!(
+            bail!(
                 "requested number of devices unavailable for {resource}. Requested: {amount}, \
                  Available: {available}"
-            ));
+            );
         }
         let Some(near) = near else { return Ok(Choice { kept, free }) };
         let close =
@@ -318,7 +317,7 @@ mod tests {
         pod: &Pod,
         spec: &ContainerSpec,
         amount: usize,
-    ) -> Result<Vec<String>, String> {
+    ) -> Result<Vec<String>> {
         let choice = all.choose(pod, spec, GPU, amount, None)?;
         let devices: BTreeSet<String> =
             choice.kept.into_iter().chain(choice.free).take(amount).collect();
@@ -351,7 +350,8 @@ mod tests {
         assert_eq!(take(&mut all, &one, init, 1).unwrap(), ["a"]);
         assert_eq!(take(&mut all, &one, main, 2).unwrap(), ["a", "b"]);
         assert!(all.wants(&one, main).is_empty());
-        let refused = take(&mut all, &other, &model::containers(&other)[0], 1).unwrap_err();
+        let refused =
+            take(&mut all, &other, &model::containers(&other)[0], 1).unwrap_err().to_string();
         assert_eq!(
             refused,
             format!(
@@ -407,7 +407,7 @@ mod tests {
     fn allocation_fails_without_healthy_devices() {
         let mut all = inventory(&[("a", "Unhealthy")]);
         let one = pod("1", 0, 1);
-        let refused = take(&mut all, &one, &model::containers(&one)[0], 1).unwrap_err();
+        let refused = take(&mut all, &one, &model::containers(&one)[0], 1).unwrap_err().to_string();
         assert_eq!(
             refused,
             format!("no healthy devices present; cannot allocate unhealthy devices {GPU}")

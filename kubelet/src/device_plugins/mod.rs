@@ -20,6 +20,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result, anyhow};
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 use kontiki_proto::{
     deviceplugin::{
@@ -108,7 +109,7 @@ impl DevicePlugins {
         &self,
         pod: &Pod,
         spec: &ContainerSpec,
-    ) -> Result<Vec<ContainerAllocateResponse>, String> {
+    ) -> Result<Vec<ContainerAllocateResponse>> {
         // An admitted pod already has its devices. If its checkpoint was lost, allocate new ones.
         self.allocate(pod, spec, None).await?;
         let held = self.inventory.lock().held_by(model::uid(pod), &spec.name);
@@ -123,7 +124,7 @@ impl DevicePlugins {
             let mut client = plugin.client;
             let last_reported = plugin::within(DEADLINE, client.pre_start_container(request)).await;
             last_reported.map_err(|status| {
-                format!(
+                anyhow!(
                     "device plugin PreStartContainer rpc failed with err: {}",
                     plugin::error_message(&status)
                 )
@@ -172,7 +173,7 @@ impl DevicePlugins {
         pod: &Pod,
         spec: &ContainerSpec,
         near: Option<Nodes>,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         if self.inventory.lock().wants(pod, spec).is_empty() {
             return Ok(());
         }
@@ -182,7 +183,7 @@ impl DevicePlugins {
             let choice = self.inventory.lock().choose(pod, spec, &resource, amount, near)?;
             let plugin = self
                 .plugin(&resource)
-                .ok_or_else(|| format!("no device plugin is registered for {resource}"))?;
+                .with_context(|| format!("no device plugin is registered for {resource}"))?;
             let devices = preferred(&plugin, choice, amount).await?;
             let needs = needs(&plugin, &devices).await?;
             let held = Allocation {
@@ -216,11 +217,7 @@ impl DevicePlugins {
 }
 
 /// Picks `amount` devices from the candidates, honoring the plugin's preferred allocation.
-async fn preferred(
-    plugin: &Plugin,
-    choice: Choice,
-    amount: usize,
-) -> Result<BTreeSet<String>, String> {
+async fn preferred(plugin: &Plugin, choice: Choice, amount: usize) -> Result<BTreeSet<String>> {
     let Choice { kept, free } = choice;
     let mut preference = Vec::new();
     if plugin.options.get_preferred_allocation_available && kept.len() < amount {
@@ -233,7 +230,7 @@ async fn preferred(
         let mut client = plugin.client.clone();
         let answer = plugin::within(DEADLINE, client.get_preferred_allocation(request)).await;
         let answer = answer.map_err(|status| {
-            format!(
+            anyhow!(
                 "device plugin GetPreferredAllocation rpc failed with err: {}",
                 plugin::error_message(&status)
             )
@@ -254,10 +251,7 @@ async fn preferred(
 }
 
 /// Calls `Allocate`, which returns the container settings needed to use the devices.
-async fn needs(
-    plugin: &Plugin,
-    devices: &BTreeSet<String>,
-) -> Result<ContainerAllocateResponse, String> {
+async fn needs(plugin: &Plugin, devices: &BTreeSet<String>) -> Result<ContainerAllocateResponse> {
     let request = ContainerAllocateRequest { device_ids: devices.iter().cloned().collect() };
     let mut client = plugin.client.clone();
     let answer = plugin::within(
@@ -265,10 +259,10 @@ async fn needs(
         client.allocate(AllocateRequest { container_requests: vec![request] }),
     )
     .await;
-    let answer = answer.map_err(|status| plugin::error_message(&status))?;
+    let answer = answer.map_err(|status| anyhow!(plugin::error_message(&status)))?;
     answer
         .container_responses
         .into_iter()
         .next()
-        .ok_or_else(|| "no containers return in allocation response".to_owned())
+        .context("no containers return in allocation response")
 }

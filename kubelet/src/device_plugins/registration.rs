@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::anyhow;
+use anyhow::{Result, anyhow, bail};
 use async_trait::async_trait;
 use futures::{StreamExt, stream};
 use kontiki_proto::{
@@ -108,6 +108,7 @@ impl Registration for RegistrationService {
         let endpoint = self.0.directory.join(endpoint);
         let greeted = Arc::clone(&self.0).connect(resource_name.clone(), &endpoint).await;
         greeted.map_err(|error| {
+            let error = format!("{error:#}");
             tracing::warn!(resource = resource_name, error, "a device plugin cannot register");
             Status::unknown(error)
         })?;
@@ -124,9 +125,9 @@ impl PluginHandler for DevicePlugins {
 
     async fn register(self: Arc<Self>, endpoint: &Path, info: &PluginInfo) -> anyhow::Result<()> {
         if let Some(refusal) = refusal(&info.supported_versions, &info.name) {
-            return Err(anyhow!(refusal));
+            bail!(refusal);
         }
-        self.connect(info.name.clone(), endpoint).await.map_err(|error| anyhow!(error))
+        self.connect(info.name.clone(), endpoint).await
     }
 
     async fn deregister(self: Arc<Self>, _endpoint: &Path, _name: &str) {
@@ -151,11 +152,11 @@ async fn options(
 
 impl DevicePlugins {
     /// Fetches a plugin's options, then watches its devices in a background task.
-    async fn connect(self: Arc<Self>, resource: String, endpoint: &Path) -> Result<(), String> {
+    async fn connect(self: Arc<Self>, resource: String, endpoint: &Path) -> Result<()> {
         let mut client = DevicePluginClient::new(plugin::channel(endpoint));
         let options = plugin::within(DEADLINE, options(&mut client)).await;
         let options = options.map_err(|status| {
-            format!("failed to get device plugin options: {}", plugin::error_message(&status))
+            anyhow!("failed to get device plugin options: {}", plugin::error_message(&status))
         })?;
         tokio::spawn(async move {
             tokio::select! {

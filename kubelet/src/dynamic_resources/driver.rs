@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Result, anyhow, bail};
 use kontiki_proto::{
     dra::{
         v1::{
@@ -43,7 +44,7 @@ enum Client {
 
 impl Driver {
     /// Creates a client for the newest supported API version in `versions`.
-    pub fn new(endpoint: &Path, versions: &[String]) -> Result<Self, String> {
+    pub fn new(endpoint: &Path, versions: &[String]) -> Result<Self> {
         let speaks = |version: &str| versions.iter().any(|own| own == version);
         let channel = plugin::channel(endpoint);
         let way = if speaks("v1.DRAPlugin") {
@@ -52,9 +53,7 @@ impl Driver {
             Client::V1Beta1(V1Beta1::new(channel.clone()))
         } else {
             let all = versions.join(", ");
-            return Err(format!(
-                "none of the DRA gRPC services in supported versions {all} are supported"
-            ));
+            bail!("none of the DRA gRPC services in supported versions {all} are supported");
         };
         Ok(Self {
             endpoint: endpoint.to_owned(),
@@ -65,10 +64,7 @@ impl Driver {
     }
 
     /// Calls `NodePrepareResources`. Returns the devices or the error for each claim UID.
-    pub async fn prepare(
-        &self,
-        claims: &[Claim],
-    ) -> Result<BTreeMap<String, Result<Vec<Device>, String>>, String> {
+    pub async fn prepare(&self, claims: &[Claim]) -> Result<BTreeMap<String, Result<Vec<Device>>>> {
         let request = NodePrepareResourcesRequest { claims: claims.to_vec() };
         let answer = match self.client.clone() {
             Client::V1(mut client) => {
@@ -79,7 +75,7 @@ impl Driver {
             }
         };
         let answer = answer.map_err(|status| {
-            format!("NodePrepareResources: {}", plugin::error_message(&status))
+            anyhow!("NodePrepareResources: {}", plugin::error_message(&status))
         })?;
         let device = |device: kontiki_proto::dra::v1::Device| Device {
             requests: device.request_names,
@@ -90,13 +86,13 @@ impl Driver {
         };
         let claims = answer.claims.into_iter().map(|(uid, claim)| {
             let devices = claim.devices.into_iter().map(device).collect();
-            (uid, if claim.error.is_empty() { Ok(devices) } else { Err(claim.error) })
+            (uid, if claim.error.is_empty() { Ok(devices) } else { Err(anyhow!(claim.error)) })
         });
         Ok(claims.collect())
     }
 
     /// Calls `NodeUnprepareResources` for one claim.
-    pub async fn unprepare(&self, claim: &Claim) -> Result<(), String> {
+    pub async fn unprepare(&self, claim: &Claim) -> Result<()> {
         let request = NodeUnprepareResourcesRequest { claims: vec![claim.clone()] };
         let answer = match self.client.clone() {
             Client::V1(mut client) => {
@@ -107,15 +103,16 @@ impl Driver {
             }
         };
         let mut answer = answer.map_err(|status| {
-            format!("NodeUnprepareResources: {}", plugin::error_message(&status))
+            anyhow!("NodeUnprepareResources: {}", plugin::error_message(&status))
         })?;
         match answer.claims.remove(&claim.uid) {
             Some(done) if done.error.is_empty() => Ok(()),
-            Some(done) => Err(format!(
+            Some(done) => Err(anyhow!(
                 "NodeUnprepareResources failed for ResourceClaim {}: {}",
-                claim.name, done.error
+                claim.name,
+                done.error
             )),
-            None => Err(format!(
+            None => Err(anyhow!(
                 "NodeUnprepareResources returned no result for ResourceClaim {}",
                 claim.name
             )),

@@ -40,6 +40,13 @@ struct Report {
 /// The latest report and its arrival time, by pool and device name.
 type Reports = BTreeMap<(String, String), (Report, Instant)>;
 
+/// A device's current health.
+pub struct DeviceStatus {
+    /// `Healthy`, `Unhealthy` or `Unknown`.
+    pub health: &'static str,
+    pub message: Option<String>,
+}
+
 /// Health reports by driver socket.
 #[derive(Default)]
 pub struct Health {
@@ -56,21 +63,16 @@ impl Health {
 
     /// A device's health and message, from the latest report by any of `endpoints`. `Unknown` if it
     /// is missing or expired.
-    pub fn of(
-        &self,
-        endpoints: &[PathBuf],
-        pool: &str,
-        name: &str,
-        now: Instant,
-    ) -> (&'static str, Option<String>) {
+    pub fn of(&self, endpoints: &[PathBuf], pool: &str, name: &str, now: Instant) -> DeviceStatus {
         let known = self.reports.lock();
         let device = (pool.to_owned(), name.to_owned());
         let words = endpoints.iter().filter_map(|endpoint| known.get(endpoint)?.get(&device));
         let newest = words
             .max_by_key(|(_, at)| *at)
             .filter(|(word, at)| now.saturating_duration_since(*at) <= word.good_for);
-        newest.map_or(("Unknown", None), |(word, _)| {
-            (word.state, Some(word.message.clone()).filter(|message| !message.is_empty()))
+        newest.map_or(DeviceStatus { health: "Unknown", message: None }, |(word, _)| DeviceStatus {
+            health: word.state,
+            message: Some(word.message.clone()).filter(|message| !message.is_empty()),
         })
     }
 

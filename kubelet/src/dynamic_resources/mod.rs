@@ -10,6 +10,7 @@
 mod driver;
 mod health;
 mod records;
+mod resource_claim;
 pub mod slices;
 mod status;
 #[cfg(test)]
@@ -22,25 +23,28 @@ use std::{
     time::Duration,
 };
 
-use anyhow::anyhow;
+use anyhow::{Context, Result, anyhow, bail};
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 use kontiki_api::resources::RESOURCE_CLAIMS;
+use kontiki_backoff::Exponential;
 use kontiki_client::Client;
 use kontiki_proto::{dra::v1::Claim as ClaimName, pluginregistration::PluginInfo};
 use parking_lot::Mutex;
-use serde_json::Value;
+
 use tokio_util::sync::CancellationToken;
 
 use self::{
     driver::Driver,
     health::Health,
     records::{Device, Prepared},
+    resource_claim::ResourceClaim,
 };
 use crate::{Options, key_locks::KeyLocks, plugins::PluginHandler, pods::model};
 
-/// Initial and maximum backoff for unpreparing a claim.
-const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+/// Backoff for unpreparing a claim.
+const UNPREPARE_BACKOFF: Exponential =
+    Exponential::new(Duration::from_millis(500), Duration::from_secs(10));
 
 /// The node's DRA drivers and prepared claims.
 pub struct Claims {
@@ -82,7 +86,7 @@ impl Claims {
     }
 
     /// Prepares a pod's claims. Idempotent.
-    pub async fn prepare(&self, pod: &Pod) -> Result<(), String> {
+    pub async fn prepare(&self, pod: &Pod) -> Result<()> {
         let names = claim_names(pod)?;
         // Lock in sorted order to avoid deadlocks between pods.
         let all: BTreeSet<&String> = names.values().chain(extended_claim(pod)).collect();
@@ -105,10 +109,10 @@ impl Claims {
             let mut prepared = self.driver(&driver)?.prepare(&claims).await?;
             for claim in claims {
                 let devices = prepared.remove(&claim.uid);
-                let devices = devices
-                    .unwrap_or_else(|| Err("the driver returned no result for it".to_owned()));
-                let devices = devices.map_err(|error| {
-                    format!("NodePrepareResources failed for ResourceClaim {}: {error}", claim.name)
+                let devices =
+                    devices.unwrap_or_else(|| Err(anyhow!("the driver returned no result for it")));
+                let devices = devices.with_context(|| {
+                    format!("NodePrepareResources failed for ResourceClaim {}", claim.name)
                 })?;
                 if let Some(known) = self.prepared.lock().get_mut(&claim.uid) {
                     known.needs_prepare.remove(&driver);
@@ -135,13 +139,13 @@ impl Claims {
 
     /// Checks that the pod may use the claim, and records the pod as a consumer of the claim in the
     /// checkpoint.
-    async fn note(&self, pod: &Pod, name: &str) -> Result<ClaimName, String> {
+    async fn note(&self, pod: &Pod, name: &str) -> Result<ClaimName> {
         let namespace = model::namespace(pod);
-        let fetched: Result<Value, _> = self.client.get(RESOURCE_CLAIMS, namespace, name).await;
-        let claim =
-            fetched.map_err(|error| format!("fetch ResourceClaim {namespace}/{name}: {error}"))?;
-        let uid = claim["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
-        let drivers = usable(&claim, pod)?;
+        let fetched: Result<ResourceClaim, _> =
+            self.client.get(RESOURCE_CLAIMS, namespace, name).await;
+        let claim = fetched.with_context(|| format!("fetch ResourceClaim {namespace}/{name}"))?;
+        let uid = claim.metadata.uid.clone();
+        let drivers = claim.drivers_for(pod)?;
         // Fail before checkpointing, so that a driver that was never called does not have to
         // unprepare the claim.
         drivers.iter().try_for_each(|driver| self.driver(driver).map(drop))?;
@@ -155,7 +159,7 @@ impl Claims {
                 let why = format!(
                     "old ResourceClaim with same name {name} and different UID {old} still exists"
                 );
-                return Err(format!("{why} (previous pod force-deleted?!)"));
+                bail!("{why} (previous pod force-deleted?!)");
             }
             let known =
                 prepared.entry(uid.clone()).or_insert_with(|| Prepared::new(namespace, name));
@@ -169,7 +173,7 @@ impl Claims {
     }
 
     /// The CDI device IDs for a container's claims.
-    pub fn needs(&self, pod: &Pod, spec: &ContainerSpec) -> Result<Vec<String>, String> {
+    pub fn needs(&self, pod: &Pod, spec: &ContainerSpec) -> Result<Vec<String>> {
         let wanted = wanted(pod, spec)?;
         if wanted.is_empty() {
             return Ok(Vec::new());
@@ -195,22 +199,25 @@ impl Claims {
 
     /// Unprepares a pod's claims that no other pod uses. Retries indefinitely.
     pub async fn release(&self, uid: &str) {
-        let mut pause = RETRY.0;
+        let mut backoff = UNPREPARE_BACKOFF.start();
         while let Err(error) = self.try_release(|pod| pod != uid).await {
-            tracing::warn!(pod_uid = uid, error, "cannot unprepare a ResourceClaim; retrying");
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RETRY.1);
+            tracing::warn!(
+                pod_uid = uid,
+                error = format!("{error:#}"),
+                "cannot unprepare a ResourceClaim; retrying"
+            );
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 
     /// Releases the claims of pods for which `is_there` is false.
     pub async fn keep(&self, is_there: impl Fn(&str) -> bool) {
         if let Err(error) = self.try_release(is_there).await {
-            tracing::warn!(error, "cannot unprepare a ResourceClaim");
+            tracing::warn!(error = format!("{error:#}"), "cannot unprepare a ResourceClaim");
         }
     }
 
-    async fn try_release(&self, is_there: impl Fn(&str) -> bool) -> Result<(), String> {
+    async fn try_release(&self, is_there: impl Fn(&str) -> bool) -> Result<()> {
         let concerned =
             |claim: &Prepared| claim.pods.is_empty() || !claim.pods.iter().all(|pod| is_there(pod));
         let claims: Vec<ClaimName> = {
@@ -227,11 +234,7 @@ impl Claims {
         futures::future::join_all(given_back).await.into_iter().collect()
     }
 
-    async fn unprepare(
-        &self,
-        claim: &ClaimName,
-        is_there: impl Fn(&str) -> bool,
-    ) -> Result<(), String> {
+    async fn unprepare(&self, claim: &ClaimName, is_there: impl Fn(&str) -> bool) -> Result<()> {
         let _turn = self.locks.lock(&format!("{}/{}", claim.namespace, claim.name)).await;
         let drivers: Vec<String> = {
             let mut prepared = self.prepared.lock();
@@ -254,9 +257,9 @@ impl Claims {
         Ok(())
     }
 
-    fn driver(&self, name: &str) -> Result<Driver, String> {
+    fn driver(&self, name: &str) -> Result<Driver> {
         let newest = self.drivers.lock().get(name).and_then(|drivers| drivers.last().cloned());
-        newest.ok_or_else(|| format!("DRA driver {name} is not registered"))
+        newest.with_context(|| format!("DRA driver {name} is not registered"))
     }
 
     fn record(&self) {
@@ -282,7 +285,7 @@ fn claim_names(pod: &Pod) -> Result<BTreeMap<String, String>, String> {
             Some(name) => Some(name.clone()),
             None => {
                 let made = made.iter().find(|made| made.name == claim.name);
-                let made = made.ok_or_else(|| {
+                let made = made.with_context(|| {
                     format!("pod \"{}\": ResourceClaim not created yet", model::describe(pod))
                 })?;
                 made.resource_claim_name.clone()
@@ -300,7 +303,7 @@ fn extended_claim(pod: &Pod) -> Option<&String> {
 }
 
 /// The claims that a container uses, as claim name and request name. `None` selects all requests.
-fn wanted(pod: &Pod, spec: &ContainerSpec) -> Result<Vec<(String, Option<String>)>, String> {
+fn wanted(pod: &Pod, spec: &ContainerSpec) -> Result<Vec<(String, Option<String>)>> {
     let named = spec
         .resources
         .as_ref()
@@ -322,30 +325,6 @@ fn wanted(pod: &Pod, spec: &ContainerSpec) -> Result<Vec<(String, Option<String>
     Ok(wanted)
 }
 
-/// The drivers of a claim's devices. Fails if the claim is not allocated or not reserved for the
-/// pod.
-fn usable(claim: &Value, pod: &Pod) -> Result<BTreeSet<String>, String> {
-    let name = claim["metadata"]["name"].as_str().unwrap_or_default();
-    let status = &claim["status"];
-    if status["allocation"].is_null() {
-        return Err(format!("ResourceClaim {name} is not allocated"));
-    }
-    let users = status["reservedFor"].as_array();
-    if !users.is_some_and(|users| users.iter().any(|user| user["uid"] == model::uid(pod))) {
-        return Err(format!(
-            "pod {} is not allowed to use ResourceClaim {name}",
-            model::describe(pod)
-        ));
-    }
-    let results = status["allocation"]["devices"]["results"].as_array();
-    Ok(results
-        .into_iter()
-        .flatten()
-        .filter_map(|result| result["driver"].as_str())
-        .map(str::to_owned)
-        .collect())
-}
-
 /// Removes the driver at `endpoint` from the list and cancels its health stream.
 fn remove_driver(drivers: &mut Vec<Driver>, endpoint: &Path) {
     drivers.retain(|driver| {
@@ -364,8 +343,7 @@ impl PluginHandler for Claims {
     }
 
     async fn register(self: Arc<Self>, endpoint: &Path, info: &PluginInfo) -> anyhow::Result<()> {
-        let driver =
-            Driver::new(endpoint, &info.supported_versions).map_err(|error| anyhow!(error))?;
+        let driver = Driver::new(endpoint, &info.supported_versions)?;
         let listen =
             driver.gone.clone().run_until_cancelled_owned(Arc::clone(&self).listen(driver.clone()));
         tokio::spawn(self.cancel.clone().run_until_cancelled_owned(listen));

@@ -3,9 +3,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use kontiki_api::resources::RESOURCE_SLICES;
+use kontiki_api::{object::Identity, resources::RESOURCE_SLICES};
 use kontiki_client::{DeleteOptions, Error, ListParams};
-use serde_json::Value;
+use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
 
 use super::Claims;
@@ -14,6 +14,19 @@ use super::Claims;
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Delay before retrying a failed API request.
 const RETRY: Duration = Duration::from_secs(5);
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ResourceSlice {
+    metadata: Identity,
+    spec: ResourceSliceSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ResourceSliceSpec {
+    driver: String,
+}
 
 /// Deletes the ResourceSlices of drivers that do not re-register after kubelet startup. Stops when
 /// cancelled.
@@ -40,14 +53,14 @@ impl Claims {
             field_selector: format!("spec.nodeName={}", self.node),
             ..ListParams::default()
         };
-        let slices = self.client.list::<Value>(RESOURCE_SLICES, "", &own).await?;
+        let slices = self.client.list::<ResourceSlice>(RESOURCE_SLICES, "", &own).await?;
         for slice in slices.items {
-            let of = slice["spec"]["driver"].as_str().unwrap_or_default();
+            let of = slice.spec.driver.as_str();
             let is_there = self.drivers.lock().get(of).is_some_and(|drivers| !drivers.is_empty());
             if is_there || driver.is_some_and(|driver| driver != of) {
                 continue;
             }
-            let name = slice["metadata"]["name"].as_str().unwrap_or_default();
+            let name = slice.metadata.name.as_str();
             tracing::info!(driver = of, name, "deleting a ResourceSlice of an unregistered driver");
             match self.client.delete(RESOURCE_SLICES, "", name, &DeleteOptions::default()).await {
                 Err(error) if !error.is_not_found() => return Err(error),

@@ -4,15 +4,27 @@ use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 use kontiki_proto::podresources::{CdiDevice, ClaimResource, DynamicResource};
+use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
     Claims, claim_names,
+    health::DeviceStatus,
     records::{Device, Prepared},
     wanted,
 };
 use crate::pods::model;
+
+/// A device in a container's `allocatedResourcesStatus`.
+#[derive(Serialize)]
+struct ResourceHealth {
+    #[serde(rename = "resourceID")]
+    resource_id: String,
+    health: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    message: Option<String>,
+}
 
 impl Claims {
     /// Adds the health of claimed devices to the container statuses of a pod.
@@ -32,11 +44,10 @@ impl Claims {
                 let devices = claim.into_iter().flat_map(Prepared::devices);
                 let meant = devices
                     .filter(|(_, device)| request.is_none_or(|request| device.is_for(request)));
-                let mut resources: Vec<Value> = Vec::new();
+                let mut resources: Vec<ResourceHealth> = Vec::new();
                 for reported in meant.map(|(driver, device)| self.state_of(driver, device)) {
                     // Several devices may share a CDI ID.
-                    if !resources.iter().any(|known| known["resourceID"] == reported["resourceID"])
-                    {
+                    if !resources.iter().any(|known| known.resource_id == reported.resource_id) {
                         resources.push(reported);
                     }
                 }
@@ -54,7 +65,7 @@ impl Claims {
         }
     }
 
-    fn state_of(&self, driver: &str, device: &Device) -> Value {
+    fn state_of(&self, driver: &str, device: &Device) -> ResourceHealth {
         let endpoints: Vec<PathBuf> = self
             .drivers
             .lock()
@@ -63,18 +74,14 @@ impl Claims {
             .flatten()
             .map(|driver| driver.endpoint.clone())
             .collect();
-        let (state, message) =
+        let DeviceStatus { health, message } =
             self.health.of(&endpoints, &device.pool, &device.name, Instant::now());
         let id = device
             .cdi
             .first()
             .cloned()
             .unwrap_or_else(|| format!("{driver}/{}/{}", device.pool, device.name));
-        let mut reported = json!({ "resourceID": id, "health": state });
-        if let Some(message) = message {
-            reported["message"] = message.into();
-        }
-        reported
+        ResourceHealth { resource_id: id, health, message }
     }
 
     /// Claims that a container uses, with all their devices.

@@ -8,7 +8,7 @@ use kontiki_proto::dra::v1::{
     NodeUnprepareResourcesRequest, NodeUnprepareResourcesResponse,
     dra_plugin_server::{DraPlugin, DraPluginServer},
 };
-use serde_json::json;
+use serde_json::{Value, json};
 use tonic::{Request, Response, Status};
 
 use super::*;
@@ -31,7 +31,9 @@ fn template_claim_names_are_resolved_from_pod_status() {
         {"name": "none", "resourceClaimTemplateName": "t"},
     ]);
     let spec = json!({"containers": [], "resourceClaims": claims});
-    assert!(claim_names(&pod(&spec, &json!({}))).unwrap_err().contains("not created yet"));
+    assert!(
+        claim_names(&pod(&spec, &json!({}))).unwrap_err().to_string().contains("not created yet")
+    );
     let made = json!({
         "resourceClaimStatuses": [
             {"name": "own", "resourceClaimName": "p-own-x"},
@@ -83,14 +85,25 @@ fn container_uses_its_named_claims_and_extended_resource_claim() {
 #[test]
 fn claim_must_be_allocated_and_reserved_for_the_pod() {
     let pod = pod(&json!({"containers": []}), &json!({}));
-    let claim = |status: Value| json!({"metadata": {"name": "c"}, "status": status});
+    let claim = |status: Value| -> ResourceClaim {
+        serde_json::from_value(json!({"metadata": {"name": "c"}, "status": status})).unwrap()
+    };
     let results =
         json!({"devices": {"results": [{"driver": "a"}, {"driver": "b"}, {"driver": "a"}]}});
-    assert_eq!(usable(&claim(json!({})), &pod).unwrap_err(), "ResourceClaim c is not allocated");
+    assert_eq!(
+        claim(json!({})).drivers_for(&pod).unwrap_err().to_string(),
+        "ResourceClaim c is not allocated"
+    );
     let other = claim(json!({"allocation": results, "reservedFor": [{"uid": "2"}]}));
-    assert!(usable(&other, &pod).unwrap_err().contains("is not allowed to use ResourceClaim c"));
+    assert!(
+        other
+            .drivers_for(&pod)
+            .unwrap_err()
+            .to_string()
+            .contains("is not allowed to use ResourceClaim c")
+    );
     let own = claim(json!({"allocation": results, "reservedFor": [{"uid": "2"}, {"uid": "1"}]}));
-    assert_eq!(usable(&own, &pod).unwrap(), ["a", "b"].map(str::to_owned).into());
+    assert_eq!(own.drivers_for(&pod).unwrap(), ["a", "b"].map(str::to_owned).into());
 }
 
 /// A mock driver that prepares every claim with a device whose CDI ID contains the call count.
@@ -162,7 +175,7 @@ async fn prepare_fails_while_an_old_claim_with_the_same_name_exists() {
     );
     let expected = "old ResourceClaim with same name c and different UID old still exists \
                     (previous pod force-deleted?!)";
-    assert_eq!(claims.prepare(&pod).await.unwrap_err(), expected);
+    assert_eq!(format!("{:#}", claims.prepare(&pod).await.unwrap_err()), expected);
 }
 
 #[tokio::test]

@@ -158,7 +158,7 @@ impl Worker {
             return;
         }
         if let Err(error) = Box::pin(self.resource_managers.claims.prepare(pod)).await {
-            let message = format!("Failed to prepare dynamic resources: {error}");
+            let message = format!("Failed to prepare dynamic resources: {error:#}");
             self.event(pod, EventType::Warning, "FailedPrepareDynamicResources", &message);
             self.record_failure(
                 "",

@@ -161,8 +161,7 @@ pub fn mounts(
                 .join(&mount.name)
                 .join(&spec.name)
                 .join(index.to_string());
-            sub_path::mount_sub_path(directory, &relative_path, &source)
-                .map_err(|error| anyhow!(error))?;
+            sub_path::mount_sub_path(directory, &relative_path, &source)?;
         }
         mounts.push(volume(pod, mount, source));
     }

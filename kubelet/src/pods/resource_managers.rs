@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use anyhow::anyhow;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 use kontiki_proto::deviceplugin::ContainerAllocateResponse;
 
@@ -73,7 +72,7 @@ impl ResourceManagers {
         for spec in containers() {
             let affinity =
                 if is_pod_scope { pod_affinity } else { self.merge_hints(pod, &[spec])? };
-            self.devices.allocate(pod, spec, affinity).await?;
+            self.devices.allocate(pod, spec, affinity).await.map_err(AdmissionError::unexpected)?;
             self.cpu_manager.allocate(pod, spec, affinity)?;
             self.memory_manager.allocate(pod, spec, affinity)?;
         }
@@ -105,11 +104,10 @@ impl ResourceManagers {
     ) -> anyhow::Result<ContainerEdits> {
         let mut edits = ContainerEdits::default();
         // Box these large futures to keep each pod's worker small.
-        let responses =
-            Box::pin(self.devices.start(pod, spec)).await.map_err(|error| anyhow!(error))?;
+        let responses = Box::pin(self.devices.start(pod, spec)).await?;
         responses.into_iter().for_each(|response| edits.add(response));
-        Box::pin(self.claims.prepare(pod)).await.map_err(|error| anyhow!(error))?;
-        edits.cdi_devices.extend(self.claims.needs(pod, spec).map_err(|error| anyhow!(error))?);
+        Box::pin(self.claims.prepare(pod)).await?;
+        edits.cdi_devices.extend(self.claims.needs(pod, spec)?);
         Ok(edits)
     }
 

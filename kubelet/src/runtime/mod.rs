@@ -29,7 +29,7 @@ pub use self::{
     services::{CgroupManager, ImageMount, ImageService, ImageVolume, PortStream, RuntimeService},
     stats::{
         CgroupDetails, ContainerStats, DiskUsage, FileSystem, Network, NodeStats, Pressure,
-        Pressures, SandboxStats, Stall, Throttling, Traffic, Transfer, Usage,
+        Pressures, SandboxStats, Stall, SystemCgroupStats, Throttling, Traffic, Transfer, Usage,
     },
     status::{NotReady, RuntimeHandler, RuntimeStatus},
 };

@@ -5,8 +5,8 @@
 pub struct Usage {
     /// Cumulative CPU time.
     pub cpu_nanoseconds: u64,
-    /// User and system CPU time, in nanoseconds.
-    pub cpu_parts: (u64, u64),
+    pub cpu_user_nanoseconds: u64,
+    pub cpu_system_nanoseconds: u64,
     /// CPU usage in nanocores; `None` until there are two samples.
     pub cpu_rate: Option<u64>,
     /// Bytes of memory that cannot easily be reclaimed.
@@ -32,8 +32,9 @@ pub struct Usage {
     /// Number of processes killed by the OOM killer.
     pub oom_kills: u64,
     pub throttling: Throttling,
-    /// Total and major page faults.
-    pub page_faults: (u64, u64),
+    /// Minor and major page faults.
+    pub page_faults: u64,
+    pub major_page_faults: u64,
     /// Number of processes and threads.
     pub processes: u64,
     /// The PID limit; `None` if unlimited.
@@ -157,6 +158,14 @@ pub struct Traffic {
     pub dropped: u64,
 }
 
+/// Stats of the cgroup of the kubelet and the runtime.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SystemCgroupStats {
+    pub usage: Usage,
+    /// Nanoseconds since the epoch.
+    pub created_at: i64,
+}
+
 /// Capacity and free space of a file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileSystem {
@@ -174,9 +183,8 @@ pub struct NodeStats {
     pub pods: Usage,
     /// Creation time of the pods' parent cgroup, in nanoseconds since the epoch.
     pub pods_since: i64,
-    /// Usage and creation time of the cgroup that the kubelet and the runtime run in, if they have
-    /// one.
-    pub system: Option<(Usage, i64)>,
+    /// The cgroup that the kubelet and the runtime run in, if they have one.
+    pub system: Option<SystemCgroupStats>,
     /// CPU time and memory of everything on the node.
     pub node: Usage,
     /// File system of images and containers.

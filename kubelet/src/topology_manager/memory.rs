@@ -164,11 +164,11 @@ impl MemoryManager {
         }
         let near = near.unwrap_or(0);
         // Prefer the topology manager's set, then its supersets, then the smallest set.
-        let nodes = self.hints(&amounts).into_iter().map(|(nodes, _)| nodes);
+        let nodes = self.hints(&amounts).into_iter().map(|hint| hint.nodes);
         let nodes = nodes
             .min_by_key(|nodes| (*nodes != near, nodes & near != near, nodes.count_ones(), *nodes));
         let nodes = nodes.ok_or_else(|| {
-            "[memorymanager] failed to find the default preferred hint".to_owned()
+            AdmissionError::unexpected("[memorymanager] failed to find the default preferred hint")
         })?;
         let mut held = self.held.lock();
         held.entry(model::uid(pod).to_owned())

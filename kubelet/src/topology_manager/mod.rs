@@ -12,8 +12,9 @@
 pub mod memory;
 pub mod numa;
 
-use std::{collections::BTreeSet, iter::successors};
+use std::{collections::BTreeSet, fmt::Display, iter::successors};
 
+use anyhow::bail;
 use tokio::sync::{Mutex, MutexGuard};
 
 use self::numa::Node;
@@ -21,9 +22,16 @@ use self::numa::Node;
 /// A bitmask of NUMA nodes.
 pub type Nodes = u64;
 
-/// The sets of NUMA nodes that have enough of a resource, each with a flag that marks it as
-/// preferred (of minimal size). Empty if no set has enough.
-pub type Hints = Vec<(Nodes, bool)>;
+/// A set of NUMA nodes that has enough of a resource.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hint {
+    pub nodes: Nodes,
+    /// Whether the set is of minimal size.
+    pub is_preferred: bool,
+}
+
+/// The hints for one resource. Empty if no set of NUMA nodes has enough.
+pub type Hints = Vec<Hint>;
 
 /// The bitmask of a single NUMA node.
 pub fn bit(node: u32) -> Nodes {
@@ -50,7 +58,7 @@ pub fn hints(
     let least = least.unwrap_or(nodes.count_ones());
     combinations()
         .filter(|nodes| free(*nodes) >= amount)
-        .map(|nodes| (nodes, nodes.count_ones() == least))
+        .map(|nodes| Hint { nodes, is_preferred: nodes.count_ones() == least })
         .collect()
 }
 
@@ -63,11 +71,12 @@ pub struct AdmissionError {
     pub message: String,
 }
 
-impl From<String> for AdmissionError {
-    fn from(why: String) -> Self {
+impl AdmissionError {
+    /// The error for a failed allocation that has no reason of its own.
+    pub fn unexpected(cause: impl Display) -> Self {
         Self {
             reason: "UnexpectedAdmissionError",
-            message: format!("Allocate failed due to {why}, which is unexpected"),
+            message: format!("Allocate failed due to {cause:#}, which is unexpected"),
         }
     }
 }
@@ -115,12 +124,9 @@ pub struct TopologyManager {
 
 impl TopologyManager {
     /// Fails if a policy is set and the machine has more than `rules.nodes_max` NUMA nodes.
-    pub fn new(rules: Rules, machine: Vec<Node>) -> Result<Self, String> {
+    pub fn new(rules: Rules, machine: Vec<Node>) -> anyhow::Result<Self> {
         if rules.policy != Policy::None && machine.len() > rules.nodes_max {
-            return Err(format!(
-                "unsupported on machines with more than {} NUMA Nodes",
-                rules.nodes_max
-            ));
+            bail!("unsupported on machines with more than {} NUMA Nodes", rules.nodes_max);
         }
         Ok(Self { rules, machine, turn: Mutex::default() })
     }
@@ -140,8 +146,8 @@ impl TopologyManager {
         let best = |hints: &Hints| -> BTreeSet<Nodes> {
             let best = hints
                 .iter()
-                .filter(|(nodes, is_small)| *is_small && (!is_single || nodes.count_ones() == 1));
-            best.map(|(nodes, _)| *nodes).collect()
+                .filter(|hint| hint.is_preferred && (!is_single || hint.nodes.count_ones() == 1));
+            best.map(|hint| hint.nodes).collect()
         };
         let common = all_hints.iter().map(best).reduce(|all, own| &all & &own).unwrap_or_default();
         match common.into_iter().min_by_key(|nodes| self.width(*nodes)) {
@@ -158,10 +164,10 @@ impl TopologyManager {
     /// size is close to the number of NUMA nodes that the most demanding resource needs.
     fn compromise(&self, all_hints: &[Hints]) -> Option<Nodes> {
         let all_hints = || all_hints.iter().filter(|hints| !hints.is_empty());
-        let least = |hints: &Hints| hints.iter().map(|(nodes, _)| nodes.count_ones()).min();
+        let least = |hints: &Hints| hints.iter().map(|hint| hint.nodes.count_ones()).min();
         let wanted = all_hints().filter_map(least).max()?;
         let all = all_hints().fold(BTreeSet::from([Nodes::MAX]), |all, hints| {
-            let shared = all.iter().flat_map(|one| hints.iter().map(move |(nodes, _)| one & nodes));
+            let shared = all.iter().flat_map(|one| hints.iter().map(move |hint| one & hint.nodes));
             shared.filter(|nodes| *nodes != 0).collect()
         });
         all.into_iter().min_by_key(|nodes| {

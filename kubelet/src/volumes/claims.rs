@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, anyhow, bail};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use kontiki_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use kontiki_client::Client;
@@ -17,7 +18,7 @@ use crate::{
 pub const BLOCK_DEVICE: &str = "BlockDevice";
 
 /// The source of a PersistentVolume.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum VolumeSource {
     /// A path on the node.
     Node(NodeVolume),
@@ -39,7 +40,7 @@ impl VolumeSource {
 }
 
 /// A `hostPath` or `local` PersistentVolume.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct NodeVolume {
     /// Name of the PersistentVolume.
     pub name: String,
@@ -140,15 +141,15 @@ async fn find(
     of_pod: &Volume,
     claim: &str,
     is_read: bool,
-) -> Result<VolumeSource, String> {
+) -> Result<VolumeSource> {
     let namespace = model::namespace(pod);
-    let failed = |why: String| format!("error processing PVC {namespace}/{claim}: {why}");
+    let failed = |why: String| anyhow!("error processing PVC {namespace}/{claim}: {why}");
     let found: Result<PersistentVolumeClaim, _> =
         client.get(PERSISTENT_VOLUME_CLAIMS, namespace, claim).await;
     let found =
         found.map_err(|error| failed(format!("failed to fetch PVC from API server: {error}")))?;
     if let Some(refusal) = refusal(pod, of_pod, &found) {
-        return Err(refusal);
+        bail!(refusal);
     }
     let bound = found.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
     let name = found
@@ -173,7 +174,7 @@ async fn find(
     }
     let mode = spec.and_then(|spec| spec.volume_mode.as_deref()).unwrap_or("Filesystem");
     if let Some(misuse) = misuse(pod, &of_pod.name, mode) {
-        return Err(misuse);
+        bail!(misuse);
     }
     let growth = growth(&found, &volume, is_read);
     match VolumeSpec::persistent(&volume, is_read) {
@@ -186,8 +187,8 @@ fn place(
     volume: &PersistentVolume,
     growth: Option<PendingExpansion>,
     is_read: bool,
-) -> Result<VolumeSource, String> {
-    let spec = volume.spec.as_ref().ok_or("the PersistentVolume has no spec")?;
+) -> Result<VolumeSource> {
+    let spec = volume.spec.as_ref().context("the PersistentVolume has no spec")?;
     let modes = spec.access_modes.as_deref().unwrap_or_default();
     let name = volume.metadata.name.clone().unwrap_or_default();
     let read_only = is_read || !modes.is_empty() && modes.iter().all(|mode| mode == "ReadOnlyMany");
@@ -219,7 +220,7 @@ fn place(
             growth,
         }));
     }
-    Err("no volume plugin matched".to_owned())
+    Err(anyhow!("no volume plugin matched"))
 }
 
 #[cfg(test)]
@@ -337,6 +338,9 @@ mod tests {
         assert!(matches!(place(&volume(shared.clone()), None, true), Ok(VolumeSource::Server(_))));
         let mut device = shared;
         device["volumeMode"] = json!("Block");
-        assert_eq!(place(&volume(device), None, true).unwrap_err(), "no volume plugin matched");
+        assert_eq!(
+            place(&volume(device), None, true).unwrap_err().to_string(),
+            "no volume plugin matched"
+        );
     }
 }

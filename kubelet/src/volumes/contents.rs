@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Context, Result, anyhow, bail};
 use k8s_openapi::api::core::v1::{
     Container, DownwardAPIVolumeFile, KeyToPath, Pod, Volume, VolumeProjection,
 };
@@ -44,7 +45,7 @@ pub async fn files(
     pod: &Pod,
     volume: &Volume,
     sources: &Sources,
-) -> Result<Entries, String> {
+) -> Result<Entries> {
     if let Some(source) = &volume.config_map {
         let keys = Keys {
             items: source.items.as_deref(),
@@ -94,14 +95,14 @@ async fn object(
     kind: ResourceKey,
     name: &str,
     keys: Keys<'_>,
-) -> Result<Entries, String> {
+) -> Result<Entries> {
     let what = if kind == SECRETS { "secret" } else { "configmap" };
     let reference = (kind, model::namespace(pod).to_owned(), name.to_owned());
     let data = match access.objects.contents(&reference, access.is_refresh).await {
         Ok(contents) => contents,
         Err(error) if error.is_not_found() && keys.optional => BTreeMap::new(),
-        Err(error) if error.is_not_found() => return Err(format!("{what} \"{name}\" not found")),
-        Err(error) => return Err(error.to_string()),
+        Err(error) if error.is_not_found() => bail!("{what} \"{name}\" not found"),
+        Err(error) => return Err(error.into()),
     };
     let Some(items) = keys.items.filter(|items| !items.is_empty()) else {
         let entry =
@@ -120,10 +121,10 @@ async fn object(
                 entries.insert(item.path.clone(), entry);
             }
             None if keys.optional => {}
-            None if what == "configmap" => {
-                return Err(format!("configmap references non-existent config key: {}", item.key));
+            None if kind != SECRETS => {
+                bail!("configmap references non-existent config key: {}", item.key);
             }
-            None => return Err(format!("references non-existent {what} key: {}", item.key)),
+            None => bail!("references non-existent {what} key: {}", item.key),
         }
     }
     Ok(entries)
@@ -134,18 +135,17 @@ fn downward(
     items: &[DownwardAPIVolumeFile],
     default: Option<i32>,
     sources: &Sources,
-) -> Result<Entries, String> {
+) -> Result<Entries> {
     let mut entries = Entries::new();
     for item in items {
         let text = if let Some(field) = &item.field_ref {
-            field_value(pod, &field.field_path).map_err(|error| format!("{error:#}"))?
+            field_value(pod, &field.field_path)?
         } else if let Some(resource) = &item.resource_field_ref {
             let name = resource.container_name.as_deref().unwrap_or_default();
-            let container =
-                model::container(pod, name).ok_or_else(|| format!("container {name} not found"))?;
+            let container = model::container(pod, name)
+                .with_context(|| format!("container {name} not found"))?;
             let divisor = resource.divisor.as_ref().map(|divisor| divisor.0.as_str());
-            amount(&container, &resource.resource, divisor, &sources.allocatable)
-                .map_err(|error| format!("{error:#}"))?
+            amount(&container, &resource.resource, divisor, &sources.allocatable)?
         } else {
             String::new()
         };
@@ -163,7 +163,7 @@ async fn projection(
     part: &VolumeProjection,
     default: Option<i32>,
     sources: &Sources,
-) -> Result<Entries, String> {
+) -> Result<Entries> {
     if let Some(source) = &part.config_map {
         let keys = Keys {
             items: source.items.as_deref(),
@@ -196,10 +196,10 @@ async fn projection(
                 Entry { contents: Vec::new(), mode: mode(None, default), owner: None },
             )]))
         } else {
-            Err("no ClusterTrustBundle matches the projection".to_owned())
+            Err(anyhow!("no ClusterTrustBundle matches the projection"))
         };
     }
-    Err("this kind of projection is not supported on this node".to_owned())
+    Err(anyhow!("this kind of projection is not supported on this node"))
 }
 
 /// A token file, readable only by the pod's `runAsUser` and `fsGroup` if either is set.

@@ -10,6 +10,7 @@ use std::{
     process::Output,
 };
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use nix::mount::{MsFlags, mount};
 
 use super::memory;
@@ -31,11 +32,11 @@ pub async fn format_and_mount(
     at: PathBuf,
     file_system: String,
     read_only: bool,
-) -> Result<(), String> {
+) -> Result<()> {
     let shown = tokio::task::spawn_blocking(move || {
         format_and_mount_blocking(&device, &at, &file_system, read_only)
     });
-    shown.await.map_err(|error| error.to_string())?
+    shown.await?
 }
 
 fn format_and_mount_blocking(
@@ -43,8 +44,8 @@ fn format_and_mount_blocking(
     at: &Path,
     wanted: &str,
     read_only: bool,
-) -> Result<(), String> {
-    fs::create_dir_all(at).map_err(|error| error.to_string())?;
+) -> Result<()> {
+    fs::create_dir_all(at)?;
     if memory::is_mounted(at) {
         return Ok(());
     }
@@ -52,7 +53,7 @@ fn format_and_mount_blocking(
     let kind = match kind(device)? {
         Some(kind) => kind,
         None if read_only => {
-            return Err(format!("cannot mount unformatted disk {shown} as it is read only"));
+            bail!("cannot mount unformatted disk {shown} as it is read only");
         }
         None => {
             let kind = if wanted.is_empty() { DEFAULT_FS_TYPE } else { wanted };
@@ -60,63 +61,54 @@ fn format_and_mount_blocking(
             let options: &[&str] = if kind.starts_with("ext") { &["-F", "-m0"] } else { &[] };
             let made = run(&format!("mkfs.{kind}"), options, device)?;
             if !made.status.success() {
-                return Err(format!(
-                    "cannot format {shown}: {}",
-                    String::from_utf8_lossy(&made.stderr).trim()
-                ));
+                bail!("cannot format {shown}: {}", String::from_utf8_lossy(&made.stderr).trim());
             }
             kind.to_owned()
         }
     };
     let flags = if read_only { MsFlags::MS_RDONLY } else { MsFlags::empty() };
     mount(Some(device), at, Some(kind.as_str()), flags, None::<&str>)
-        .map_err(|error| format!("cannot mount {shown}: {error}"))
+        .with_context(|| format!("cannot mount {shown}"))
 }
 
 /// Expands the mounted file system to the size of its device.
-pub async fn grow(device: PathBuf, mounted_at: PathBuf) -> Result<(), String> {
+pub async fn grow(device: PathBuf, mounted_at: PathBuf) -> Result<()> {
     let grown = tokio::task::spawn_blocking(move || grow_now(&device, &mounted_at));
-    grown.await.map_err(|error| error.to_string())?
+    grown.await?
 }
 
-fn grow_now(device: &Path, mounted_at: &Path) -> Result<(), String> {
+fn grow_now(device: &Path, mounted_at: &Path) -> Result<()> {
     let kind = kind(device)?.unwrap_or_default();
     let (program, options, target): (_, &[&str], _) = match kind.as_str() {
         "ext2" | "ext3" | "ext4" => ("resize2fs", &[], device),
         "xfs" => ("xfs_growfs", &["-d"], mounted_at),
         "btrfs" => ("btrfs", &["filesystem", "resize", "max"], mounted_at),
         _ => {
-            return Err(format!(
-                "resize of format {kind} is not supported for device {}",
-                device.display()
-            ));
+            bail!("resize of format {kind} is not supported for device {}", device.display());
         }
     };
     let grown = run(program, options, target)?;
-    let words = || {
-        format!(
-            "resize of device {} failed: {}",
-            device.display(),
-            String::from_utf8_lossy(&grown.stderr).trim()
-        )
-    };
-    if grown.status.success() { Ok(()) } else { Err(words()) }
+    ensure!(
+        grown.status.success(),
+        "resize of device {} failed: {}",
+        device.display(),
+        String::from_utf8_lossy(&grown.stderr).trim()
+    );
+    Ok(())
 }
 
 /// The device's file system type; `None` if unformatted.
-fn kind(device: &Path) -> Result<Option<String>, String> {
+fn kind(device: &Path) -> Result<Option<String>> {
     found(&run("blkid", &["-p", "-s", "TYPE", "-s", "PTTYPE", "-o", "export"], device)?)
 }
 
-fn run(program: &str, options: &[&str], device: &Path) -> Result<Output, String> {
+fn run(program: &str, options: &[&str], device: &Path) -> Result<Output> {
     let output = kontiki_host::environment::command(program).args(options).arg(device).output();
-    output.map_err(|error| {
-        format!("cannot run {program}, which this volume needs on the node: {error}")
-    })
+    output.with_context(|| format!("cannot run {program}, which this volume needs on the node"))
 }
 
 /// Parses the file system type from blkid's output; `None` if the device is empty.
-fn found(output: &Output) -> Result<Option<String>, String> {
+fn found(output: &Output) -> Result<Option<String>> {
     if output.status.code() == Some(NOTHING_FOUND) {
         return Ok(None);
     }
@@ -127,9 +119,9 @@ fn found(output: &Output) -> Result<Option<String>, String> {
     match (value("TYPE"), value("PTTYPE")) {
         (Some(kind), _) => Ok(Some(kind)),
         (None, Some(table)) => {
-            Err(format!("the device has a partition table ({table}) and no file system"))
+            Err(anyhow!("the device has a partition table ({table}) and no file system"))
         }
-        (None, None) => Err(format!(
+        (None, None) => Err(anyhow!(
             "blkid cannot read the device: {}",
             String::from_utf8_lossy(&output.stderr).trim()
         )),

@@ -1,7 +1,16 @@
 //! Volume errors, with the reasons and messages of Kubernetes' events. Pure.
 
+use std::io;
+
+/// The pod event for a volume that is not set up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VolumeEvent {
+    pub reason: &'static str,
+    pub message: String,
+}
+
 /// The stage of volume setup that failed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Resolving the PVC and PV.
     Find,
@@ -14,34 +23,39 @@ pub enum Step {
     /// Staging the volume on the node.
     Stage,
     /// Publishing the volume to the pod.
-    #[default]
     Publish,
     /// Expanding the file system.
     Expand,
 }
 
 /// A volume setup error.
-#[derive(Debug, Default, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
+#[derive(Debug, thiserror::Error)]
+#[error("{cause:#}")]
 pub struct VolumeError {
     step: Step,
-    message: String,
+    cause: anyhow::Error,
     /// Name of the PersistentVolume, if known.
     volume: Option<String>,
     /// Whether the volume is a raw block volume.
     is_block: bool,
 }
 
-impl From<String> for VolumeError {
-    fn from(message: String) -> Self {
-        Self { message, ..Self::default() }
+impl From<anyhow::Error> for VolumeError {
+    fn from(cause: anyhow::Error) -> Self {
+        Step::Publish.failed(cause)
+    }
+}
+
+impl From<io::Error> for VolumeError {
+    fn from(cause: io::Error) -> Self {
+        Step::Publish.failed(cause.into())
     }
 }
 
 impl Step {
     /// Creates an error for this step.
-    pub fn failed(self, message: String) -> VolumeError {
-        VolumeError { step: self, message, ..VolumeError::default() }
+    pub fn failed(self, cause: anyhow::Error) -> VolumeError {
+        VolumeError { step: self, cause, volume: None, is_block: false }
     }
 }
 
@@ -52,24 +66,24 @@ impl VolumeError {
         Self { volume: Some(volume.to_owned()), is_block, ..self }
     }
 
-    /// The event's reason and message. `own` is the volume's name in the pod spec.
-    pub fn event(&self, own: &str) -> (&'static str, String) {
-        let Self { message, .. } = self;
+    /// The event that reports the error. `own` is the volume's name in the pod spec.
+    pub fn event(&self, own: &str) -> VolumeEvent {
+        let message = self.to_string();
         let unmounted = format!(
             "Unable to attach or mount volumes: unmounted volumes=[{own}], unattached volumes="
         );
         let (of_files, of_device) = match self.step {
             Step::Find => {
-                return (
-                    "FailedMount",
-                    format!("{unmounted}[], failed to process volumes=[{own}]: {message}"),
-                );
+                return VolumeEvent {
+                    reason: "FailedMount",
+                    message: format!("{unmounted}[], failed to process volumes=[{own}]: {message}"),
+                };
             }
             Step::Attach => {
-                return (
-                    "FailedMount",
-                    format!("{unmounted}[{own}], failed to process volumes=[]: {message}"),
-                );
+                return VolumeEvent {
+                    reason: "FailedMount",
+                    message: format!("{unmounted}[{own}], failed to process volumes=[]: {message}"),
+                };
             }
             Step::Confirm => ("MountVolume.WaitForAttach failed", "MapVolume.WaitForAttach failed"),
             Step::Open => (
@@ -85,10 +99,13 @@ impl VolumeError {
         };
         let (reason, words) =
             if self.is_block { ("FailedMapVolume", of_device) } else { ("FailedMount", of_files) };
-        (
+        VolumeEvent {
             reason,
-            format!("{words} for volume \"{}\" : {message}", self.volume.as_deref().unwrap_or(own)),
-        )
+            message: format!(
+                "{words} for volume \"{}\" : {message}",
+                self.volume.as_deref().unwrap_or(own)
+            ),
+        }
     }
 }
 
@@ -98,10 +115,10 @@ mod tests {
 
     #[test]
     fn event_names_failed_step_and_volume() {
-        let check = |fault: VolumeError, reason: &str, message: &str| {
-            assert_eq!(fault.event("data"), (reason, message.to_owned()));
+        let check = |fault: VolumeError, reason: &'static str, message: &str| {
+            assert_eq!(fault.event("data"), VolumeEvent { reason, message: message.to_owned() });
         };
-        let because = || "why".to_owned();
+        let because = || anyhow::anyhow!("why");
         check(
             because().into(),
             "FailedMount",

@@ -4,8 +4,10 @@
 
 use std::{fs, os::unix::fs::FileTypeExt, path::PathBuf};
 
+use anyhow::{Result, anyhow};
+
 /// Checks a host path against its type, creating it if the type allows.
-pub fn host_path(path: &str, kind: &str) -> Result<PathBuf, String> {
+pub fn host_path(path: &str, kind: &str) -> Result<PathBuf> {
     let path_buf = PathBuf::from(path);
     let found = fs::metadata(&path_buf).ok();
     let is = |matches: fn(&fs::Metadata) -> bool| found.as_ref().is_some_and(matches);
@@ -13,19 +15,19 @@ pub fn host_path(path: &str, kind: &str) -> Result<PathBuf, String> {
         "" => {
             if found.is_none() {
                 // Other runtimes also create a missing source.
-                fs::create_dir_all(&path_buf).map_err(|error| error.to_string())?;
+                fs::create_dir_all(&path_buf)?;
             }
             (true, "")
         }
         "DirectoryOrCreate" => {
             if found.is_none() {
-                fs::create_dir_all(&path_buf).map_err(|error| error.to_string())?;
+                fs::create_dir_all(&path_buf)?;
             }
             (found.is_none() || is(fs::Metadata::is_dir), "directory")
         }
         "FileOrCreate" => {
             if found.is_none() {
-                fs::File::create(&path_buf).map_err(|error| error.to_string())?;
+                fs::File::create(&path_buf)?;
             }
             (found.is_none() || is(fs::Metadata::is_file), "file")
         }
@@ -39,7 +41,7 @@ pub fn host_path(path: &str, kind: &str) -> Result<PathBuf, String> {
     if fits {
         Ok(path_buf)
     } else {
-        Err(format!("hostPath type check failed: {path} is not a {words}"))
+        Err(anyhow!("hostPath type check failed: {path} is not a {words}"))
     }
 }
 
@@ -52,7 +54,12 @@ mod tests {
     fn host_path_is_checked_or_created_according_to_type() {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name).to_string_lossy().into_owned();
-        assert!(host_path(&path("none"), "Directory").unwrap_err().ends_with("is not a directory"));
+        assert!(
+            host_path(&path("none"), "Directory")
+                .unwrap_err()
+                .to_string()
+                .ends_with("is not a directory")
+        );
         assert!(host_path(&path("f"), "FileOrCreate").unwrap().is_file());
         assert!(host_path(&path("d"), "DirectoryOrCreate").unwrap().is_dir());
         assert!(host_path(&path("any"), "").unwrap().is_dir());

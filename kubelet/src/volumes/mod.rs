@@ -36,6 +36,7 @@ use std::{
     time::Instant,
 };
 
+use anyhow::{Context, Result, anyhow};
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod, Volume};
 use kontiki_api::quantity::Quantity;
 use kontiki_client::Client;
@@ -43,7 +44,7 @@ use nix::mount::{MntFlags, umount2};
 
 pub use self::{
     claims::claim_name,
-    error::{Step, VolumeError},
+    error::{Step, VolumeError, VolumeEvent},
     tokens::{Token, Tokens, token},
 };
 use self::{host_path::host_path, nfs::Export};
@@ -116,9 +117,6 @@ pub fn claim_directories(pod: &Pod, directories: &VolumePaths, csi: &Arc<Csi>) -
     volumes.iter().filter_map(directory).collect()
 }
 
-/// Reason and message of the event for a volume failure.
-pub type VolumeEvent = (&'static str, String);
-
 /// Sets up or refreshes a pod's volumes under `directory`. One failure does not block the other
 /// volumes.
 pub async fn prepare(
@@ -128,37 +126,57 @@ pub async fn prepare(
     sources: &Sources,
 ) -> Prepared {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
-    let make = async |volume: &Volume| {
-        let began = Instant::now();
-        let made = match claims::claim_name(pod, volume) {
-            Some(claim) => claims::set_up(access, pod, volume, &claim, directory)
-                .await
-                .map(|(path, id)| (path, Some(id))),
-            None => one(access, pod, volume, directory, sources).await.map(|path| (path, None)),
-        };
-        if !access.is_refresh {
-            metrics::mounted(&plugin_name(volume), made.is_err(), began.elapsed());
-        }
-        made.map(|(path, id)| (volume.name.clone(), path, id))
-            .map_err(|fault| fault.event(&volume.name))
-    };
     // Skip image volumes, which the runtime mounts, and volumes that no container uses.
     let used = used(pod);
     let wanted = volumes
         .iter()
         .filter(|volume| volume.image.is_none() && used.contains(volume.name.as_str()));
-    let made = futures::future::join_all(wanted.map(make)).await;
+    let made = futures::future::join_all(
+        wanted.map(|volume| prepare_volume(access, pod, volume, directory, sources)),
+    )
+    .await;
     let mut prepared = Prepared::default();
     for one in made {
         match one {
-            Ok((name, path, id)) => {
-                prepared.storage.extend(id.map(|id| (name.clone(), id)));
+            Ok(PreparedVolume { name, path, storage_id }) => {
+                prepared.storage.extend(storage_id.map(|id| (name.clone(), id)));
                 prepared.directories.insert(name, path);
             }
             Err(error) => prepared.errors.push(error),
         }
     }
     prepared
+}
+
+/// A volume that is set up.
+struct PreparedVolume {
+    name: String,
+    path: PathBuf,
+    /// Set for a PVC.
+    storage_id: Option<String>,
+}
+
+async fn prepare_volume(
+    access: &Access<'_>,
+    pod: &Pod,
+    volume: &Volume,
+    directory: &Path,
+    sources: &Sources,
+) -> Result<PreparedVolume, VolumeEvent> {
+    let started_at = Instant::now();
+    let result = match claims::claim_name(pod, volume) {
+        Some(claim) => claims::set_up(access, pod, volume, &claim, directory)
+            .await
+            .map(|(path, id)| (path, Some(id))),
+        None => {
+            set_up_inline(access, pod, volume, directory, sources).await.map(|path| (path, None))
+        }
+    };
+    if !access.is_refresh {
+        metrics::mounted(&plugin_name(volume), result.is_err(), started_at.elapsed());
+    }
+    let (path, storage_id) = result.map_err(|error| error.event(&volume.name))?;
+    Ok(PreparedVolume { name: volume.name.clone(), path, storage_id })
 }
 
 /// Names of the volumes that containers use but that are not set up yet.
@@ -212,7 +230,7 @@ pub fn plugin_name(volume: &Volume) -> Cow<'static, str> {
 }
 
 /// Sets up a volume that is not a PVC.
-async fn one(
+async fn set_up_inline(
     access: &Access<'_>,
     pod: &Pod,
     volume: &Volume,
@@ -233,13 +251,12 @@ async fn one(
         if !access.is_refresh {
             let page = huge_page(pod, empty.medium.as_deref().unwrap_or_default())?;
             let most = memory::size_limit(pod, empty, sources);
-            empty_dir(&path, empty, page, most, ownership::group(pod))
-                .map_err(|error| error.to_string())?;
+            empty_dir(&path, empty, page, most, ownership::group(pod))?;
         }
         return Ok(path);
     }
-    let kind = contents::kind(volume)
-        .ok_or_else(|| "this kind of volume is not supported on this node".to_owned())?;
+    let kind =
+        contents::kind(volume).context("this kind of volume is not supported on this node")?;
     let path = directory.join(format!("kubernetes.io~{kind}")).join(&volume.name);
     let files = match contents::files(access, pod, volume, sources).await {
         Err(error) if !access.is_refresh && atomic::is_filled(&path) => {
@@ -247,7 +264,7 @@ async fn one(
             tracing::debug!(
                 pod = model::describe(pod),
                 volume = volume.name,
-                error,
+                error = format!("{error:#}"),
                 "cannot refresh a volume; keeping its old contents"
             );
             return Ok(path);
@@ -263,7 +280,7 @@ async fn one(
         inner,
     };
     let written = tokio::task::spawn_blocking(move || managed_dir::fill(&target, &files)).await;
-    written.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+    written.map_err(anyhow::Error::from)??;
     Ok(path)
 }
 
@@ -273,18 +290,18 @@ pub fn group(pod: &Pod) -> Option<u32> {
 }
 
 /// Applies `fsGroup` ownership to a volume according to the pod's `fsGroupChangePolicy`.
-pub async fn apply_fs_group(path: &Path, group: u32, pod: &Pod) -> Result<(), String> {
+pub async fn apply_fs_group(path: &Path, group: u32, pod: &Pod) -> Result<()> {
     let target = path.to_owned();
     let only_on_mismatch = ownership::only_on_mismatch(pod);
     let given =
         tokio::task::spawn_blocking(move || ownership::apply(&target, group, only_on_mismatch))
             .await;
-    given.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+    Ok(given??)
 }
 
 /// Returns the page size of a `HugePages` medium: the size in `HugePages-<size>`, or else the only
 /// size that the pod requests. `None` for other media.
-fn huge_page(pod: &Pod, medium: &str) -> Result<Option<u64>, String> {
+fn huge_page(pod: &Pod, medium: &str) -> Result<Option<u64>> {
     let Some(size) = medium.strip_prefix("HugePages") else { return Ok(None) };
     let pages = config::pod_resources(pod).pages;
     let own = size
@@ -293,7 +310,7 @@ fn huge_page(pod: &Pod, medium: &str) -> Result<Option<u64>, String> {
     let mut wanted = pages.into_keys().filter(|size| own.is_none_or(|own| own == *size));
     match (wanted.next(), wanted.next()) {
         (Some(size), None) => Ok(Some(size)),
-        _ => Err(format!(
+        _ => Err(anyhow!(
             "a pod with the medium {medium} must request huge pages of exactly one matching size"
         )),
     }

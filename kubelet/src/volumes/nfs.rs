@@ -8,13 +8,14 @@
 
 use std::{
     collections::BTreeSet,
-    fs, io,
+    fs,
     net::Ipv6Addr,
     path::{Path, PathBuf},
     process::Output,
     time::Duration,
 };
 
+use anyhow::{Context, Result, anyhow};
 use k8s_openapi::api::core::v1::{NFSVolumeSource, PersistentVolume, Volume};
 use tokio::time::timeout;
 
@@ -68,15 +69,14 @@ impl Export {
 
     /// Mounts the export under a pod's `volumes` directory. It stays mounted until the directory is
     /// removed.
-    pub async fn set_up(&self, volumes: &Path) -> Result<PathBuf, String> {
-        let words = |error: io::Error| error.to_string();
+    pub async fn set_up(&self, volumes: &Path) -> Result<PathBuf> {
         let directory = volumes.join(FOLDER);
-        fs::create_dir_all(&directory).map_err(words)?;
-        let at = directory.canonicalize().map_err(words)?.join(&self.name);
-        if mount_table::is_mount_point(&at).map_err(words)? {
+        fs::create_dir_all(&directory)?;
+        let at = directory.canonicalize()?.join(&self.name);
+        if mount_table::is_mount_point(&at)? {
             return Ok(at);
         }
-        fs::create_dir_all(&at).map_err(words)?;
+        fs::create_dir_all(&at)?;
         let mounted = self.mount(&at).await;
         if mounted.is_err() {
             // If the mount succeeded despite the error, the removal fails and the mount stays.
@@ -85,16 +85,14 @@ impl Export {
         mounted.map(|()| at)
     }
 
-    async fn mount(&self, at: &Path) -> Result<(), String> {
+    async fn mount(&self, at: &Path) -> Result<()> {
         let mut program = kontiki_host::environment::async_command("mount");
         // `--` prevents a server name from being parsed as an option.
         program.args(self.kind()).arg("--").arg(&self.source).arg(at).kill_on_drop(true);
-        let late = |_| format!("mount of {} timed out", self.source);
+        let late = |_| anyhow!("mount of {} timed out", self.source);
         let ended = timeout(DEADLINE, program.output()).await.map_err(late)?;
-        let ended = ended.map_err(|error| {
-            format!("cannot run mount, which this volume needs on the node: {error}")
-        })?;
-        if ended.status.success() { Ok(()) } else { Err(self.failure(at, &ended)) }
+        let ended = ended.context("cannot run mount, which this volume needs on the node")?;
+        if ended.status.success() { Ok(()) } else { Err(anyhow!(self.failure(at, &ended))) }
     }
 
     /// The `-t` and `-o` arguments of `mount`.

@@ -10,6 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::{Result, anyhow};
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_client::Client;
 
@@ -73,38 +74,38 @@ async fn place(
         )
         .await?;
     }
-    let words = |error: io::Error| error.to_string();
-    if let Some(is_first) = begin(volumes, name, &source).map_err(words)? {
+
+    if let Some(is_first) = begin(volumes, name, &source)? {
         if let Some(group) = ownership::group(pod).filter(|_| is_first && !volume.read_only) {
             apply_fs_group(&path, group, pod).await?;
         }
-        settle(volumes, name).map_err(words)?;
+        settle(volumes, name)?;
     }
     Ok(path)
 }
 
 /// Checks that the path of a non-device local volume is a directory.
-fn check_directory(path: &Path) -> Result<(), String> {
+fn check_directory(path: &Path) -> Result<()> {
     match fs::metadata(path) {
         Ok(found) if found.is_dir() => Ok(()),
-        Ok(_) => Err("only directory and block device are supported".to_owned()),
+        Ok(_) => Err(anyhow!("only directory and block device are supported")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            Err(format!("path {path:?} does not exist"))
+            Err(anyhow!("path {path:?} does not exist"))
         }
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error.into()),
     }
 }
 
 /// Completes a pending PVC expansion, resizing the file system of a device. Directories need no
 /// resizing.
-async fn grow(client: &Client, volume: &NodeVolume, shown: &Path) -> Result<(), String> {
+async fn grow(client: &Client, volume: &NodeVolume, shown: &Path) -> Result<()> {
     let Some(growth) = volume.growth.as_ref().filter(|_| !volume.read_only) else { return Ok(()) };
     let source = PathBuf::from(&volume.path);
     if volume.file_system.is_some()
         && device::is_block_device(&source)
         && let Err(error) = device::grow(source, shown.to_owned()).await
     {
-        growth.fail(client, &error, false).await?;
+        growth.fail(client, &format!("{error:#}"), false).await?;
         return Err(error);
     }
     growth.finish(client).await

@@ -11,6 +11,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
+use anyhow::{Result, anyhow, bail};
 use nix::{
     errno::Errno,
     mount::{MntFlags, MsFlags, mount, umount2},
@@ -25,13 +26,13 @@ pub const FOLDER: &str = "volume-subpaths";
 
 /// Bind-mounts a subPath of a volume at `at`, replacing any previous mount. Missing directories are
 /// created with the volume's mode.
-pub fn mount_sub_path(volume: &Path, part: &str, at: &Path) -> Result<(), String> {
+pub fn mount_sub_path(volume: &Path, part: &str, at: &Path) -> Result<()> {
     let wanted = Path::new(part);
     if wanted.is_absolute() {
-        return Err(format!("subPath {part:?} must be a relative path"));
+        bail!("subPath {part:?} must be a relative path");
     }
     if wanted.components().any(|component| component == Component::ParentDir) {
-        return Err(format!("subPath {part:?} must not contain '..'"));
+        bail!("subPath {part:?} must not contain '..'");
     }
     open(volume, wanted).and_then(|found| bind(&found, at)).map_err(|error| {
         // Keep the cause out of the message, since it could reveal host paths to the pod's owner.
@@ -41,7 +42,7 @@ pub fn mount_sub_path(volume: &Path, part: &str, at: &Path) -> Result<(), String
             %error,
             "cannot mount a subPath",
         );
-        format!(
+        anyhow!(
             "failed to prepare subPath {part:?}: it cannot be created, or resolves outside the \
              volume"
         )

@@ -5,10 +5,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_api::resources::SERVICE_ACCOUNTS;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::json;
 
 use super::Access;
 use crate::pods::model;
@@ -25,6 +27,27 @@ pub struct Token {
     pub text: String,
     /// The `expirationTimestamp`, in RFC 3339 format.
     pub expires: String,
+}
+
+/// The TokenRequest that the API server returns.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct TokenResponse {
+    spec: TokenSpec,
+    status: TokenStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct TokenSpec {
+    expiration_seconds: Option<i64>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct TokenStatus {
+    token: Option<String>,
+    expiration_timestamp: Option<String>,
 }
 
 struct CachedToken {
@@ -76,7 +99,7 @@ pub async fn token(
     pod: &Pod,
     audience: &str,
     seconds: Option<i64>,
-) -> Result<Token, String> {
+) -> Result<Token> {
     let audiences: Vec<&str> =
         Some(audience).into_iter().filter(|audience| !audience.is_empty()).collect();
     let seconds = seconds.unwrap_or(DEFAULT_EXPIRATION_SECONDS);
@@ -90,13 +113,12 @@ pub async fn token(
             Ok(token)
         }
         Err(error) => {
-            let known = access
-                .tokens
-                .valid(&key, Instant::now())
-                .ok_or_else(|| format!("failed to fetch token: {error}"))?;
+            let Some(known) = access.tokens.valid(&key, Instant::now()) else {
+                return Err(error.context("failed to fetch token"));
+            };
             tracing::warn!(
                 pod = model::describe(pod),
-                error,
+                error = format!("{error:#}"),
                 "cannot renew the pod's token yet; the current one is still valid"
             );
             Ok(known)
@@ -109,7 +131,7 @@ async fn request(
     pod: &Pod,
     audiences: &[&str],
     seconds: i64,
-) -> Result<(Token, Duration), String> {
+) -> Result<(Token, Duration)> {
     let account = pod
         .spec
         .as_ref()
@@ -129,20 +151,19 @@ async fn request(
             },
         },
     });
-    let made: Result<Value, _> = access
+    let made: Result<TokenResponse, _> = access
         .client
         .create_subresource(SERVICE_ACCOUNTS, model::namespace(pod), account, "token", &request)
         .await;
-    read(&made.map_err(|error| error.to_string())?, seconds)
-        .ok_or_else(|| "the response contains no token".to_owned())
+    read(made?, seconds).context("the response contains no token")
 }
 
 /// Extracts the token and its lifetime from a response. The API server may grant less than was
 /// requested.
-fn read(answer: &Value, requested_seconds: i64) -> Option<(Token, Duration)> {
-    let text = answer["status"]["token"].as_str()?.to_owned();
-    let expires = answer["status"]["expirationTimestamp"].as_str().unwrap_or_default().to_owned();
-    let seconds = answer["spec"]["expirationSeconds"].as_i64().unwrap_or(requested_seconds);
+fn read(answer: TokenResponse, requested_seconds: i64) -> Option<(Token, Duration)> {
+    let text = answer.status.token?;
+    let expires = answer.status.expiration_timestamp.unwrap_or_default();
+    let seconds = answer.spec.expiration_seconds.unwrap_or(requested_seconds);
     Some((Token { text, expires }, Duration::from_secs(u64::try_from(seconds).unwrap_or_default())))
 }
 
@@ -157,8 +178,8 @@ mod tests {
             "spec": {"expirationSeconds": 3600},
             "status": {"token": "t", "expirationTimestamp": "then"},
         });
-        let (token, life) = read(&answer, 86_400).unwrap();
-        assert_eq!(read(&json!({}), 600), None);
+        let (token, life) = read(serde_json::from_value(answer).unwrap(), 86_400).unwrap();
+        assert_eq!(read(TokenResponse::default(), 600), None);
         let tokens = Tokens::default();
         let began = Instant::now();
         tokens.keep("a".into(), token.clone(), life, began);

@@ -14,6 +14,7 @@ mod program;
 
 use std::collections::BTreeMap;
 
+use anyhow::{Context, Result, bail};
 use libcontainer::oci_spec::runtime::{
     LinuxSeccomp, LinuxSeccompAction, LinuxSeccompArg, LinuxSeccompFilterFlag,
     LinuxSeccompOperator, LinuxSyscall,
@@ -34,13 +35,13 @@ pub struct Filter {
 }
 
 /// Compiles a bundle's seccomp profile, if it has one. The error message is shown to the user.
-pub fn of_bundle(config: &Value) -> Result<Option<Filter>, String> {
+pub fn of_bundle(config: &Value) -> Result<Option<Filter>> {
     let Some(seccomp) = config.pointer("/linux/seccomp") else { return Ok(None) };
-    let seccomp: LinuxSeccomp = serde_json::from_value(seccomp.clone())
-        .map_err(|error| format!("cannot parse the seccomp profile: {error}"))?;
+    let seccomp: LinuxSeccomp =
+        serde_json::from_value(seccomp.clone()).context("cannot parse the seccomp profile")?;
     let profile = profile(&seccomp, &numbers::by_name())?;
     let program =
-        program::program(&profile).ok_or("the seccomp profile is too long for the kernel")?;
+        program::program(&profile).context("the seccomp profile is too long for the kernel")?;
     let flag = |flag: &LinuxSeccompFilterFlag| match flag {
         LinuxSeccompFilterFlag::SeccompFilterFlagLog => libc::SECCOMP_FILTER_FLAG_LOG,
         LinuxSeccompFilterFlag::SeccompFilterFlagSpecAllow => libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW,
@@ -53,7 +54,7 @@ pub fn of_bundle(config: &Value) -> Result<Option<Filter>, String> {
 }
 
 /// Indexes the rules by system call number, skipping calls that this architecture lacks.
-fn profile(seccomp: &LinuxSeccomp, numbers: &BTreeMap<&str, u32>) -> Result<Profile, String> {
+fn profile(seccomp: &LinuxSeccomp, numbers: &BTreeMap<&str, u32>) -> Result<Profile> {
     let action = seccomp.default_action();
     let mut profile = Profile {
         rules: BTreeMap::new(),
@@ -71,7 +72,7 @@ fn profile(seccomp: &LinuxSeccomp, numbers: &BTreeMap<&str, u32>) -> Result<Prof
 
 /// The action for system calls newer than the profile. As in runc, a denying profile returns ENOSYS
 /// for them: a C library falls back to an older call on ENOSYS, but fails on EPERM.
-fn beyond(seccomp: &LinuxSeccomp) -> Result<u32, String> {
+fn beyond(seccomp: &LinuxSeccomp) -> Result<u32> {
     match seccomp.default_action() {
         action @ (LinuxSeccompAction::ScmpActAllow
         | LinuxSeccompAction::ScmpActLog
@@ -80,14 +81,14 @@ fn beyond(seccomp: &LinuxSeccomp) -> Result<u32, String> {
     }
 }
 
-fn verdict(action: LinuxSeccompAction, errno: Option<u32>) -> Result<u32, String> {
+fn verdict(action: LinuxSeccompAction, errno: Option<u32>) -> Result<u32> {
     if action == LinuxSeccompAction::ScmpActNotify {
-        return Err("the seccomp profile uses SCMP_ACT_NOTIFY, which is not supported".to_owned());
+        bail!("the seccomp profile uses SCMP_ACT_NOTIFY, which is not supported");
     }
     Ok(action.as_u32(errno.map(|errno| errno & libc::SECCOMP_RET_DATA)))
 }
 
-fn rules(syscall: &LinuxSyscall) -> Result<Vec<Rule>, String> {
+fn rules(syscall: &LinuxSyscall) -> Result<Vec<Rule>> {
     let verdict = verdict(syscall.action(), syscall.errno_ret())?;
     let conditions = syscall
         .args()
@@ -95,7 +96,7 @@ fn rules(syscall: &LinuxSyscall) -> Result<Vec<Rule>, String> {
         .flatten()
         .map(condition)
         .collect::<Option<Vec<_>>>()
-        .ok_or("a system call has at most six arguments")?;
+        .context("a system call has at most six arguments")?;
     let twice = (0..6).any(|argument| {
         conditions.iter().filter(|condition| condition.argument == argument).count() > 1
     });
@@ -198,7 +199,10 @@ mod tests {
     #[test]
     fn unsupported_or_invalid_profile_is_rejected() {
         let refused = |seccomp: Value| {
-            of_bundle(&json!({"linux": {"seccomp": seccomp}})).err().unwrap_or_default()
+            of_bundle(&json!({"linux": {"seccomp": seccomp}}))
+                .err()
+                .map(|error| format!("{error:#}"))
+                .unwrap_or_default()
         };
         assert!(refused(json!({"defaultAction": "SCMP_ACT_NOTIFY"})).contains("NOTIFY"));
         assert!(refused(json!({"defaultAction": "SCMP_ACT_MAYBE"})).contains("cannot parse"));

@@ -186,7 +186,8 @@ fn compile_rule(rule: &Rule) -> Option<Vec<sock_filter>> {
                 JumpTarget::True => u8::try_from(end - behind).ok(),
                 JumpTarget::False => u8::try_from(length - behind).ok(),
             };
-            (instruction.jt, instruction.jf) = (distance(true_to)?, distance(false_to)?);
+            instruction.jt = distance(true_to)?;
+            instruction.jf = distance(false_to)?;
             code.push(instruction);
         }
     }

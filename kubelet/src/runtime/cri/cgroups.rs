@@ -251,7 +251,8 @@ fn stats_of(stats: api::ContainerStats) -> ContainerStats {
         memory_working_set: value(memory.working_set_bytes),
         memory_usage: value(memory.usage_bytes),
         memory_rss: value(memory.rss_bytes),
-        page_faults: (value(memory.page_faults), value(memory.major_page_faults)),
+        page_faults: value(memory.page_faults),
+        major_page_faults: value(memory.major_page_faults),
         ..Usage::default()
     };
     ContainerStats {

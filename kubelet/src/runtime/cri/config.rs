@@ -26,7 +26,8 @@ const SIGNALS: [&str; 34] = [
     "TTIN", "TTOU", "URG", "USR1", "USR2", "VTALRM", "WINCH", "XCPU", "XFSZ",
 ];
 /// `SIGRTMIN` and `SIGRTMAX` in CRI's enum.
-const REAL_TIME_SIGNALS: (i32, i32) = (35, 65);
+const CRI_SIGRTMIN: i32 = 35;
+const CRI_SIGRTMAX: i32 = 65;
 
 /// Optional cgroup features available on the node.
 #[derive(Clone, Copy, Debug, Default)]
@@ -351,10 +352,10 @@ pub(super) fn updated_resources(
 fn signal(name: &str) -> Option<i32> {
     let name = name.strip_prefix("SIG")?;
     let offset = |rest: &str| if rest.is_empty() { Some(0) } else { rest.parse::<i32>().ok() };
-    let (min, max) = REAL_TIME_SIGNALS;
+
     match (name.strip_prefix("RTMIN"), name.strip_prefix("RTMAX")) {
-        (Some(rest), _) => min.checked_add(offset(rest)?),
-        (_, Some(rest)) => max.checked_add(offset(rest)?),
+        (Some(rest), _) => CRI_SIGRTMIN.checked_add(offset(rest)?),
+        (_, Some(rest)) => CRI_SIGRTMAX.checked_add(offset(rest)?),
         _ => SIGNALS.iter().zip(1..).find(|(known, _)| **known == name).map(|(_, number)| number),
     }
 }

@@ -19,20 +19,28 @@ impl Endpoint {
     }
 }
 
-impl FromStr for Endpoint {
-    type Err = String;
+/// Why a string is not an [`Endpoint`].
+#[derive(Debug, thiserror::Error)]
+pub enum ParseEndpointError {
+    #[error(
+        "expected the absolute path of a Unix socket, such as \
+         unix:///run/containerd/containerd.sock"
+    )]
+    NotASocketPath,
+    #[error("the path of a Unix socket can have at most {PATH_BYTES_MAX} bytes")]
+    PathTooLong,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Endpoint {
+    type Err = ParseEndpointError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let path = text.strip_prefix("unix://").unwrap_or(text);
         if !path.starts_with('/') || path.ends_with('/') {
-            return Err("expected the absolute path of a Unix socket, such as \
-                        unix:///run/containerd/containerd.sock"
-                .to_owned());
+            return Err(ParseEndpointError::NotASocketPath);
         }
         if path.len() > PATH_BYTES_MAX {
-            return Err(format!(
-                "the path of a Unix socket can have at most {PATH_BYTES_MAX} bytes"
-            ));
+            return Err(ParseEndpointError::PathTooLong);
         }
         Ok(Self(path.into()))
     }

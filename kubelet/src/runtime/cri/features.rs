@@ -3,6 +3,8 @@
 //! A runtime ignores fields that are newer than its version, so such a pod would otherwise run with
 //! less isolation than its spec requires.
 
+use anyhow::{Result, anyhow, bail};
+
 use super::monitor::RuntimeInfo;
 use crate::runtime::{ContainerConfig, RuntimeHandler, RuntimeStatus, SandboxConfig};
 
@@ -30,7 +32,7 @@ impl RuntimeInfo {
 
     /// Fails if the runtime is too old for `feature`. Unlisted runtimes and unparsable versions are
     /// assumed to support it.
-    fn require(&self, feature: &VersionedFeature) -> Result<(), String> {
+    fn require(&self, feature: &VersionedFeature) -> Result<()> {
         let mut numbers = self
             .version
             .split(|c: char| !c.is_ascii_digit())
@@ -39,7 +41,7 @@ impl RuntimeInfo {
         match feature.since.iter().find(|(name, since)| {
             *name == self.name && version.is_some_and(|version| version < *since)
         }) {
-            Some((name, (major, minor))) => Err(format!(
+            Some((name, (major, minor))) => Err(anyhow!(
                 "{}: {name} {major}.{minor} or later is required",
                 self.lacks(feature.name)
             )),
@@ -56,9 +58,9 @@ pub(super) fn check_sandbox(
     info: &RuntimeInfo,
     status: &RuntimeStatus,
     config: &SandboxConfig,
-) -> Result<(), String> {
+) -> Result<()> {
     if config.own_users && !handler(status, &config.runtime_handler).user_namespaces {
-        return Err(info.lacks("user namespaces (hostUsers: false)"));
+        bail!(info.lacks("user namespaces (hostUsers: false)"));
     }
     Ok(())
 }
@@ -68,14 +70,14 @@ pub(super) fn check_container(
     status: &RuntimeStatus,
     handler_name: &str,
     config: &ContainerConfig,
-) -> Result<(), String> {
+) -> Result<()> {
     if !config.merge_image_groups && !status.supplemental_groups_policy {
-        return Err(info.lacks("supplementalGroupsPolicy: Strict"));
+        bail!(info.lacks("supplementalGroupsPolicy: Strict"));
     }
     if config.mounts.iter().any(|mount| mount.recursive_read_only)
         && !handler(status, handler_name).recursive_read_only_mounts
     {
-        return Err(info.lacks("recursiveReadOnly mounts"));
+        bail!(info.lacks("recursiveReadOnly mounts"));
     }
     let needs = [
         (!config.cdi_devices.is_empty(), CDI_DEVICES),
@@ -98,7 +100,7 @@ mod tests {
 
     #[test]
     fn versions_are_compared_as_numbers() {
-        let error = info("containerd", "1.6.20~ds1").require(&CDI_DEVICES).unwrap_err();
+        let error = info("containerd", "1.6.20~ds1").require(&CDI_DEVICES).unwrap_err().to_string();
         let expected = "the container runtime containerd 1.6.20~ds1 does not support CDI devices: \
                         containerd 1.7 or later is required";
         assert_eq!(error, expected);

@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tonic::{Code, Response, Status, transport::Channel};
 
-pub use self::endpoint::Endpoint;
+pub use self::endpoint::{Endpoint, ParseEndpointError};
 use self::{
     api::{image_service_client::ImageServiceClient, runtime_service_client::RuntimeServiceClient},
     images::PrivatePulls,

@@ -1,8 +1,9 @@
 //! Polls the runtime's version, readiness and image file system, and sends it the node's pod CIDRs.
 
-use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use kontiki_proto::plugin::within;
+use serde::Deserialize;
 use serde_json::Value;
 use tonic::Code;
 
@@ -151,7 +152,7 @@ impl Cri {
         let verbose = within(STATUS_TIMEOUT, client.status(api::StatusRequest { verbose: true }))
             .await
             .map_err(error)?;
-        let config: Value = verbose
+        let config: VerboseConfig = verbose
             .info
             .get("config")
             .and_then(|text| serde_json::from_str(text).ok())
@@ -163,10 +164,7 @@ impl Cri {
                 .or_else(|| driver_in_config(&config))
                 .or(options.cgroup_driver)
                 .unwrap_or_default(),
-            sandbox_image: config["sandboxImage"]
-                .as_str()
-                .filter(|image| !image.is_empty())
-                .map(str::to_owned),
+            sandbox_image: config.sandbox_image.filter(|image| !image.is_empty()),
         };
         let unusable = |error| NotReady {
             reason: "CgroupDriverUnusable".to_owned(),
@@ -212,13 +210,42 @@ impl Cri {
     }
 }
 
+/// The `config` entry of a runtime's verbose status.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct VerboseConfig {
+    sandbox_image: Option<String>,
+    containerd: Option<ContainerdConfig>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ContainerdConfig {
+    default_runtime_name: Option<String>,
+    runtimes: Option<BTreeMap<String, HandlerConfig>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct HandlerConfig {
+    runtime_type: Option<String>,
+    options: Option<HandlerOptions>,
+}
+
+#[derive(Deserialize)]
+struct HandlerOptions {
+    /// containerd reports options as the user wrote them, so this may have any type.
+    #[serde(default, rename = "SystemdCgroup")]
+    systemd_cgroup: Value,
+}
+
 /// Reads the default handler's cgroup driver from containerd's verbose status. Needed for
 /// containerd 1.x, which lacks the `RuntimeConfig` call.
-fn driver_in_config(config: &Value) -> Option<CgroupDriver> {
-    let containerd = &config["containerd"];
-    let handler = containerd["runtimes"].get(containerd["defaultRuntimeName"].as_str()?)?;
-    let is_systemd = handler["options"]["SystemdCgroup"] == true;
-    (handler["runtimeType"] == "io.containerd.runc.v2").then_some(if is_systemd {
+fn driver_in_config(config: &VerboseConfig) -> Option<CgroupDriver> {
+    let containerd = config.containerd.as_ref()?;
+    let handler = containerd.runtimes.as_ref()?.get(containerd.default_runtime_name.as_ref()?)?;
+    let is_systemd = handler.options.as_ref().is_some_and(|options| options.systemd_cgroup == true);
+    (handler.runtime_type.as_deref() == Some("io.containerd.runc.v2")).then_some(if is_systemd {
         CgroupDriver::Systemd
     } else {
         CgroupDriver::Cgroupfs
@@ -265,9 +292,12 @@ mod tests {
     #[test]
     fn cgroup_driver_is_read_from_default_handler() {
         let driver = |handler: Value| {
-            driver_in_config(&json!({
-                "containerd": { "defaultRuntimeName": "a", "runtimes": { "a": handler } },
-            }))
+            driver_in_config(
+                &serde_json::from_value(json!({
+                    "containerd": { "defaultRuntimeName": "a", "runtimes": { "a": handler } },
+                }))
+                .unwrap(),
+            )
         };
         let runc = |options: Value| {
             driver(json!({ "runtimeType": "io.containerd.runc.v2", "options": options }))
@@ -275,7 +305,7 @@ mod tests {
         assert_eq!(runc(json!({ "SystemdCgroup": true })), Some(CgroupDriver::Systemd));
         assert_eq!(runc(Value::Null), Some(CgroupDriver::Cgroupfs));
         assert_eq!(driver(json!({ "runtimeType": "io.containerd.kata.v2" })), None);
-        assert_eq!(driver_in_config(&Value::Null), None);
+        assert_eq!(driver_in_config(&VerboseConfig::default()), None);
     }
 
     #[test]

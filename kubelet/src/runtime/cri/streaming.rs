@@ -12,7 +12,8 @@ use futures::stream;
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::rt::TokioIo;
-use serde_json::{Value, json};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
+use serde_json::json;
 use tokio::{
     io::AsyncReadExt,
     net::TcpStream,
@@ -148,20 +149,17 @@ fn forward<T: Send + 'static>(stream: spdy::Sender, encode: fn(T) -> Bytes) -> m
 
 /// Decodes the Status with which a session ends.
 fn exit_code(message: &[u8]) -> Result<i32, RuntimeError> {
-    let status: Value = serde_json::from_slice(message)
+    let status: Status = serde_json::from_slice(message)
         .map_err(|_| failed("exec", "the connection to the container runtime was lost"))?;
-    if status["status"] == "Success" {
+    if status.status.as_deref() == Some("Success") {
         return Ok(0);
     }
-    let cause = status["details"]["causes"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .find(|cause| cause["reason"] == "ExitCode");
-    cause.and_then(|cause| cause["message"].as_str()?.parse().ok()).ok_or_else(|| {
+    let causes = status.details.and_then(|details| details.causes).unwrap_or_default();
+    let cause = causes.iter().find(|cause| cause.reason.as_deref() == Some("ExitCode"));
+    cause.and_then(|cause| cause.message.as_ref()?.parse().ok()).ok_or_else(|| {
         // Strip these prefixes, because the kubelet's server adds them again.
         let prefixes = ["Internal error occurred: ", "error executing command in container: "];
-        let message = status["message"].as_str().unwrap_or_default();
+        let message = status.message.as_deref().unwrap_or_default();
         failed(
             "exec",
             prefixes
@@ -215,7 +213,7 @@ mod tests {
 
     #[test]
     fn exit_code_is_decoded_from_status_and_missing_status_is_an_error() {
-        let decode = |status: Value| {
+        let decode = |status: serde_json::Value| {
             exit_code(status.to_string().as_bytes()).map_err(|error| error.to_string())
         };
         assert_eq!(decode(json!({ "status": "Success" })), Ok(0));

@@ -78,6 +78,14 @@ struct Hook {
     timeout: Option<i64>,
 }
 
+/// A device and the spec file that defines it.
+struct ResolvedDevice {
+    file: PathBuf,
+    device_edits: Edits,
+    /// The edits that are common to all devices of the file.
+    spec_edits: Edits,
+}
+
 /// Resolves CDI device names to their combined edits.
 pub fn edits(names: &[String]) -> Result<Edits> {
     if names.is_empty() {
@@ -88,8 +96,8 @@ pub fn edits(names: &[String]) -> Result<Edits> {
 }
 
 fn find(directories: &[&Path], names: &[String]) -> Result<Edits> {
-    // By qualified device name: the spec file, the device's edits, and the file's common edits.
-    let mut known: BTreeMap<String, (PathBuf, Edits, Edits)> = BTreeMap::new();
+    // By qualified device name.
+    let mut known: BTreeMap<String, ResolvedDevice> = BTreeMap::new();
     for directory in directories {
         let mut files: Vec<_> = fs::read_dir(directory)
             .into_iter()
@@ -103,9 +111,12 @@ fn find(directories: &[&Path], names: &[String]) -> Result<Edits> {
             match read(&file) {
                 Ok(found) => {
                     for device in found.devices {
-                        let needs =
-                            (file.clone(), device.container_edits, found.container_edits.clone());
-                        known.insert(format!("{}={}", found.kind, device.name), needs);
+                        let resolved = ResolvedDevice {
+                            file: file.clone(),
+                            device_edits: device.container_edits,
+                            spec_edits: found.container_edits.clone(),
+                        };
+                        known.insert(format!("{}={}", found.kind, device.name), resolved);
                     }
                 }
                 Err(error) => {
@@ -122,14 +133,14 @@ fn find(directories: &[&Path], names: &[String]) -> Result<Edits> {
     let mut files = BTreeSet::new();
     let mut missing = Vec::new();
     for name in names {
-        let Some((file, own, common)) = known.remove(name) else {
+        let Some(ResolvedDevice { file, device_edits, spec_edits }) = known.remove(name) else {
             missing.push(name.as_str());
             continue;
         };
         if files.insert(file) {
-            all.add(common);
+            all.add(spec_edits);
         }
-        all.add(own);
+        all.add(device_edits);
     }
     if !missing.is_empty() {
         bail!("unresolvable CDI devices {}", missing.join(", "));

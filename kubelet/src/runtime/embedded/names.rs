@@ -37,8 +37,9 @@ impl Options {
     }
 }
 
-/// `SIGRTMIN` and `SIGRTMAX`. C libraries reserve the lower real-time signals.
-const REAL_TIME: (i32, i32) = (34, 64);
+/// C libraries reserve the lower real-time signals.
+const SIGRTMIN: i32 = 34;
+const SIGRTMAX: i32 = 64;
 
 /// Parses an image's stop signal, given by name or number. Defaults to SIGTERM if it is empty or
 /// invalid.
@@ -62,15 +63,14 @@ pub fn stop_signal(name: &str) -> i32 {
 
 /// Parses `SIGRTMIN`, `SIGRTMIN+3`, `SIGRTMAX` or `SIGRTMAX-3`, which nix does not support.
 fn real_time_signal(name: &str) -> Option<i32> {
-    let (first, last) = REAL_TIME;
     let offset = |rest: &str, sign| {
         if rest.is_empty() { Some(0) } else { rest.strip_prefix(sign)?.parse::<u8>().ok() }
     };
     let number = match name.strip_prefix("SIGRTMIN") {
-        Some(rest) => first + i32::from(offset(rest, '+')?),
-        None => last - i32::from(offset(name.strip_prefix("SIGRTMAX")?, '-')?),
+        Some(rest) => SIGRTMIN + i32::from(offset(rest, '+')?),
+        None => SIGRTMAX - i32::from(offset(name.strip_prefix("SIGRTMAX")?, '-')?),
     };
-    (first..=last).contains(&number).then_some(number)
+    (SIGRTMIN..=SIGRTMAX).contains(&number).then_some(number)
 }
 
 #[cfg(test)]

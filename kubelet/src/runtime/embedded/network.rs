@@ -23,8 +23,8 @@ impl Embedded {
                 .add(watcher, &record.id, record.shim_pid, config, options.load_balancers)
                 .await;
             let added = added.map_err(|error| failed("set up the pod network", error))?;
-            (record.address, record.second_address) =
-                (added.addresses.first().copied(), added.addresses.get(1).copied());
+            record.address = added.addresses.first().copied();
+            record.second_address = added.addresses.get(1).copied();
             if added.maps_ports {
                 record.host_ports.clear();
             }

@@ -36,7 +36,7 @@ impl Embedded {
     /// Restores missing routes, at startup and periodically.
     pub(super) async fn maintain_routes(self) {
         let mut set: Option<Instant> = None;
-        let mut last_reported: _ = String::new();
+        let mut last_reported = String::new();
         loop {
             self.retire_unreachable_sandboxes();
             let pods = self.shared.state.connected();
@@ -50,7 +50,10 @@ impl Embedded {
                 Ok(is_needed)
             });
             match kept.await {
-                Ok(true) => (set, last_reported) = (Some(Instant::now()), String::new()),
+                Ok(true) => {
+                    set = Some(Instant::now());
+                    last_reported.clear();
+                }
                 Ok(false) => {}
                 Err(error) if error.to_string() == last_reported => {}
                 Err(error) => {

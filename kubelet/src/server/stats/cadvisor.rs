@@ -144,13 +144,13 @@ const PARTS: [(&str, &str, &str, Part); 23] = [
         "cpu_user_seconds_total",
         "counter",
         "Cumulative user cpu time consumed in seconds.",
-        |usage| Some(seconds(usage.cpu_parts.0)),
+        |usage| Some(seconds(usage.cpu_user_nanoseconds)),
     ),
     (
         "cpu_system_seconds_total",
         "counter",
         "Cumulative system cpu time consumed in seconds.",
-        |usage| Some(seconds(usage.cpu_parts.1)),
+        |usage| Some(seconds(usage.cpu_system_nanoseconds)),
     ),
     (
         "cpu_cfs_periods_total",
@@ -270,7 +270,8 @@ fn used(cgroups: &[Cgroup]) -> Vec<Metric> {
         "Cumulative count of memory allocation failures.",
     );
     for Cgroup { labels, details, .. } in cgroups {
-        let (all, major) = details.usage.page_faults;
+        let all = details.usage.page_faults;
+        let major = details.usage.major_page_faults;
         for (kind, count) in [("pgfault", all), ("pgmajfault", major)] {
             for scope in ["container", "hierarchy"] {
                 add(

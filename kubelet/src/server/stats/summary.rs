@@ -75,7 +75,8 @@ fn usages(all_stats: &mut Stats) -> impl Iterator<Item = (String, &mut Usage)> {
         ("node".to_owned(), &mut all_stats.node.node),
         ("pods".to_owned(), &mut all_stats.node.pods),
     ];
-    let system = all_stats.node.system.as_mut().map(|(usage, _)| ("system".to_owned(), usage));
+    let system =
+        all_stats.node.system.as_mut().map(|system| ("system".to_owned(), &mut system.usage));
     node.into_iter().chain(system).chain(pods)
 }
 
@@ -125,8 +126,8 @@ fn memory(at: &str, usage: &Usage, available: Option<u64>) -> Value {
         "usageBytes": usage.memory_usage,
         "workingSetBytes": usage.memory_working_set,
         "rssBytes": usage.memory_rss,
-        "pageFaults": usage.page_faults.0,
-        "majorPageFaults": usage.page_faults.1,
+        "pageFaults": usage.page_faults,
+        "majorPageFaults": usage.major_page_faults,
     });
     if let Some(available) = available.or(left) {
         memory["availableBytes"] = json!(available);
