@@ -389,7 +389,7 @@ impl Configuration {
         {
             let parsed = text
                 .parse::<Endpoint>()
-                .map_err(|error| errors.add("containerRuntimeEndpoint", text, &error));
+                .map_err(|error| errors.add("containerRuntimeEndpoint", text, &error.to_string()));
             self.runtime_endpoint = parsed.ok();
         }
         match file.cgroup_driver.as_deref().unwrap_or_default() {

@@ -69,7 +69,7 @@ async fn run_components(mut options: Options, cancel: CancellationToken) -> Resu
     };
     // Pod manifests mount these directories and require them to exist.
     for directory in
-        ["pods", "plugins", plugins::DIRECTORY, device_plugins::FOLDER, pod_resources::FOLDER]
+        ["pods", "plugins", plugins::DIRECTORY, device_plugins::DIRECTORY, pod_resources::DIRECTORY]
     {
         create_directory(&options.root.join(directory))?;
     }
@@ -152,7 +152,7 @@ async fn run_components(mut options: Options, cancel: CancellationToken) -> Resu
         dynamic_resources::slices::run(claims, cancel.clone()),
         device_plugins::registration::run(devices, cancel.clone()),
         pod_resources::run(
-            options.root.join(pod_resources::FOLDER),
+            options.root.join(pod_resources::DIRECTORY),
             pods.clone(),
             resource_managers,
             cancel.clone()

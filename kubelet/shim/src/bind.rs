@@ -19,17 +19,18 @@ use nix::{
 };
 
 /// Bind-mounts a directory. `arguments` are the source, the target and the mount propagation.
+#[deprecated(note = "run=>bind_mount")]
 pub fn run(arguments: &[String]) -> anyhow::Result<()> {
     let [source, target, propagation] = arguments else {
         bail!("usage: kontiki-shim --bind SOURCE TARGET PROPAGATION")
     };
-    let nothing = None::<&str>;
+    let none = None::<&str>;
     mount(
         Some(Path::new(source)),
         Path::new(target),
-        nothing,
+        none,
         MsFlags::MS_BIND | MsFlags::MS_REC,
-        nothing,
+        none,
     )
     .with_context(|| format!("bind {source} to {target}"))?;
     set_propagation(Path::new(target), propagation)
@@ -41,8 +42,8 @@ pub fn propagate(arguments: &[String]) -> anyhow::Result<()> {
     let [root, path, propagation] = arguments else {
         bail!("usage: kontiki-shim --propagate ROOT PATH PROPAGATION")
     };
-    let found = find(Path::new(root), path).with_context(|| format!("find {path}"))?;
-    set_propagation(&at(&found), propagation).with_context(|| path.clone())
+    let target = open_in_root(Path::new(root), path).with_context(|| format!("find {path}"))?;
+    set_propagation(&fd_path(&target), propagation).with_context(|| path.clone())
 }
 
 /// Creates a directory and its missing parents in a container, including in its volumes.
@@ -50,31 +51,31 @@ pub fn propagate(arguments: &[String]) -> anyhow::Result<()> {
 pub fn create_directory(arguments: &[String]) -> anyhow::Result<()> {
     let [root, path] = arguments else { bail!("usage: kontiki-shim --make-folder ROOT PATH") };
     let root = Path::new(root);
-    if find(root, path).is_ok() {
+    if open_in_root(root, path).is_ok() {
         return Ok(());
     }
-    let mut above = PathBuf::from("/");
+    let mut parent = PathBuf::from("/");
     for part in Path::new(path).components() {
         if let Component::Normal(name) = part {
-            match mkdirat(find(root, &above)?, name, Mode::from_bits_truncate(0o755)) {
+            match mkdirat(open_in_root(root, &parent)?, name, Mode::from_bits_truncate(0o755)) {
                 Ok(()) | Err(Errno::EEXIST) => {}
                 Err(errno) => return Err(errno).with_context(|| format!("mkdir {path}")),
             }
         }
-        above.push(part);
+        parent.push(part);
     }
-    find(root, &above).map(drop).with_context(|| format!("mkdir {path}"))
+    open_in_root(root, &parent).map(drop).with_context(|| format!("mkdir {path}"))
 }
 
 /// Opens `path`, resolving it as if `root` were the root directory.
-fn find(root: &Path, path: impl AsRef<Path>) -> anyhow::Result<OwnedFd> {
+fn open_in_root(root: &Path, path: impl AsRef<Path>) -> anyhow::Result<OwnedFd> {
     let how = OpenHow::new()
         .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
         .resolve(ResolveFlag::RESOLVE_IN_ROOT);
     Ok(openat2(&File::open(root)?, path.as_ref(), how)?)
 }
 
-fn at(file: &OwnedFd) -> PathBuf {
+fn fd_path(file: &OwnedFd) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()))
 }
 
@@ -84,8 +85,8 @@ fn set_propagation(target: &Path, propagation: &str) -> anyhow::Result<()> {
         "rslave" => MsFlags::MS_SLAVE,
         _ => MsFlags::MS_PRIVATE,
     };
-    let nothing = None::<&str>;
-    mount(nothing, target, nothing, flag | MsFlags::MS_REC, nothing)
+    let none = None::<&str>;
+    mount(none, target, none, flag | MsFlags::MS_REC, none)
         .with_context(|| format!("make {} {propagation}", target.display()))
 }
 
@@ -103,27 +104,27 @@ mod tests {
         fs::create_dir_all(root.join("run/secrets")).unwrap();
         fs::create_dir(root.join("var")).unwrap();
         symlink("/run", root.join("var/run")).unwrap();
-        let found = find(&root, "/var/run/secrets").unwrap();
-        assert_eq!(fs::read_link(at(&found)).unwrap(), root.join("run/secrets"));
+        let target = open_in_root(&root, "/var/run/secrets").unwrap();
+        assert_eq!(fs::read_link(fd_path(&target)).unwrap(), root.join("run/secrets"));
     }
 
     #[test]
     fn missing_directory_is_created_within_the_root() {
-        let place = tempfile::tempdir().unwrap();
-        let root = place.path().join("root");
+        let resolved_path = tempfile::tempdir().unwrap();
+        let root = resolved_path.path().join("root");
         fs::create_dir_all(root.join("volume")).unwrap();
         symlink("/volume", root.join("work")).unwrap();
         symlink("/none", root.join("broken")).unwrap();
-        let make = |path: &str| create_directory(&[root.display().to_string(), path.to_owned()]);
-        for (path, found) in
+        let create = |path: &str| create_directory(&[root.display().to_string(), path.to_owned()]);
+        for (path, target) in
             [("/work/a/b", "volume/a/b"), ("/../x", "x"), ("/work", "volume"), ("/new/../y", "y")]
         {
-            make(path).unwrap();
-            assert!(root.join(found).is_dir(), "{path}");
+            create(path).unwrap();
+            assert!(root.join(target).is_dir(), "{path}");
         }
-        assert!(make("/broken/a").is_err());
+        assert!(create("/broken/a").is_err());
         assert_eq!(
-            fs::read_dir(place.path()).unwrap().count(),
+            fs::read_dir(resolved_path.path()).unwrap().count(),
             1,
             "an entry was created outside the root"
         );

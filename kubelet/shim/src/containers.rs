@@ -169,7 +169,7 @@ impl Containers {
     pub fn outputs(&self) -> impl Iterator<Item = (&str, usize, (BorrowedFd<'_>, PollFlags))> {
         self.0.iter().flat_map(|(id, container)| {
             let outputs = container.outputs.iter().enumerate();
-            outputs.map(move |(index, output)| (id.as_str(), index, output.awaited()))
+            outputs.map(move |(index, output)| (id.as_str(), index, output.poll_interest()))
         })
     }
 
@@ -187,24 +187,25 @@ impl Containers {
     }
 
     /// Records the exit and returns the final status, if the process was a container's init.
-    pub fn exited(&mut self, end: ProcessExit) -> Option<ContainerStatus> {
+    #[deprecated(note = "exited=>record_exit")]
+    pub fn exited(&mut self, exit: ProcessExit) -> Option<ContainerStatus> {
         let container =
-            self.0.values_mut().find(|container| container.status.pid == end.pid.as_raw())?;
-        if let (true, Some(group)) = (container.shares_processes, &container.memory_cgroup) {
-            kill_cgroup(group);
+            self.0.values_mut().find(|container| container.status.pid == exit.pid.as_raw())?;
+        if let (true, Some(cgroup)) = (container.shares_processes, &container.memory_cgroup) {
+            kill_cgroup(cgroup);
         }
         container.outputs.drain(..).for_each(|output| output.finish(&mut container.log));
         container.stdin = None;
         let oom_kills = container.memory_cgroup.as_deref().map_or(0, status::oom_kills);
-        status::end(&mut container.status, end.code, end.signal, oom_kills, Timestamp::now());
+        status::end(&mut container.status, exit.code, exit.signal, oom_kills, Timestamp::now());
         write_status(&container.status_path, &container.status, true);
         Some(container.status.clone())
     }
 }
 
 /// Kills the remaining processes in a cgroup.
-fn kill_cgroup(group: &Path) {
-    let processes = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
+fn kill_cgroup(cgroup: &Path) {
+    let processes = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
     for pid in processes.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 1) {
         // The process may have exited already.
         let _ = processes::signal(Pid::from_raw(pid), SIGKILL);
@@ -212,9 +213,9 @@ fn kill_cgroup(group: &Path) {
 }
 
 fn open_log(path: &Path) -> Result<File> {
-    let made = path.parent().map_or(Ok(()), fs::create_dir_all);
+    let created = path.parent().map_or(Ok(()), fs::create_dir_all);
     let opened =
-        made.and_then(|()| File::options().append(true).create(true).mode(LOG_MODE).open(path));
+        created.and_then(|()| File::options().append(true).create(true).mode(LOG_MODE).open(path));
     opened.with_context(|| format!("cannot open {}", path.display()))
 }
 

@@ -18,14 +18,15 @@ use serde_json::{Value, json};
 
 use crate::{
     console::Console,
+    error_log,
     executor::ShimExecutor,
-    launch::{STATE, explain},
-    report, sandbox, seccomp,
+    launch::{STATE_DIRECTORY, describe_error},
+    sandbox, seccomp,
     users::Identity,
 };
 
 /// File for the OCI process spec. Commands are started one at a time, so a fixed name suffices.
-const PROCESS: &str = "exec.json";
+const PROCESS_SPEC_FILE: &str = "exec.json";
 
 /// A started command.
 pub struct ExecChild {
@@ -36,30 +37,31 @@ pub struct ExecChild {
 
 /// Starts a command. The error message is shown to the user.
 pub fn exec(request: &ExecProcess, bundle: &Path, descriptors: Vec<OwnedFd>) -> Result<ExecChild> {
-    let mark = report::mark();
-    let started = build(request, bundle, descriptors);
+    let log_offset = error_log::log_offset();
+    let started = spawn(request, bundle, descriptors);
     sandbox::reset_oom_score();
-    clean(&request.id);
-    started.map_err(|error| anyhow!(explain(error.as_ref(), mark)))
+    remove_tenant_sockets(&request.id);
+    started.map_err(|error| anyhow!(describe_error(error.as_ref(), log_offset)))
 }
 
-fn build(
+fn spawn(
     request: &ExecProcess,
     bundle: &Path,
     descriptors: Vec<OwnedFd>,
 ) -> Result<ExecChild, Box<dyn Error + Send + Sync>> {
     let config: Value = serde_json::from_slice(&fs::read(bundle.join("config.json"))?)?;
-    let mut process = process(&config, request);
+    let mut process = process_spec(&config, request);
     let identity = Identity::take(&config["linux"]["namespaces"], &mut process)?;
-    fs::write(PROCESS, serde_json::to_vec(&process)?)?;
-    let executor = ShimExecutor { filter: seccomp::of_bundle(&config)?, identity };
+    fs::write(PROCESS_SPEC_FILE, serde_json::to_vec(&process)?)?;
+    let executor = ShimExecutor { filter: seccomp::compile_from_config(&config)?, identity };
     let builder = ContainerBuilder::new(request.id.clone(), SyscallType::default())
         .with_executor(executor)
-        .with_root_path(STATE)?;
+        .with_root_path(STATE_DIRECTORY)?;
     if request.tty {
         let console = Console::bind()?;
         let builder = builder.with_console_socket(Some(console.path()));
-        let pid = builder.as_tenant().with_process(Some(PROCESS)).with_detach(true).build()?;
+        let pid =
+            builder.as_tenant().with_process(Some(PROCESS_SPEC_FILE)).with_detach(true).build()?;
         return Ok(ExecChild {
             pid: Pid::from_raw(pid.as_raw()),
             terminal: Some(console.terminal()?),
@@ -68,30 +70,30 @@ fn build(
     let mut descriptors = descriptors.into_iter();
     let input =
         if request.stdin { descriptors.next() } else { Some(File::open("/dev/null")?.into()) };
-    let (Some(input), Some(output), Some(errors)) = (input, descriptors.next(), descriptors.next())
+    let (Some(input), Some(stdout), Some(stderr)) = (input, descriptors.next(), descriptors.next())
     else {
         return Err("file descriptors are missing".into());
     };
-    let builder = builder.with_stdin(input).with_stdout(output).with_stderr(errors);
-    let pid = builder.as_tenant().with_process(Some(PROCESS)).build()?;
+    let builder = builder.with_stdin(input).with_stdout(stdout).with_stderr(stderr);
+    let pid = builder.as_tenant().with_process(Some(PROCESS_SPEC_FILE)).build()?;
     Ok(ExecChild { pid: Pid::from_raw(pid.as_raw()), terminal: None })
 }
 
 /// The terminal type for commands with a TTY. Clients' terminals support at least xterm.
-const TERMINAL: &str = "TERM=xterm";
+const TERM_VARIABLE: &str = "TERM=xterm";
 
 /// The container's process spec with the command replaced. It keeps the user, environment and
 /// capabilities.
-fn process(config: &Value, request: &ExecProcess) -> Value {
+fn process_spec(config: &Value, request: &ExecProcess) -> Value {
     let mut process = config.get("process").cloned().unwrap_or_else(|| json!({}));
     if let Some(fields) = process.as_object_mut() {
         fields.insert("args".into(), json!(request.command));
         fields.insert("terminal".into(), json!(request.tty));
         if request.tty {
-            let known = fields.get("env").and_then(Value::as_array).cloned().unwrap_or_default();
+            let existing = fields.get("env").and_then(Value::as_array).cloned().unwrap_or_default();
             let is_other =
                 |entry: &Value| !entry.as_str().is_some_and(|entry| entry.starts_with("TERM="));
-            let environment = known.into_iter().filter(is_other).chain([json!(TERMINAL)]);
+            let environment = existing.into_iter().filter(is_other).chain([json!(TERM_VARIABLE)]);
             fields.insert("env".into(), environment.collect());
         }
     }
@@ -100,8 +102,8 @@ fn process(config: &Value, request: &ExecProcess) -> Value {
 
 /// Removes the socket that libcontainer leaves for each command; exec probes would otherwise fill
 /// the directory.
-fn clean(id: &str) {
-    let Ok(entries) = fs::read_dir(Path::new(STATE).join(id)) else {
+fn remove_tenant_sockets(id: &str) {
+    let Ok(entries) = fs::read_dir(Path::new(STATE_DIRECTORY).join(id)) else {
         return;
     };
     for entry in entries.flatten() {
@@ -123,7 +125,7 @@ mod tests {
             let command = vec!["top".to_owned()];
             let request =
                 ExecProcess { id: "c".into(), command, stdin: false, tty, kill_on_close: true };
-            process(&config, &request)
+            process_spec(&config, &request)
         };
         assert_eq!(with(false)["env"], json!(["TERM=dumb", "A=1"]));
         assert_eq!(

@@ -31,26 +31,27 @@ pub struct ShimExecutor {
     pub filter: Option<Filter>,
     /// The user namespace and credentials to switch to before `exec`, when libcontainer does not do
     /// so.
+    #[deprecated(note = "identity=>credentials")]
     pub identity: Option<Identity>,
 }
 
 impl Executor for ShimExecutor {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
-        inherit_default_signals();
+        reset_signals();
         if let Some(identity) = &self.identity {
-            let refused = |error| {
+            let rejection = |error| {
                 ExecutorError::Execution(
                     format!("cannot enter the pod's user namespace: {error:#}").into(),
                 )
             };
-            identity.assume(self.filter.as_ref()).map_err(refused)?;
+            identity.assume(self.filter.as_ref()).map_err(rejection)?;
         } else if let Some(filter) = &self.filter {
-            let refused = |errno| {
+            let rejection = |errno| {
                 ExecutorError::Execution(
                     format!("cannot install the seccomp filter: {errno}").into(),
                 )
             };
-            filter.install().map_err(refused)?;
+            filter.install().map_err(rejection)?;
         }
         match exec_program(spec) {
             Ok(never) => match never {},
@@ -71,16 +72,16 @@ impl Executor for ShimExecutor {
                 environment.iter().find_map(|entry| entry.strip_prefix("PATH="))
             })
             .unwrap_or_default();
-        find(program, path)
+        find_executable(program, path)
             .map(drop)
             .map_err(|error| ExecutorValidationError::ArgValidationError(format!("{error:#}")))
     }
 }
 
 /// Resolves `program` against the search path and checks that it is executable.
-fn find(program: &str, path: &str) -> Result<PathBuf> {
+fn find_executable(program: &str, path: &str) -> Result<PathBuf> {
     if program.contains('/') {
-        return runnable(Path::new(program)).map_err(|errno| match errno {
+        return check_executable(Path::new(program)).map_err(|errno| match errno {
             Errno::ENOENT => {
                 anyhow!("exec: \"{program}\": stat {program}: no such file or directory")
             }
@@ -92,11 +93,11 @@ fn find(program: &str, path: &str) -> Result<PathBuf> {
         return Err(not_found());
     }
     path.split(':')
-        .find_map(|directory| runnable(&Path::new(directory).join(program)).ok())
+        .find_map(|directory| check_executable(&Path::new(directory).join(program)).ok())
         .ok_or_else(not_found)
 }
 
-fn runnable(path: &Path) -> Result<PathBuf, Errno> {
+fn check_executable(path: &Path) -> Result<PathBuf, Errno> {
     let metadata = std::fs::metadata(path)
         .map_err(|error| Errno::from_raw(error.raw_os_error().unwrap_or(0)))?;
     if metadata.is_dir() {
@@ -110,41 +111,44 @@ fn runnable(path: &Path) -> Result<PathBuf, Errno> {
 /// SIGPIPE, and a shell's background jobs ignore SIGINT and SIGQUIT. The container would inherit
 /// that state, and a shell cannot trap a signal that was ignored when it started.
 #[allow(unsafe_code)]
-fn inherit_default_signals() {
+fn reset_signals() {
     // No call can fail with these arguments.
     let _ = sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None);
-    for caught in
-        Signal::iterator().filter(|caught| !matches!(caught, Signal::SIGKILL | Signal::SIGSTOP))
+    for catchable in Signal::iterator()
+        .filter(|catchable| !matches!(catchable, Signal::SIGKILL | Signal::SIGSTOP))
     {
         // SAFETY: this sets the default disposition and installs no handler; the process is
         // single-threaded and about to `exec`. The standard library has no safe wrapper.
-        let _ = unsafe { signal(caught, SigHandler::SigDfl) };
+        let _ = unsafe { signal(catchable, SigHandler::SigDfl) };
     }
 }
 
 /// Sorts environment variables into the order of the OCI spec. libcontainer sets them in random
 /// order, which affects programs that print or hash them.
-fn ordered(wanted: &[String], all: impl Iterator<Item = (OsString, OsString)>) -> Vec<OsString> {
+fn sort_environment(
+    spec_env: &[String],
+    variables: impl Iterator<Item = (OsString, OsString)>,
+) -> Vec<OsString> {
     let name = |entry: &String| entry.split('=').next().unwrap_or_default().to_owned();
-    let names: Vec<String> = wanted.iter().map(name).collect();
-    let mut all: Vec<_> = all.collect();
-    all.sort_by_key(|(name, _)| {
-        names.iter().position(|wanted| name.to_str() == Some(wanted)).unwrap_or(names.len())
+    let names: Vec<String> = spec_env.iter().map(name).collect();
+    let mut variables: Vec<_> = variables.collect();
+    variables.sort_by_key(|(name, _)| {
+        names.iter().position(|spec_env| name.to_str() == Some(spec_env)).unwrap_or(names.len())
     });
     let entry = |(mut name, value): (OsString, OsString)| {
         name.push("=");
         name.push(value);
         name
     };
-    all.into_iter().map(entry).collect()
+    variables.into_iter().map(entry).collect()
 }
 
 /// Executes the program; returns only on error.
 fn exec_program(spec: &Spec) -> Result<Infallible, Box<dyn std::error::Error + Send + Sync>> {
     let process = spec.process().as_ref();
     let arguments = process.and_then(|process| process.args().clone()).unwrap_or_default();
-    let wanted = process.and_then(|process| process.env().clone()).unwrap_or_default();
-    let environment = ordered(&wanted, std::env::vars_os())
+    let spec_env = process.and_then(|process| process.env().clone()).unwrap_or_default();
+    let environment = sort_environment(&spec_env, std::env::vars_os())
         .into_iter()
         .map(|entry| CString::new(entry.into_vec()));
     let environment = environment.collect::<Result<Vec<_>, _>>()?;
@@ -159,10 +163,10 @@ mod tests {
 
     #[test]
     fn environment_keeps_spec_order() {
-        let wanted = ["B=1", "A=2", "PATH=/bin"].map(str::to_owned);
+        let spec_env = ["B=1", "A=2", "PATH=/bin"].map(str::to_owned);
         let set = [("PATH", "/bin"), ("A", "2"), ("LISTEN_PID", "1"), ("B", "1")];
         let set = set.into_iter().map(|(name, value)| (name.into(), value.into()));
-        assert_eq!(ordered(&wanted, set), ["B=1", "A=2", "PATH=/bin", "LISTEN_PID=1"]);
+        assert_eq!(sort_environment(&spec_env, set), ["B=1", "A=2", "PATH=/bin", "LISTEN_PID=1"]);
     }
 
     #[test]
@@ -180,7 +184,7 @@ mod tests {
         ];
         for (program, path, error) in cases {
             assert_eq!(
-                find(program, path).err().map(|error| format!("{error:#}")).as_deref(),
+                find_executable(program, path).err().map(|error| format!("{error:#}")).as_deref(),
                 error,
                 "{program}"
             );

@@ -33,10 +33,10 @@ pub fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
 
 /// Takes one whole frame from the front of `buffer`; `None` while it is incomplete.
 pub fn decode<T: DeserializeOwned>(buffer: &mut Vec<u8>) -> io::Result<Option<T>> {
-    let Some(head) = buffer.first_chunk::<4>() else {
+    let Some(header) = buffer.first_chunk::<4>() else {
         return Ok(None);
     };
-    let length = u32::from_le_bytes(*head) as usize;
+    let length = u32::from_le_bytes(*header) as usize;
     if length > FRAME_BYTES_MAX {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "frame too long"));
     }
@@ -50,18 +50,18 @@ pub fn decode<T: DeserializeOwned>(buffer: &mut Vec<u8>) -> io::Result<Option<T>
 
 /// Retries `call` on `EINTR`. The kernel does not restart calls on a socket with a timeout, and
 /// SIGCHLD is frequent. Each retry resets the socket's timeout, so the total time is checked
-/// against `deadline`.
-pub fn uninterrupted<T>(
-    deadline: Option<Duration>,
+/// against `timeout`.
+pub fn retry_on_eintr<T>(
+    timeout: Option<Duration>,
     mut call: impl FnMut() -> io::Result<T>,
 ) -> io::Result<T> {
-    let begin = Instant::now();
+    let started_at = Instant::now();
     loop {
         match call() {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            done => return done,
+            result => return result,
         }
-        if deadline.is_some_and(|deadline| begin.elapsed() >= deadline) {
+        if timeout.is_some_and(|timeout| started_at.elapsed() >= timeout) {
             return Err(io::ErrorKind::TimedOut.into());
         }
     }
@@ -72,9 +72,9 @@ pub fn send<T: Serialize>(stream: &UnixStream, value: &T, descriptors: &[RawFd])
     let bytes = encode(value)?;
     let rights = [ControlMessage::ScmRights(descriptors)];
     let control: &[ControlMessage<'_>] = if descriptors.is_empty() { &[] } else { &rights };
-    let deadline = stream.write_timeout()?;
-    let some = |bytes: &[u8], control: &[ControlMessage<'_>]| {
-        let sent = || {
+    let timeout = stream.write_timeout()?;
+    let send_some = |bytes: &[u8], control: &[ControlMessage<'_>]| {
+        let try_send = || {
             sendmsg::<UnixAddr>(
                 stream.as_raw_fd(),
                 &[IoSlice::new(bytes)],
@@ -83,11 +83,11 @@ pub fn send<T: Serialize>(stream: &UnixStream, value: &T, descriptors: &[RawFd])
                 None,
             )
         };
-        uninterrupted(deadline, || Ok(sent()?))
+        retry_on_eintr(timeout, || Ok(try_send()?))
     };
-    let mut rest = &bytes[some(&bytes, control)?..];
+    let mut rest = &bytes[send_some(&bytes, control)?..];
     while !rest.is_empty() {
-        rest = &rest[some(rest, &[])?..];
+        rest = &rest[send_some(rest, &[])?..];
     }
     Ok(())
 }
@@ -98,7 +98,7 @@ pub fn receive(
     buffer: &mut Vec<u8>,
     descriptors: &mut Vec<OwnedFd>,
 ) -> io::Result<usize> {
-    uninterrupted(stream.read_timeout()?, || receive_once(stream, buffer, descriptors))
+    retry_on_eintr(stream.read_timeout()?, || receive_once(stream, buffer, descriptors))
 }
 
 fn receive_once(
@@ -118,7 +118,7 @@ fn receive_once(
     for part in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(received) = part {
             for descriptor in received {
-                descriptors.push(adopt(descriptor));
+                descriptors.push(take_ownership(descriptor));
             }
         }
     }
@@ -145,7 +145,7 @@ pub fn read<T: DeserializeOwned>(
 
 /// Takes ownership of a descriptor that was just received through `SCM_RIGHTS`.
 #[allow(unsafe_code)]
-fn adopt(descriptor: RawFd) -> OwnedFd {
+fn take_ownership(descriptor: RawFd) -> OwnedFd {
     // SAFETY: the number comes from SCM_RIGHTS of a message received in this call, so it is open,
     // belongs to this process and has no other owner.
     unsafe { OwnedFd::from_raw_fd(descriptor) }
@@ -215,7 +215,7 @@ mod tests {
     #[test]
     fn deadline_expires_despite_repeated_interrupts() {
         let interrupted = || Err::<(), _>(io::ErrorKind::Interrupted.into());
-        let ended = uninterrupted(Some(Duration::from_millis(1)), interrupted).unwrap_err();
+        let ended = retry_on_eintr(Some(Duration::from_millis(1)), interrupted).unwrap_err();
         assert_eq!(ended.kind(), io::ErrorKind::TimedOut);
     }
 

@@ -22,13 +22,13 @@ use nix::{
 };
 use serde_json::Value;
 
-use crate::{console::Console, executor::ShimExecutor, report, sandbox, seccomp};
+use crate::{console::Console, error_log, executor::ShimExecutor, sandbox, seccomp};
 
 /// libcontainer's state directory, relative to the sandbox directory.
-pub const STATE: &str = "oci";
+pub const STATE_DIRECTORY: &str = "oci";
 
 /// A started container.
-pub struct Launched {
+pub struct StartedContainer {
     /// The container's init process.
     pub pid: Pid,
     /// Name and read end of each output stream.
@@ -38,69 +38,75 @@ pub struct Launched {
 }
 
 /// Creates and starts a container. The error message is shown to the user.
-pub fn launch(request: &StartContainer) -> Result<Launched> {
-    let mark = report::mark();
-    let launched = build(request);
+pub fn launch(request: &StartContainer) -> Result<StartedContainer> {
+    let log_offset = error_log::log_offset();
+    let launched = create_and_start(request);
     sandbox::reset_oom_score();
     launched.map_err(|error| {
         remove_state(&request.id);
-        anyhow!(explain(error.as_ref(), mark))
+        anyhow!(describe_error(error.as_ref(), log_offset))
     })
 }
 
 /// Removes libcontainer's state for a container.
 pub fn remove_state(id: &str) {
     // The directory does not exist if creation failed early.
-    let _ = fs::remove_dir_all(Path::new(STATE).join(id));
+    let _ = fs::remove_dir_all(Path::new(STATE_DIRECTORY).join(id));
 }
 
-fn build(request: &StartContainer) -> Result<Launched, Box<dyn Error + Send + Sync>> {
-    fs::create_dir_all(STATE)?;
+fn create_and_start(
+    request: &StartContainer,
+) -> Result<StartedContainer, Box<dyn Error + Send + Sync>> {
+    fs::create_dir_all(STATE_DIRECTORY)?;
     remove_state(&request.id);
     let config: Value = serde_json::from_slice(&fs::read(request.bundle.join("config.json"))?)?;
-    let executor = ShimExecutor { filter: seccomp::of_bundle(&config)?, identity: None };
+    let executor = ShimExecutor { filter: seccomp::compile_from_config(&config)?, identity: None };
     let builder = ContainerBuilder::new(request.id.clone(), SyscallType::default())
         .with_executor(executor)
-        .with_root_path(STATE)?;
+        .with_root_path(STATE_DIRECTORY)?;
     if request.tty {
         let console = Console::bind()?;
         let builder = builder.with_console_socket(Some(console.path()));
         let mut container = builder.as_init(&request.bundle).with_systemd(false).build()?;
-        let pid = first_process(&container)?;
-        let terminal = console.terminal().map_err(|error| abandon(pid, error.into()))?;
-        container.start().map_err(|error| abandon(pid, error.into()))?;
+        let pid = init_pid(&container)?;
+        let terminal = console.terminal().map_err(|error| kill_init(pid, error.into()))?;
+        container.start().map_err(|error| kill_init(pid, error.into()))?;
         set_nonblocking(&terminal)?;
-        return Ok(Launched { pid, outputs: vec![("stdout", terminal)], stdin: None });
+        return Ok(StartedContainer { pid, outputs: vec![("stdout", terminal)], stdin: None });
     }
-    let (output, output_writer) = pipe2(OFlag::O_CLOEXEC)?;
-    let (errors, errors_writer) = pipe2(OFlag::O_CLOEXEC)?;
-    let (input_reader, input) = input(request.stdin)?;
-    set_nonblocking(&output)?;
-    set_nonblocking(&errors)?;
+    let (stdout, stdout_writer) = pipe2(OFlag::O_CLOEXEC)?;
+    let (stderr, stderr_writer) = pipe2(OFlag::O_CLOEXEC)?;
+    let (input_reader, input) = open_stdin(request.stdin)?;
+    set_nonblocking(&stdout)?;
+    set_nonblocking(&stderr)?;
     let builder =
-        builder.with_stdin(input_reader).with_stdout(output_writer).with_stderr(errors_writer);
+        builder.with_stdin(input_reader).with_stdout(stdout_writer).with_stderr(stderr_writer);
     let mut container = builder.as_init(&request.bundle).with_systemd(false).build()?;
-    let pid = first_process(&container)?;
-    container.start().map_err(|error| abandon(pid, error.into()))?;
-    Ok(Launched { pid, outputs: vec![("stdout", output), ("stderr", errors)], stdin: input })
+    let pid = init_pid(&container)?;
+    container.start().map_err(|error| kill_init(pid, error.into()))?;
+    Ok(StartedContainer {
+        pid,
+        outputs: vec![("stdout", stdout), ("stderr", stderr)],
+        stdin: input,
+    })
 }
 
-/// Returns the container's stdin, and its write end if `open` is set.
-fn input(open: bool) -> Result<(OwnedFd, Option<OwnedFd>), Box<dyn Error + Send + Sync>> {
-    if open {
+/// Returns the container's stdin, and its write end if `keep_open` is set.
+fn open_stdin(keep_open: bool) -> Result<(OwnedFd, Option<OwnedFd>), Box<dyn Error + Send + Sync>> {
+    if keep_open {
         let (reader, writer) = pipe2(OFlag::O_CLOEXEC)?;
         return Ok((reader, Some(writer)));
     }
     Ok((File::open("/dev/null")?.into(), None))
 }
 
-fn first_process(container: &Container) -> Result<Pid, Box<dyn Error + Send + Sync>> {
+fn init_pid(container: &Container) -> Result<Pid, Box<dyn Error + Send + Sync>> {
     let pid = container.pid().ok_or("the container has no process")?;
     Ok(Pid::from_raw(pid.as_raw()))
 }
 
 /// Kills the init process of a container that failed to start, and returns `error`.
-fn abandon(pid: Pid, error: Box<dyn Error + Send + Sync>) -> Box<dyn Error + Send + Sync> {
+fn kill_init(pid: Pid, error: Box<dyn Error + Send + Sync>) -> Box<dyn Error + Send + Sync> {
     // The process may have exited already.
     let _ = kill(pid, Signal::SIGKILL);
     error
@@ -112,8 +118,8 @@ pub fn set_nonblocking(descriptor: &OwnedFd) -> nix::Result<()> {
 }
 
 /// Formats an error with its causes. Appends the first line that the cloned child logged after
-/// offset `mark`, because the error lacks that detail.
-pub fn explain(error: &(dyn Error + 'static), mark: u64) -> String {
+/// offset `log_offset`, because the error lacks that detail.
+pub fn describe_error(error: &(dyn Error + 'static), log_offset: u64) -> String {
     let mut message = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {
@@ -126,7 +132,7 @@ pub fn explain(error: &(dyn Error + 'static), mark: u64) -> String {
     if let Some(start) = message.find("exec: \"") {
         return message[start..].trim_end_matches([')', ';']).to_owned();
     }
-    match report::first_since(mark) {
+    match error_log::first_since(log_offset) {
         Some(detail) if !message.contains(&detail) => format!("{message}: {detail}"),
         _ => message,
     }

@@ -11,6 +11,7 @@ mod bind;
 mod console;
 mod containers;
 mod demo;
+mod error_log;
 mod exec;
 mod executor;
 mod launch;
@@ -18,7 +19,6 @@ mod logs;
 mod output;
 mod pause;
 mod processes;
-mod report;
 mod sandbox;
 mod seccomp;
 mod server;
@@ -48,11 +48,12 @@ fn run() -> anyhow::Result<()> {
     let mut arguments = std::env::args_os();
     if arguments.next().is_some_and(|program| Path::new(&program).ends_with("demo")) {
         return demo::run(
-            &arguments.map(|word| word.to_string_lossy().into_owned()).collect::<Vec<_>>(),
+            &arguments.map(|argument| argument.to_string_lossy().into_owned()).collect::<Vec<_>>(),
         );
     }
     let first = arguments.next().context("usage: kontiki-shim SANDBOX_DIRECTORY")?;
-    let rest: Vec<String> = arguments.map(|word| word.to_string_lossy().into_owned()).collect();
+    let rest: Vec<String> =
+        arguments.map(|argument| argument.to_string_lossy().into_owned()).collect();
     match first.to_str() {
         Some("--bind") => return bind::run(&rest),
         Some("--propagate") => return bind::propagate(&rest),
@@ -63,9 +64,9 @@ fn run() -> anyhow::Result<()> {
     let directory = PathBuf::from(first);
     std::env::set_current_dir(&directory)
         .with_context(|| format!("cannot enter {}", directory.display()))?;
-    report::install();
+    error_log::install();
     let pause = sandbox::enter()?;
     let mut server = server::Server::bind(pause)?;
-    sandbox::announce()?;
+    sandbox::report_ready()?;
     server.serve()
 }

@@ -35,15 +35,15 @@ pub struct Output {
 struct Client {
     pipe: File,
     /// Bytes that did not fit into the pipe.
-    rest: Vec<u8>,
+    pending: Vec<u8>,
 }
 
 impl Client {
     /// Writes as much as fits; returns whether the client is still connected.
     fn write(&mut self) -> bool {
-        while !self.rest.is_empty() {
-            match self.pipe.write(&self.rest) {
-                Ok(written) => drop(self.rest.drain(..written)),
+        while !self.pending.is_empty() {
+            match self.pipe.write(&self.pending) {
+                Ok(written) => drop(self.pending.drain(..written)),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return error.kind() == io::ErrorKind::WouldBlock,
             }
@@ -56,7 +56,7 @@ impl Client {
 enum Progress {
     Read(usize),
     Empty,
-    Ended,
+    Eof,
 }
 
 impl Output {
@@ -82,13 +82,13 @@ impl Output {
 
     /// Copies all subsequent output to `pipe`, which must be non-blocking.
     pub fn attach(&mut self, pipe: OwnedFd) {
-        self.clients.push(Client { pipe: pipe.into(), rest: Vec::new() });
+        self.clients.push(Client { pipe: pipe.into(), pending: Vec::new() });
     }
 
     /// The descriptor and event to poll: a slow client becoming writable, or else the source
     /// becoming readable.
-    pub fn awaited(&self) -> (BorrowedFd<'_>, PollFlags) {
-        let slow = self.clients.iter().find(|client| !client.rest.is_empty());
+    pub fn poll_interest(&self) -> (BorrowedFd<'_>, PollFlags) {
+        let slow = self.clients.iter().find(|client| !client.pending.is_empty());
         slow.map_or((self.source.as_fd(), PollFlags::POLLIN), |client| {
             (client.pipe.as_fd(), PollFlags::POLLOUT)
         })
@@ -96,11 +96,11 @@ impl Output {
 
     /// Copies one chunk; returns false at EOF.
     pub fn pump(&mut self, log: &mut File) -> bool {
-        if self.clients.iter().any(|client| !client.rest.is_empty()) {
+        if self.clients.iter().any(|client| !client.pending.is_empty()) {
             self.clients.retain_mut(Client::write);
             return true;
         }
-        !matches!(self.read(log), Progress::Ended)
+        !matches!(self.read(log), Progress::Eof)
     }
 
     /// Drains the stream without blocking. Other processes may still be writing, so it reads no
@@ -111,14 +111,14 @@ impl Output {
             let _ = fcntl(&client.pipe, FcntlArg::F_SETPIPE_SZ(FINAL_PIPE_BYTES));
             client.write();
         }
-        let held = fcntl(&self.source, FcntlArg::F_GETPIPE_SZ)
+        let capacity = fcntl(&self.source, FcntlArg::F_GETPIPE_SZ)
             .ok()
             .and_then(|bytes| usize::try_from(bytes).ok());
-        let mut left = held.unwrap_or(DEFAULT_PIPE_BYTES);
-        while left > 0
+        let mut remaining = capacity.unwrap_or(DEFAULT_PIPE_BYTES);
+        while remaining > 0
             && let Progress::Read(read) = self.read(log)
         {
-            left = left.saturating_sub(read);
+            remaining = remaining.saturating_sub(read);
         }
         let mut entries = Vec::new();
         self.framer.finish(Timestamp::now(), &mut entries);
@@ -128,13 +128,13 @@ impl Output {
     fn read(&mut self, log: &mut File) -> Progress {
         let mut chunk = [0_u8; CHUNK_BYTES_MAX];
         match self.source.read(&mut chunk) {
-            Ok(0) => Progress::Ended,
+            Ok(0) => Progress::Eof,
             Ok(read) => {
                 let mut entries = Vec::with_capacity(read + 64);
                 self.framer.push(&chunk[..read], Timestamp::now(), &mut entries);
                 append(log, &entries);
                 self.clients.retain_mut(|client| {
-                    client.rest.extend_from_slice(&chunk[..read]);
+                    client.pending.extend_from_slice(&chunk[..read]);
                     client.write()
                 });
                 Progress::Read(read)
@@ -142,7 +142,7 @@ impl Output {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Progress::Empty,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Progress::Read(0),
             // A terminal returns EIO once its other side is closed.
-            Err(_) => Progress::Ended,
+            Err(_) => Progress::Eof,
         }
     }
 }
@@ -183,7 +183,7 @@ mod tests {
     }
 
     fn wait(output: &Output) -> PollFlags {
-        let (descriptor, flags) = output.awaited();
+        let (descriptor, flags) = output.poll_interest();
         assert_eq!(
             poll(&mut [PollFd::new(descriptor, flags)], PollTimeout::from(30_000_u16)),
             Ok(1),
@@ -200,7 +200,7 @@ mod tests {
         let sent = text(1 << 20);
         let written = sent.clone();
         let writer = thread::spawn(move || writer.write_all(&written).unwrap());
-        while output.awaited().1 == PollFlags::POLLIN {
+        while output.poll_interest().1 == PollFlags::POLLIN {
             wait(&output);
             assert!(output.pump(&mut log));
         }
@@ -222,7 +222,7 @@ mod tests {
         let (mut output, mut writer, mut reader) = attached();
         let mut log = tempfile::tempfile().unwrap();
         let mut sent = Vec::new();
-        while output.awaited().1 == PollFlags::POLLIN {
+        while output.poll_interest().1 == PollFlags::POLLIN {
             let chunk = text(CHUNK_BYTES_MAX);
             writer.write_all(&chunk).unwrap();
             sent.extend(chunk);

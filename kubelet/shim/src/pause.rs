@@ -27,10 +27,10 @@ const STACK_BYTES: usize = 256 * 1024;
 const NOBODY: u32 = 65_535;
 
 /// Starts the pause process and returns its PID in the shim's namespace. With a new user namespace,
-/// the process waits for a byte on `users`, which signals that the ID maps are written, and then
-/// becomes root of that namespace.
+/// the process waits for a byte on `id_maps_ready`, which signals that the ID maps are written, and
+/// then becomes root of that namespace.
 #[allow(unsafe_code)]
-pub fn start(namespaces: CloneFlags, mut users: Option<File>) -> Result<Pid, Errno> {
+pub fn start(namespaces: CloneFlags, mut id_maps_ready: Option<File>) -> Result<Pid, Errno> {
     let mut stack = vec![0; STACK_BYTES];
     // SAFETY: without CLONE_VM the child has its own copy of this process's memory and of the
     // stack, so neither outlives its owner; this process is single-threaded, so the child inherits
@@ -38,7 +38,7 @@ pub fn start(namespaces: CloneFlags, mut users: Option<File>) -> Result<Pid, Err
     // API creates a process in a new PID namespace without a second fork.
     unsafe {
         clone(
-            Box::new(|| wait(users.as_mut())),
+            Box::new(|| reap_orphans(id_maps_ready.as_mut())),
             &mut stack,
             namespaces,
             Some(Signal::SIGCHLD as i32),
@@ -47,13 +47,13 @@ pub fn start(namespaces: CloneFlags, mut users: Option<File>) -> Result<Pid, Err
 }
 
 /// Reaps orphans until the parent exits.
-fn wait(users: Option<&mut File>) -> isize {
+fn reap_orphans(id_maps_ready: Option<&mut File>) -> isize {
     if prctl::set_pdeathsig(Signal::SIGKILL).is_err() {
         return 1;
     }
     // Until this switch the process has the host's root UID, which the pod's processes must not
     // gain access to.
-    if users.is_some_and(|users| become_root(users).is_err()) {
+    if id_maps_ready.is_some_and(|id_maps_ready| become_root(id_maps_ready).is_err()) {
         return 1;
     }
     // Release the inherited pipe on which the kubelet waits for the shim's readiness.
@@ -79,11 +79,11 @@ fn wait(users: Option<&mut File>) -> isize {
 
 /// Switches to an empty root file system and drops all privileges.
 fn drop_privileges() -> Result<(), Errno> {
-    let nothing = None::<&str>;
+    let none = None::<&str>;
     unshare(CloneFlags::CLONE_NEWNS)?;
-    mount(nothing, "/", nothing, MsFlags::MS_REC | MsFlags::MS_PRIVATE, nothing)?;
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
     // Any existing directory can serve as the mount point of the new root.
-    mount(Some("tmpfs"), "/proc", Some("tmpfs"), MsFlags::MS_RDONLY, nothing)?;
+    mount(Some("tmpfs"), "/proc", Some("tmpfs"), MsFlags::MS_RDONLY, none)?;
     chdir("/proc")?;
     pivot_root(".", ".")?;
     umount2(".", MntFlags::MNT_DETACH)?;
@@ -105,8 +105,8 @@ fn become_nobody() -> Result<(), Errno> {
 }
 
 /// Waits for the ID maps, then becomes root of the user namespace.
-fn become_root(users: &mut File) -> std::io::Result<()> {
-    users.read_exact(&mut [0])?;
+fn become_root(id_maps_ready: &mut File) -> std::io::Result<()> {
+    id_maps_ready.read_exact(&mut [0])?;
     let user = Uid::from_raw(0);
     let group = Gid::from_raw(0);
     setgroups(&[])?;
@@ -132,16 +132,16 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn pause_process_has_empty_root_and_no_capabilities() {
-        const ALONE: &str = "KONTIKI_TEST_ALONE";
-        if std::env::var_os(ALONE).is_none() {
+        const ISOLATED_TEST: &str = "KONTIKI_TEST_ALONE";
+        if std::env::var_os(ISOLATED_TEST).is_none() {
             // Re-run this test in its own process: as in the shim, no other thread may hold a lock
             // during `clone`.
             let name = "pause::tests::pause_process_has_empty_root_and_no_capabilities";
-            let mut alone = Command::new(std::env::current_exe().unwrap());
+            let mut isolated = Command::new(std::env::current_exe().unwrap());
             return assert!(
-                alone
+                isolated
                     .args(["--ignored", "--exact", name])
-                    .env(ALONE, "1")
+                    .env(ISOLATED_TEST, "1")
                     .status()
                     .unwrap()
                     .success()
@@ -150,9 +150,9 @@ mod tests {
         let process = start(CloneFlags::CLONE_NEWPID, None).unwrap();
         let directory = std::path::Path::new("/proc").join(process.to_string());
         let status = || fs::read_to_string(directory.join("status")).unwrap();
-        let began = Instant::now();
+        let started_at = Instant::now();
         while !status().contains("Uid:\t65535") {
-            assert!(began.elapsed() < Duration::from_secs(30), "{}", status());
+            assert!(started_at.elapsed() < Duration::from_secs(30), "{}", status());
             std::thread::yield_now();
         }
         assert!(status().contains("CapPrm:\t0000000000000000"));

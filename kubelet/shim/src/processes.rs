@@ -60,14 +60,14 @@ mod tests {
             let pid = Pid::from_raw(i32::try_from(child.id()).unwrap());
             signal(pid, number).unwrap();
             let deadline = Instant::now() + Duration::from_secs(30);
-            let end = loop {
+            let exit = loop {
                 assert!(Instant::now() < deadline, "no exit was reported after signal {number}");
                 match reap() {
-                    Some(end) => break end,
+                    Some(exit) => break exit,
                     None => std::thread::sleep(Duration::from_millis(1)),
                 }
             };
-            assert_eq!(end, ProcessExit { pid, code: 0, signal: number });
+            assert_eq!(exit, ProcessExit { pid, code: 0, signal: number });
         }
         assert_eq!(signal(Pid::this(), 99), Err(Errno::EINVAL));
     }

@@ -15,11 +15,11 @@ pub const SETTINGS: &str = "shim.json";
 /// The line that the shim writes to stdout once it is listening.
 pub const READY: &str = "ready";
 /// File to which the pod's shared PID namespace is bind-mounted, if it has one.
-pub const PROCESSES: &str = "processes";
+pub const PID_NAMESPACE: &str = "processes";
 /// File to which the pod's user namespace is bind-mounted, if it has one.
-pub const USERS: &str = "users";
+pub const USER_NAMESPACE: &str = "users";
 /// Number of UIDs and GIDs mapped in a pod's user namespace.
-pub const USERS_OF_A_POD: u32 = 65_536;
+pub const IDS_PER_POD: u32 = 65_536;
 
 /// The settings file that a shim reads at startup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -36,10 +36,10 @@ pub struct Settings {
     /// Whether the pod's containers share a PID namespace.
     #[serde(default)]
     pub share_processes: bool,
-    /// The host UID and GID of the pod's root, the first of [`USERS_OF_A_POD`] consecutive IDs;
+    /// The host UID and GID of the pod's root, the first of [`IDS_PER_POD`] consecutive IDs;
     /// `None` without a user namespace.
-    #[serde(default)]
-    pub first_user: Option<u32>,
+    #[serde(default, rename = "first_user")]
+    pub first_host_id: Option<u32>,
 }
 
 /// A request from the kubelet to the shim.

@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::Context;
-use kontiki_shim::protocol::{PROCESSES, READY, SETTINGS, Settings};
+use kontiki_shim::protocol::{PID_NAMESPACE, READY, SETTINGS, Settings};
 use nix::{
     libc,
     mount::{MsFlags, mount},
@@ -49,9 +49,9 @@ pub fn enter() -> anyhow::Result<Option<Pid>> {
     // containers.
     let _ = setgroups(&[]);
     reset_oom_score();
-    leave_batch_policy();
-    let pause = match settings.first_user {
-        Some(first) => users::enter(first, namespaces, settings.share_processes)
+    reset_scheduling_policy();
+    let pause = match settings.first_host_id {
+        Some(first_host_id) => users::enter(first_host_id, namespaces, settings.share_processes)
             .context("cannot create the pod's user namespace")?,
         None => {
             unshare(namespaces).context("cannot create the pod's namespaces")?;
@@ -65,13 +65,13 @@ pub fn enter() -> anyhow::Result<Option<Pid>> {
     };
     if !settings.host_network {
         sethostname(&settings.hostname).context("cannot set the host name")?;
-        open_network();
+        allow_unprivileged_networking();
     }
     for (name, value) in &settings.sysctls {
         set_sysctl(name, value)?;
     }
     if let Some(pause) = pause {
-        pin_namespace(&Path::new("/proc").join(pause.to_string()).join("ns/pid"), PROCESSES)?;
+        pin_namespace(&Path::new("/proc").join(pause.to_string()).join("ns/pid"), PID_NAMESPACE)?;
     }
     Ok(pause)
 }
@@ -80,13 +80,13 @@ pub fn enter() -> anyhow::Result<Option<Pid>> {
 /// file, because they cannot access the `/proc` entry of its process.
 pub fn pin_namespace(namespace: &Path, file: &str) -> anyhow::Result<()> {
     fs::File::create(file)?;
-    let nothing = None::<&str>;
-    mount(Some(namespace), file, nothing, MsFlags::MS_BIND, nothing)
+    let none = None::<&str>;
+    mount(Some(namespace), file, none, MsFlags::MS_BIND, none)
         .with_context(|| format!("cannot bind-mount the namespace {file}"))
 }
 
 /// Allows unprivileged users to bind low ports and to ping in this network namespace.
-fn open_network() {
+fn allow_unprivileged_networking() {
     for (name, value) in UNPRIVILEGED_SYSCTLS {
         // Not permitted in some nested containers; these operations then require root.
         let _ = set_sysctl(name, value);
@@ -105,8 +105,8 @@ fn sysctl_path(name: &str) -> Option<PathBuf> {
     let swapped =
         || name.split('.').map(|part| part.replace('/', ".")).collect::<Vec<_>>().join("/");
     let relative = if has_slashes { name.to_owned() } else { swapped() };
-    let sound = relative.split('/').all(|part| !part.is_empty() && part != "." && part != "..");
-    sound.then(|| Path::new("/proc/sys").join(relative))
+    let is_valid = relative.split('/').all(|part| !part.is_empty() && part != "." && part != "..");
+    is_valid.then(|| Path::new("/proc/sys").join(relative))
 }
 
 /// Restores the shim's OOM score. libcontainer sets a container's score on this process for the
@@ -119,7 +119,7 @@ pub fn reset_oom_score() {
 /// Resets `SCHED_BATCH`, which containers would inherit. A kubelet in a server's process may start
 /// shims from threads with that policy.
 #[allow(unsafe_code)]
-fn leave_batch_policy() {
+fn reset_scheduling_policy() {
     // SAFETY: both calls take integers, and an all-zero `sched_param` is valid.
     unsafe {
         if libc::sched_getscheduler(0) == libc::SCHED_BATCH {
@@ -129,7 +129,7 @@ fn leave_batch_policy() {
 }
 
 /// Reports readiness to the kubelet and closes the pipe that it waits on.
-pub fn announce() -> anyhow::Result<()> {
+pub fn report_ready() -> anyhow::Result<()> {
     let mut output = std::io::stdout();
     writeln!(output, "{READY}")?;
     output.flush()?;
@@ -149,7 +149,7 @@ mod tests {
         // The network namespace applies only to this thread, and is destroyed with it.
         let found = std::thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            open_network();
+            allow_unprivileged_networking();
             ["ip_unprivileged_port_start", "ping_group_range"]
                 .map(|name| fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).unwrap())
         });

@@ -79,7 +79,7 @@ pub struct Server {
     containers: Containers,
     /// The process whose PID namespace the containers share.
     pause: Option<Pid>,
-    ending: bool,
+    is_shutting_down: bool,
 }
 
 impl Server {
@@ -103,19 +103,19 @@ impl Server {
             next_connection: 0,
             containers: Containers::default(),
             pause,
-            ending: false,
+            is_shutting_down: false,
         })
     }
 
     /// Serves until a shutdown is requested or the pause process exits, and all containers have
     /// exited.
     pub fn serve(&mut self) -> anyhow::Result<()> {
-        while !self.ending || self.containers.any_running() {
+        while !self.is_shutting_down || self.containers.any_running() {
             for ReadySource { source, closed } in self.wait()? {
                 match source {
                     Source::Listener => self.accept(),
                     Source::Signals => self.reap(),
-                    Source::Connection(number) => self.receive(number, closed),
+                    Source::Connection(connection_id) => self.receive(connection_id, closed),
                     Source::Output(id, index) => self.containers.pump(&id, index),
                 }
             }
@@ -133,8 +133,8 @@ impl Server {
             PollFd::new(self.listener.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.signals.as_fd(), PollFlags::POLLIN),
         ];
-        for (number, connection) in &self.connections {
-            sources.push(Source::Connection(*number));
+        for (connection_id, connection) in &self.connections {
+            sources.push(Source::Connection(*connection_id));
             polled.push(PollFd::new(connection.stream.as_fd(), PollFlags::POLLIN));
         }
         let mut outputs: Vec<_> = self.containers.outputs().collect();
@@ -185,32 +185,32 @@ impl Server {
     }
 
     /// Reads and handles a request. Closes the connection on EOF, an error or a malformed request.
-    fn receive(&mut self, number: u64, closed: bool) {
-        let Some(connection) = self.connections.get_mut(&number) else {
+    fn receive(&mut self, connection_id: u64, closed: bool) {
+        let Some(connection) = self.connections.get_mut(&connection_id) else {
             return;
         };
         let read =
             frame::receive(&connection.stream, &mut connection.buffer, &mut connection.descriptors);
-        let ended = match read {
+        let should_close = match read {
             Ok(0) => true,
             Ok(_) => false,
             Err(error) => closed || error.kind() != std::io::ErrorKind::WouldBlock,
         };
-        if ended {
-            return self.hang_up(number);
+        if should_close {
+            return self.close_connection(connection_id);
         }
         match frame::decode::<Request>(&mut connection.buffer) {
             Ok(None) => {}
-            Ok(Some(request)) => self.handle_request(number, request),
+            Ok(Some(request)) => self.handle_request(connection_id, request),
             Err(error) => {
                 eprintln!("cannot parse a request: {error}");
-                self.hang_up(number);
+                self.close_connection(connection_id);
             }
         }
     }
 
-    fn hang_up(&mut self, number: u64) {
-        let Some(connection) = self.connections.remove(&number) else {
+    fn close_connection(&mut self, connection_id: u64) {
+        let Some(connection) = self.connections.remove(&connection_id) else {
             return;
         };
         if let Some(Command { pid, kill_on_close: true }) = connection.command {
@@ -219,81 +219,81 @@ impl Server {
         }
     }
 
-    fn handle_request(&mut self, number: u64, request: Request) {
+    fn handle_request(&mut self, connection_id: u64, request: Request) {
         let outcome = match request {
             Request::Start(container) => self.containers.start(container),
             Request::Kill { id, signal } => self.containers.kill(&id, signal),
             Request::Delete { id } => self.containers.delete(&id),
             Request::ReopenLog { id } => self.containers.reopen_log(&id),
-            Request::Exec(process) => return self.exec(number, &process),
-            Request::Attach { id } => return self.attach(number, &id),
+            Request::Exec(process) => return self.exec(connection_id, &process),
+            Request::Attach { id } => return self.attach(connection_id, &id),
             Request::CloseInput { id } => {
                 self.containers.close_input(&id);
                 Ok(())
             }
             Request::State => {
                 let containers = self.containers.statuses();
-                return self.reply(number, &Reply::State { containers }, &[]);
+                return self.reply(connection_id, &Reply::State { containers }, &[]);
             }
             Request::Watch => {
-                if let Some(connection) = self.connections.get_mut(&number) {
+                if let Some(connection) = self.connections.get_mut(&connection_id) {
                     connection.watching = true;
                 }
                 Ok(())
             }
             Request::Shutdown => {
                 self.containers.kill_all();
-                self.ending = true;
+                self.is_shutting_down = true;
                 Ok(())
             }
         };
         self.reply(
-            number,
+            connection_id,
             &outcome.map_or_else(|error| failure_reply(&error), |()| Reply::Done),
             &[],
         );
     }
 
-    fn exec(&mut self, number: u64, process: &ExecProcess) {
-        let Some(connection) = self.connections.get_mut(&number) else {
+    fn exec(&mut self, connection_id: u64, process: &ExecProcess) {
+        let Some(connection) = self.connections.get_mut(&connection_id) else {
             return;
         };
         let descriptors = std::mem::take(&mut connection.descriptors);
         let Some(bundle) = self.containers.running_bundle(&process.id) else {
             let message = format!("container {} is not running", process.id);
-            return self.reply(number, &Reply::Failed { message }, &[]);
+            return self.reply(connection_id, &Reply::Failed { message }, &[]);
         };
         match exec::exec(process, &bundle, descriptors) {
             Ok(ExecChild { pid, terminal }) => {
                 connection.command = Some(Command { pid, kill_on_close: process.kill_on_close });
                 let terminal: Vec<RawFd> = terminal.iter().map(AsRawFd::as_raw_fd).collect();
-                self.reply(number, &Reply::ExecStarted, &terminal);
+                self.reply(connection_id, &Reply::ExecStarted, &terminal);
             }
-            Err(error) => self.reply(number, &failure_reply(&error), &[]),
+            Err(error) => self.reply(connection_id, &failure_reply(&error), &[]),
         }
     }
 
-    fn attach(&mut self, number: u64, id: &str) {
-        let Some(connection) = self.connections.get_mut(&number) else {
+    fn attach(&mut self, connection_id: u64, id: &str) {
+        let Some(connection) = self.connections.get_mut(&connection_id) else {
             return;
         };
         let pipes = std::mem::take(&mut connection.descriptors);
         match self.containers.attach(id, pipes) {
             Ok(input) => {
                 let input: Vec<RawFd> = input.iter().map(AsRawFd::as_raw_fd).collect();
-                self.reply(number, &Reply::Done, &input);
+                self.reply(connection_id, &Reply::Done, &input);
             }
-            Err(error) => self.reply(number, &failure_reply(&error), &[]),
+            Err(error) => self.reply(connection_id, &failure_reply(&error), &[]),
         }
     }
 
-    fn reply(&mut self, number: u64, reply: &Reply, descriptors: &[RawFd]) {
-        let Some(connection) = self.connections.get(&number) else {
+    fn reply(&mut self, connection_id: u64, reply: &Reply, descriptors: &[RawFd]) {
+        let Some(connection) = self.connections.get(&connection_id) else {
             return;
         };
         if frame::send(&connection.stream, reply, descriptors).is_err() {
             // The peer has disconnected or is not reading. The kubelet reconnects.
-            self.hang_up(number);
+            self.close_connection(connection_id);
         }
     }
 
@@ -301,16 +301,16 @@ impl Server {
     fn reap(&mut self) {
         // SIGCHLD signals coalesce, so drain them and rely on `waitpid`.
         while let Ok(Some(_)) = self.signals.read_signal() {}
-        while let Some(end) = processes::reap() {
-            let ProcessExit { pid, code, signal } = end;
+        while let Some(exit) = processes::reap() {
+            let ProcessExit { pid, code, signal } = exit;
             if self.pause == Some(pid) {
                 // When PID 1 exits, the kernel kills all containers in its namespace.
-                self.ending = true;
+                self.is_shutting_down = true;
             }
-            if let Some(status) = self.containers.exited(end) {
+            if let Some(status) = self.containers.exited(exit) {
                 self.notify_watchers(&Reply::Exited(status));
             }
-            self.command_ended(pid, if signal == 0 { code } else { 128 + signal });
+            self.report_command_exit(pid, if signal == 0 { code } else { 128 + signal });
         }
     }
 
@@ -319,22 +319,22 @@ impl Server {
             .connections
             .iter()
             .filter(|(_, connection)| connection.watching)
-            .map(|(number, _)| *number)
+            .map(|(connection_id, _)| *connection_id)
             .collect();
-        for number in watchers {
-            self.reply(number, reply, &[]);
+        for connection_id in watchers {
+            self.reply(connection_id, reply, &[]);
         }
     }
 
-    fn command_ended(&mut self, pid: Pid, code: i32) {
+    fn report_command_exit(&mut self, pid: Pid, code: i32) {
         let waiting = self.connections.iter_mut().find(|(_, connection)| {
             connection.command.as_ref().is_some_and(|command| command.pid == pid)
         });
-        let Some((number, connection)) = waiting else {
+        let Some((connection_id, connection)) = waiting else {
             return;
         };
         connection.command = None;
-        let number = *number;
-        self.reply(number, &Reply::ExecExited { code }, &[]);
+        let connection_id = *connection_id;
+        self.reply(connection_id, &Reply::ExecExited { code }, &[]);
     }
 }

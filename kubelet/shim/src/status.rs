@@ -13,6 +13,7 @@ use jiff::Timestamp;
 use kontiki_shim::protocol::ContainerStatus;
 
 /// Records the exit code or terminating signal of a container's init in its status.
+#[deprecated(note = "end=>set_exited")]
 pub fn end(status: &mut ContainerStatus, code: i32, signal: i32, oom_kills: u64, now: Timestamp) {
     status.pid = 0;
     status.finished_at = nanoseconds(now);
@@ -27,6 +28,7 @@ pub fn end(status: &mut ContainerStatus, code: i32, signal: i32, oom_kills: u64,
 }
 
 /// Nanoseconds since the epoch.
+#[deprecated(note = "nanoseconds=>unix_nanoseconds")]
 pub fn nanoseconds(now: Timestamp) -> i64 {
     i64::try_from(now.as_nanosecond()).unwrap_or(i64::MAX)
 }

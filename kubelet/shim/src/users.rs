@@ -16,7 +16,7 @@ use std::{
 
 use anyhow::Context;
 use caps::CapSet;
-use kontiki_shim::protocol::{USERS, USERS_OF_A_POD};
+use kontiki_shim::protocol::{IDS_PER_POD, USER_NAMESPACE};
 use nix::{
     sched::{CloneFlags, setns},
     sys::{
@@ -32,17 +32,17 @@ use crate::{pause, sandbox, seccomp::Filter};
 /// Creates the namespaces and joins the network, UTS and IPC ones. With `share_processes`, also
 /// creates a PID namespace and returns its pause process.
 pub fn enter(
-    first: u32,
+    first_host_id: u32,
     namespaces: CloneFlags,
     share_processes: bool,
 ) -> anyhow::Result<Option<Pid>> {
     let (reader, writer) = pipe()?;
-    let mut made = namespaces | CloneFlags::CLONE_NEWUSER;
-    made.set(CloneFlags::CLONE_NEWPID, share_processes);
-    let process = pause::start(made, Some(reader.into()))?;
+    let mut clone_flags = namespaces | CloneFlags::CLONE_NEWUSER;
+    clone_flags.set(CloneFlags::CLONE_NEWPID, share_processes);
+    let process = pause::start(clone_flags, Some(reader.into()))?;
     let directory = Path::new("/proc").join(process.to_string());
     for map in ["uid_map", "gid_map"] {
-        fs::write(directory.join(map), format!("0 {first} {USERS_OF_A_POD}"))
+        fs::write(directory.join(map), format!("0 {first_host_id} {IDS_PER_POD}"))
             .with_context(|| format!("cannot write {map}"))?;
     }
     for (name, namespace) in [
@@ -55,7 +55,7 @@ pub fn enter(
                 .with_context(|| format!("cannot enter the {name} namespace"))?;
         }
     }
-    sandbox::pin_namespace(&directory.join("ns/user"), USERS)?;
+    sandbox::pin_namespace(&directory.join("ns/user"), USER_NAMESPACE)?;
     if share_processes {
         File::from(writer).write_all(b"1")?;
         return Ok(Some(process));
@@ -67,6 +67,7 @@ pub fn enter(
 
 /// The credentials of an exec command in a pod with a user namespace.
 #[derive(Clone)]
+#[deprecated(note = "Identity=>Credentials")]
 pub struct Identity {
     namespace: Arc<File>,
     user: Uid,
@@ -80,25 +81,27 @@ pub struct Identity {
 impl Identity {
     /// Extracts the credentials from `process`, and replaces them with those needed to enter the
     /// user namespace. `None` if the pod has no user namespace.
+    #[deprecated(note = "take=>extract")]
     pub fn take(namespaces: &Value, process: &mut Value) -> io::Result<Option<Self>> {
-        let is_users = |namespace: &Value| namespace["type"] == "user";
-        if !namespaces.as_array().is_some_and(|namespaces| namespaces.iter().any(is_users)) {
+        let is_user_namespace = |namespace: &Value| namespace["type"] == "user";
+        if !namespaces.as_array().is_some_and(|namespaces| namespaces.iter().any(is_user_namespace))
+        {
             return Ok(None);
         }
         let id = |value: &Value| {
             value.as_u64().and_then(|id| u32::try_from(id).ok()).unwrap_or_default()
         };
         let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
-        let held = &process["capabilities"];
+        let capabilities = &process["capabilities"];
         let identity = Self {
-            namespace: Arc::new(File::open(USERS)?),
+            namespace: Arc::new(File::open(USER_NAMESPACE)?),
             user: Uid::from_raw(id(&process["user"]["uid"])),
             group: Gid::from_raw(id(&process["user"]["gid"])),
             groups: list(&process["user"]["additionalGids"])
                 .iter()
                 .map(|group| Gid::from_raw(id(group)))
                 .collect(),
-            bounding: list(&held["bounding"])
+            bounding: list(&capabilities["bounding"])
                 .iter()
                 .filter_map(Value::as_str)
                 .map(str::to_owned)
@@ -116,12 +119,14 @@ impl Identity {
     /// Enters the user namespace, switches to these credentials and installs `filter`. The kernel
     /// accepts a filter only from the namespace's root or with `no_new_privs`, which determines the
     /// order.
+    #[deprecated(note = "assume=>apply")]
     pub fn assume(&self, filter: Option<&Filter>) -> anyhow::Result<()> {
         setns(&*self.namespace, CloneFlags::CLONE_NEWUSER)?;
-        let given = caps::read(None, CapSet::Bounding)?;
-        let lost =
-            given.into_iter().filter(|capability| !self.bounding.contains(&capability.to_string()));
-        for capability in lost {
+        let current = caps::read(None, CapSet::Bounding)?;
+        let dropped = current
+            .into_iter()
+            .filter(|capability| !self.bounding.contains(&capability.to_string()));
+        for capability in dropped {
             caps::drop(None, CapSet::Bounding, capability)?;
         }
         let become_user = |user: Uid| setresuid(user, user, user);

@@ -59,6 +59,7 @@ pub struct AnonymousVolume {
 }
 
 impl Request {
+    #[deprecated(note = "of=>from_annotation")]
     pub fn of(pod: &Pod) -> Option<serde_json::Result<Self>> {
         annotation(pod, ANNOTATION).map(serde_json::from_str)
     }
@@ -89,6 +90,7 @@ pub fn directory_name(path: &Path) -> String {
 }
 
 /// The pod's [`VOLUME`].
+#[deprecated(note = "storage=>storage_volume")]
 pub fn storage(pod: &Pod) -> Option<&Volume> {
     pod.spec.as_ref()?.volumes.iter().flatten().find(|volume| volume.name == VOLUME)
 }
@@ -105,6 +107,7 @@ pub fn legacy_container(pod: &Pod) -> Option<&ContainerSpec> {
 }
 
 /// Whether a replacement of the pod would start without the data of its anonymous volumes.
+#[deprecated(note = "are_tied_to=>data_is_tied_to")]
 pub fn are_tied_to(pod: &Pod) -> bool {
     legacy_container(pod).is_some() || storage(pod).is_some_and(|volume| volume.empty_dir.is_some())
 }

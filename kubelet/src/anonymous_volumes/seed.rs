@@ -72,12 +72,14 @@ impl Seed {
 
     /// The directory to copy, if any.
     fn source(&self, volume: &AnonymousVolume) -> Result<Option<PathBuf>> {
-        let earlier = self
+        let retained_volume = self
             .retained
             .as_ref()
             .map(|retained| retained.join("volumes").join(directory_name(&volume.path)));
-        if let Some(earlier) = earlier.filter(|earlier| earlier.is_dir()) {
-            return Ok(Some(earlier));
+        if let Some(retained_volume) =
+            retained_volume.filter(|retained_volume| retained_volume.is_dir())
+        {
+            return Ok(Some(retained_volume));
         }
         if volume.no_copy && self.retained.is_none() {
             return Ok(None);
@@ -95,7 +97,7 @@ impl Seed {
         let target = Path::new("/").join(sub_path(self.slot, volume));
         // Without the image's files, the owner that the container expects is unknown.
         let empty_mode = if self.layers.is_some() { 0o755 } else { 0o777 };
-        let confined = || {
+        let in_chroot = || {
             // Symbolic links in the pod volume resolve below the thread's root. The source stays
             // reachable as its working directory.
             unshare(CloneFlags::CLONE_FS)?;
@@ -103,7 +105,7 @@ impl Seed {
             source.as_ref().map(fchdir).transpose()?;
             publish(source.is_some().then_some(Path::new(".")), &target, empty_mode)
         };
-        Ok(std::thread::scope(|scope| scope.spawn(confined).join())
+        Ok(std::thread::scope(|scope| scope.spawn(in_chroot).join())
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)
     }
 }

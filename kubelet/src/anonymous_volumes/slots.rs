@@ -12,18 +12,18 @@ const FILE: &str = "anonymous-volumes.json";
 
 /// What a pod that has had a slot is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Holder {
+pub enum HolderState {
     /// It is meant to keep running.
     Active,
     /// It is terminating, and a container still runs.
     Terminating,
-    Gone,
+    Terminated,
 }
 
 /// The lowest slot that no active pod holds. `None` while a terminating pod still uses that slot.
-pub fn choose(holders: &[(usize, Holder)]) -> Option<usize> {
-    let slot = (0..).find(|slot| !holders.contains(&(*slot, Holder::Active)))?;
-    (!holders.contains(&(slot, Holder::Terminating))).then_some(slot)
+pub fn choose(holders: &[(usize, HolderState)]) -> Option<usize> {
+    let slot = (0..).find(|slot| !holders.contains(&(*slot, HolderState::Active)))?;
+    (!holders.contains(&(slot, HolderState::Terminating))).then_some(slot)
 }
 
 /// A pod's slot.
@@ -45,6 +45,7 @@ impl Record {
 }
 
 /// The slot and the UID of each pod in `pods_directory` that has had a slot of `claim`.
+#[deprecated(note = "recorded=>list_recorded")]
 pub fn recorded(pods_directory: &Path, claim: &str) -> io::Result<Vec<(usize, String)>> {
     let mut slots = Vec::new();
     for entry in fs::read_dir(pods_directory)? {
@@ -58,13 +59,13 @@ pub fn recorded(pods_directory: &Path, claim: &str) -> io::Result<Vec<(usize, St
 
 #[cfg(test)]
 mod tests {
-    use super::{Holder::*, *};
+    use super::{HolderState::*, *};
 
     #[test]
     fn replacement_waits_for_the_slot_of_the_pod_that_it_replaces() {
         assert_eq!(choose(&[]), Some(0));
-        assert_eq!(choose(&[(0, Gone), (0, Active)]), Some(1));
+        assert_eq!(choose(&[(0, Terminated), (0, Active)]), Some(1));
         assert_eq!(choose(&[(0, Active), (1, Terminating), (2, Active)]), None);
-        assert_eq!(choose(&[(0, Active), (1, Gone), (2, Terminating)]), Some(1));
+        assert_eq!(choose(&[(0, Active), (1, Terminated), (2, Terminating)]), Some(1));
     }
 }

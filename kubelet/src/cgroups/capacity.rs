@@ -30,7 +30,7 @@ pub struct Capacity {
 
 /// The limits of one cgroup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Bounds {
+struct Limits {
     cpu_millis: Option<u64>,
     memory_bytes: Option<u64>,
 }
@@ -38,17 +38,17 @@ struct Bounds {
 /// Reads this node's capacity. `storage` is its data directory, and `pods` its pod limit.
 pub fn capacity(hierarchies: &Hierarchies, storage: &Path, pods: u64) -> Capacity {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let bounds = groups(hierarchies)
+    let limits = enclosing_cgroups(hierarchies)
         .iter()
-        .map(|group| read_bounds(group))
-        .fold(Bounds::default(), narrower);
-    let online = affinity() * 1000;
+        .map(|cgroup| read_limits(cgroup))
+        .fold(Limits::default(), min_limits);
+    let online = allowed_cpu_count() * 1000;
     // Preallocated huge pages are not available for memory requests.
-    let set_aside = memory_field(&meminfo, "Hugetlb:").unwrap_or(0);
-    let memory = memory_field(&meminfo, "MemTotal:").unwrap_or(0).saturating_sub(set_aside);
+    let huge_page_bytes = memory_field(&meminfo, "Hugetlb:").unwrap_or(0);
+    let memory = memory_field(&meminfo, "MemTotal:").unwrap_or(0).saturating_sub(huge_page_bytes);
     Capacity {
-        cpu_millis: bounds.cpu_millis.map_or(online, |bound| bound.min(online)).max(1),
-        memory_bytes: bounds.memory_bytes.unwrap_or(u64::MAX).min(memory),
+        cpu_millis: limits.cpu_millis.map_or(online, |limit| limit.min(online)).max(1),
+        memory_bytes: limits.memory_bytes.unwrap_or(u64::MAX).min(memory),
         pods,
         ephemeral_storage_bytes: statvfs(storage)
             .map_or(0, |stat| stat.blocks() * stat.fragment_size()),
@@ -59,54 +59,56 @@ pub fn capacity(hierarchies: &Hierarchies, storage: &Path, pods: u64) -> Capacit
 /// enclosing cgroup.
 pub fn available_memory(hierarchies: &Hierarchies) -> Option<u64> {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let left = groups(hierarchies).into_iter().filter_map(|group| memory_left(&group));
-    left.chain(memory_field(&meminfo, "MemAvailable:")).min()
+    let headroom =
+        enclosing_cgroups(hierarchies).into_iter().filter_map(|cgroup| memory_headroom(&cgroup));
+    headroom.chain(memory_field(&meminfo, "MemAvailable:")).min()
 }
 
 /// Headroom below a cgroup's memory limit, counting inactive file cache as free; `None` without a
 /// limit.
-fn memory_left(group: &Path) -> Option<u64> {
-    let read = |file: &str| fs::read_to_string(group.join(file)).ok();
+fn memory_headroom(cgroup: &Path) -> Option<u64> {
+    let read = |file: &str| fs::read_to_string(cgroup.join(file)).ok();
     let number = |file: &str| read(file)?.trim().parse::<u64>().ok();
-    let limit = read_bounds(group).memory_bytes?;
+    let limit = read_limits(cgroup).memory_bytes?;
     let used = number("memory.usage_in_bytes").or_else(|| number("memory.current"))?;
     let stat = read("memory.stat").unwrap_or_default();
     let field = |name: &str| {
         stat.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok())
     };
-    let droppable = field("total_inactive_file ").or_else(|| field("inactive_file ")).unwrap_or(0);
-    Some(limit.saturating_sub(used.saturating_sub(droppable)))
+    let inactive_file =
+        field("total_inactive_file ").or_else(|| field("inactive_file ")).unwrap_or(0);
+    Some(limit.saturating_sub(used.saturating_sub(inactive_file)))
 }
 
 /// The cgroups of the node and of this process, with their ancestors.
-fn groups(hierarchies: &Hierarchies) -> Vec<PathBuf> {
-    let of_node = ["cpu", "cpuset", "memory"]
+fn enclosing_cgroups(hierarchies: &Hierarchies) -> Vec<PathBuf> {
+    let node_cgroups = ["cpu", "cpuset", "memory"]
         .into_iter()
         .filter_map(|controller| hierarchies.folder(controller, ""));
-    let directories = of_node.chain(own_cgroups(hierarchies)).collect::<Vec<_>>();
-    let around = |directory: &PathBuf| {
-        let groups = directory.ancestors().take_while(|group| *group != Path::new("/sys/fs"));
-        groups.map(Path::to_owned).collect::<Vec<_>>()
+    let directories = node_cgroups.chain(process_cgroups(hierarchies)).collect::<Vec<_>>();
+    let with_ancestors = |directory: &PathBuf| {
+        let cgroups = directory.ancestors().take_while(|cgroup| *cgroup != Path::new("/sys/fs"));
+        cgroups.map(Path::to_owned).collect::<Vec<_>>()
     };
-    directories.iter().flat_map(around).collect()
+    directories.iter().flat_map(with_ancestors).collect()
 }
 
 /// This process's cgroups, which may be outside the node's root cgroup.
-fn own_cgroups(hierarchies: &Hierarchies) -> Vec<PathBuf> {
+fn process_cgroups(hierarchies: &Hierarchies) -> Vec<PathBuf> {
     let text = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let mut groups = Vec::new();
+    let mut cgroups = Vec::new();
     for line in text.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
         let first = controllers.split(',').next().unwrap_or_default();
-        groups.extend(
+        cgroups.extend(
             hierarchies.mount_point(first).map(|mount| mount.join(path.trim_start_matches('/'))),
         );
     }
-    groups
+    cgroups
 }
 
-fn affinity() -> u64 {
+fn allowed_cpu_count() -> u64 {
     let Ok(set) = sched_getaffinity(Pid::from_raw(0)) else { return 1 };
     (0..CpuSet::count()).filter(|cpu| set.is_set(*cpu).unwrap_or(false)).count() as u64
 }
@@ -123,21 +125,29 @@ fn memory_field(meminfo: &str, name: &str) -> Option<u64> {
     line.trim().trim_end_matches(" kB").trim().parse::<u64>().ok().map(|kibibytes| kibibytes * 1024)
 }
 
-fn read_bounds(group: &Path) -> Bounds {
-    let read = |file: &str| fs::read_to_string(group.join(file)).unwrap_or_default();
-    let quota_v1 =
-        quota(&format!("{} {}", read("cpu.cfs_quota_us").trim(), read("cpu.cfs_period_us").trim()));
-    let cpus = ["cpuset.cpus.effective", "cpuset.effective_cpus"].map(|file| cpu_list(&read(file)));
+fn read_limits(cgroup: &Path) -> Limits {
+    let read = |file: &str| fs::read_to_string(cgroup.join(file)).unwrap_or_default();
+    let quota_v1 = parse_quota_millis(&format!(
+        "{} {}",
+        read("cpu.cfs_quota_us").trim(),
+        read("cpu.cfs_period_us").trim()
+    ));
+    let cpus = ["cpuset.cpus.effective", "cpuset.effective_cpus"]
+        .map(|file| parse_cpu_list_millis(&read(file)));
     let memory =
         ["memory.limit_in_bytes", "memory.max"].map(|file| read(file).trim().parse::<u64>().ok());
-    Bounds {
-        cpu_millis: [quota_v1, quota(&read("cpu.max"))].into_iter().chain(cpus).flatten().min(),
+    Limits {
+        cpu_millis: [quota_v1, parse_quota_millis(&read("cpu.max"))]
+            .into_iter()
+            .chain(cpus)
+            .flatten()
+            .min(),
         memory_bytes: memory.into_iter().flatten().min(),
     }
 }
 
 /// Converts `quota period`, both in microseconds, to millicores.
-fn quota(text: &str) -> Option<u64> {
+fn parse_quota_millis(text: &str) -> Option<u64> {
     let (quota, period) = text.trim().split_once(' ')?;
     let quota: u64 = quota.parse().ok()?;
     let period: u64 = period.parse().ok()?;
@@ -145,7 +155,7 @@ fn quota(text: &str) -> Option<u64> {
 }
 
 /// Converts a CPU list such as `0-3,8` to millicores; `None` if it is empty.
-fn cpu_list(text: &str) -> Option<u64> {
+fn parse_cpu_list_millis(text: &str) -> Option<u64> {
     let mut count = 0;
     for range in text.trim().split(',').filter(|range| !range.is_empty()) {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
@@ -156,11 +166,11 @@ fn cpu_list(text: &str) -> Option<u64> {
     (count > 0).then_some(count * 1000)
 }
 
-fn narrower(left: Bounds, right: Bounds) -> Bounds {
-    let least = |left: Option<u64>, right: Option<u64>| left.into_iter().chain(right).min();
-    Bounds {
-        cpu_millis: least(left.cpu_millis, right.cpu_millis),
-        memory_bytes: least(left.memory_bytes, right.memory_bytes),
+fn min_limits(left: Limits, right: Limits) -> Limits {
+    let min = |left: Option<u64>, right: Option<u64>| left.into_iter().chain(right).min();
+    Limits {
+        cpu_millis: min(left.cpu_millis, right.cpu_millis),
+        memory_bytes: min(left.memory_bytes, right.memory_bytes),
     }
 }
 
@@ -171,11 +181,11 @@ mod tests {
 
     #[test]
     fn cpu_quotas_cpu_lists_and_meminfo_are_parsed() {
-        assert_eq!(quota("150000 100000\n"), Some(1500));
-        assert_eq!(quota("max 100000"), None);
-        assert_eq!(quota("-1 100000"), None);
-        assert_eq!(cpu_list("0-3,8\n"), Some(5000));
-        assert_eq!(cpu_list(""), None);
+        assert_eq!(parse_quota_millis("150000 100000\n"), Some(1500));
+        assert_eq!(parse_quota_millis("max 100000"), None);
+        assert_eq!(parse_quota_millis("-1 100000"), None);
+        assert_eq!(parse_cpu_list_millis("0-3,8\n"), Some(5000));
+        assert_eq!(parse_cpu_list_millis(""), None);
         assert_eq!(
             memory_field("MemTotal:  2048 kB\nMemFree: 1 kB\n", "MemTotal:"),
             Some(2_097_152)
@@ -187,21 +197,21 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let write =
             |file: &str, value: &str| fs::write(directory.path().join(file), value).unwrap();
-        assert_eq!(read_bounds(directory.path()), Bounds::default());
+        assert_eq!(read_limits(directory.path()), Limits::default());
         write("memory.max", "max\n");
         write("cpu.max", "50000 100000\n");
         assert_eq!(
-            read_bounds(directory.path()),
-            Bounds { cpu_millis: Some(500), memory_bytes: None }
+            read_limits(directory.path()),
+            Limits { cpu_millis: Some(500), memory_bytes: None }
         );
         write("memory.limit_in_bytes", "1073741824\n");
         write("cpuset.effective_cpus", "1\n");
-        assert_eq!(read_bounds(directory.path()).memory_bytes, Some(1_073_741_824));
-        assert_eq!(memory_left(directory.path()), None);
+        assert_eq!(read_limits(directory.path()).memory_bytes, Some(1_073_741_824));
+        assert_eq!(memory_headroom(directory.path()), None);
         write("memory.usage_in_bytes", "1073741824\n");
         write("memory.stat", "inactive_file 1\ntotal_inactive_file 1000\n");
         assert_eq!(
-            memory_left(directory.path()),
+            memory_headroom(directory.path()),
             Some(1000),
             "inactive file cache counts as free memory"
         );

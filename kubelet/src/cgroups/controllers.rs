@@ -34,8 +34,8 @@ impl Hierarchies {
     pub(super) fn has_controller(&self, name: &str) -> bool {
         self.mount_point(name).is_some_and(|root| {
             self.version() == Version::V1
-                || fs::read_to_string(root.join("cgroup.controllers")).is_ok_and(|listed| {
-                    listed.split_whitespace().any(|controller| controller == name)
+                || fs::read_to_string(root.join("cgroup.controllers")).is_ok_and(|available| {
+                    available.split_whitespace().any(|controller| controller == name)
                 })
         })
     }
@@ -47,7 +47,7 @@ fn remedy(name: &str, version: Version) -> String {
     } else {
         ""
     };
-    let otherwise = match version {
+    let alternative = match version {
         Version::V1 => format!(
             "if it is enabled, run `mount -t cgroup -o {name} cgroup /sys/fs/cgroup/{name}`"
         ),
@@ -55,6 +55,6 @@ fn remedy(name: &str, version: Version) -> String {
     };
     format!(
         "remove cgroup_disable={name} from the kernel command line{raspberry_pi} and reboot; \
-         {otherwise}"
+         {alternative}"
     )
 }

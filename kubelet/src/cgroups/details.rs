@@ -16,14 +16,19 @@ impl Hierarchies {
     /// Collects a cgroup's limits and its process, file descriptor and disk I/O stats.
     pub fn details(&self, path: &str) -> CgroupDetails {
         let read = |controller: &str, file: &str| self.read(controller, path, file);
-        let cpu = |file: &str, word: usize| {
-            read("cpu", file).split_whitespace().nth(word).and_then(|word| word.parse::<u64>().ok())
+        let cpu = |file: &str, column: usize| {
+            read("cpu", file)
+                .split_whitespace()
+                .nth(column)
+                .and_then(|column| column.parse::<u64>().ok())
         };
         let (cpu_quota, cpu_period, cpu_shares) = match self.version() {
             Version::V1 => {
                 (cpu("cpu.cfs_quota_us", 0), cpu("cpu.cfs_period_us", 0), cpu("cpu.shares", 0))
             }
-            Version::V2 => (cpu("cpu.max", 0), cpu("cpu.max", 1), cpu("cpu.weight", 0).map(shares)),
+            Version::V2 => {
+                (cpu("cpu.max", 0), cpu("cpu.max", 1), cpu("cpu.weight", 0).map(weight_to_shares))
+            }
         };
         let processes = self.read("cpu", path, "cgroup.procs");
         let directory = |process: &str| Path::new("/proc").join(process);
@@ -36,8 +41,8 @@ impl Hierarchies {
             for file in fs::read_dir(directory(process).join("fd")).into_iter().flatten().flatten()
             {
                 open_files += 1;
-                let to = fs::read_link(file.path()).unwrap_or_default();
-                sockets += u64::from(to.to_string_lossy().starts_with("socket:"));
+                let target = fs::read_link(file.path()).unwrap_or_default();
+                sockets += u64::from(target.to_string_lossy().starts_with("socket:"));
             }
         }
         CgroupDetails {
@@ -51,7 +56,7 @@ impl Hierarchies {
             open_files,
             sockets,
             open_files_max: open_files_max(&limits),
-            disks: disks(self.version(), read),
+            disks: disk_usage(self.version(), read),
         }
     }
 }
@@ -63,35 +68,40 @@ fn open_files_max(limits: &str) -> Option<u64> {
 }
 
 /// Converts a cgroup v2 CPU weight (1 to 10000) to v1 shares (2 to 262144).
-fn shares(weight: u64) -> u64 {
+fn weight_to_shares(weight: u64) -> u64 {
     2 + weight.saturating_sub(1) * 262_142 / 9999
 }
 
-fn disks(version: Version, read: impl Fn(&str, &str) -> String) -> Vec<DiskUsage> {
+fn disk_usage(version: Version, read: impl Fn(&str, &str) -> String) -> Vec<DiskUsage> {
     let [bytes, operations] = match version {
         Version::V1 => ["io_service_bytes", "io_serviced"].map(|name| {
-            counters(
+            sum_counters(
                 &read("blkio", &format!("blkio.throttle.{name}_recursive")),
                 ["Read ", "Write "],
             )
         }),
         Version::V2 => {
             let text = read("io", "io.stat");
-            [["rbytes=", "wbytes="], ["rios=", "wios="]].map(|keys| counters(&text, keys))
+            [["rbytes=", "wbytes="], ["rios=", "wios="]].map(|keys| sum_counters(&text, keys))
         }
     };
-    let usage = |(number, bytes): ((u32, u32), [u64; 2])| {
-        let operations = operations.get(&number).copied().unwrap_or_default();
+    let usage = |(device_number, bytes): ((u32, u32), [u64; 2])| {
+        let operations = operations.get(&device_number).copied().unwrap_or_default();
         let transfer =
             |index: usize| Transfer { bytes: bytes[index], operations: operations[index] };
-        DiskUsage { device: device_name(number), number, read: transfer(0), written: transfer(1) }
+        DiskUsage {
+            device: device_name(device_number),
+            number: device_number,
+            read: transfer(0),
+            written: transfer(1),
+        }
     };
     bytes.into_iter().map(usage).collect()
 }
 
-/// Sums the read and write counters, whose keys are `words`, per device. A line is `8:0 Read 12` or
+/// Sums the read and write counters, whose keys are `keys`, per device. A line is `8:0 Read 12` or
 /// `8:0 rbytes=12 wbytes=3`.
-fn counters(text: &str, words: [&str; 2]) -> BTreeMap<(u32, u32), [u64; 2]> {
+fn sum_counters(text: &str, keys: [&str; 2]) -> BTreeMap<(u32, u32), [u64; 2]> {
     let mut disks = BTreeMap::<(u32, u32), [u64; 2]>::new();
     for line in text.lines() {
         let Some((device, rest)) = line.split_once(' ') else { continue };
@@ -100,9 +110,9 @@ fn counters(text: &str, words: [&str; 2]) -> BTreeMap<(u32, u32), [u64; 2]> {
         else {
             continue;
         };
-        for (sum, word) in disks.entry((major, minor)).or_default().iter_mut().zip(words) {
+        for (sum, key) in disks.entry((major, minor)).or_default().iter_mut().zip(keys) {
             let bytes = rest
-                .split_once(word)
+                .split_once(key)
                 .and_then(|(_, rest)| rest.split(' ').next()?.parse::<u64>().ok());
             *sum += bytes.unwrap_or(0);
         }
@@ -128,8 +138,8 @@ mod tests {
                 _ => "4095:1 Read 10\n4095:1 Write 20\n4095:1 Total 30\n4095:7 Read 1\nTotal 31\n",
             })
         };
-        let found = disks(Version::V1, read);
-        assert_eq!(found, disks(Version::V2, read));
+        let found = disk_usage(Version::V1, read);
+        assert_eq!(found, disk_usage(Version::V2, read));
         assert_eq!(
             (found[0].written, found[1].device.as_str()),
             (Transfer { bytes: 20, operations: 3 }, "4095:7")

@@ -83,7 +83,11 @@ impl CgroupDriver {
     ) -> Result<()> {
         hierarchies.apply(&self.path(name), &table::update(hierarchies.version(), resources))?;
         if self == Self::Systemd {
-            slices::set_limits(name, hierarchies.version(), &table::replacing(resources))?;
+            slices::set_limits(
+                name,
+                hierarchies.version(),
+                &table::with_explicit_limits(resources),
+            )?;
         }
         Ok(())
     }
@@ -127,9 +131,9 @@ impl CgroupDriver {
         NodeStats {
             pods: hierarchies.usage(&pods),
             pods_since: hierarchies.created_at(&pods),
-            system: hierarchies.own().map(|own| SystemCgroupStats {
-                usage: own.usage(""),
-                created_at: own.created_at(""),
+            system: hierarchies.own().map(|system| SystemCgroupStats {
+                usage: system.usage(""),
+                created_at: system.created_at(""),
             }),
             node: hierarchies.usage(""),
             memory_available: available_memory(hierarchies),

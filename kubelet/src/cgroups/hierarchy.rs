@@ -24,9 +24,9 @@ use crate::{
 };
 
 /// Timeout for a cgroup to become empty after its processes are killed.
-const REMOVE_DEADLINE: Duration = Duration::from_secs(5);
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Retry interval for removing a cgroup.
-const REMOVE_PAUSE: Duration = Duration::from_millis(10);
+const REMOVE_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// One mounted hierarchy.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,8 +54,10 @@ impl Hierarchies {
     }
 
     /// The same hierarchies, rooted at this process's cgroup; `None` if that is the root cgroup.
+    #[deprecated(note = "own=>rooted_at_current_cgroup")]
     pub fn own(&self) -> Option<Hierarchies> {
-        let root = own_cgroup(&fs::read_to_string("/proc/self/cgroup").ok()?, self.version)?;
+        let root =
+            parse_process_cgroup(&fs::read_to_string("/proc/self/cgroup").ok()?, self.version)?;
         Some(Hierarchies { root, ..self.clone() })
     }
 
@@ -73,11 +75,13 @@ impl Hierarchies {
     }
 
     /// A cgroup's absolute path within the hierarchies, as required for OCI's `cgroupsPath`.
+    #[deprecated(note = "absolute=>absolute_path")]
     pub fn absolute(&self, path: &str) -> PathBuf {
         Path::new("/").join(&self.root).join(path.trim_matches('/'))
     }
 
     /// A cgroup's directory in the hierarchy of `controller`.
+    #[deprecated(note = "folder=>directory")]
     pub fn folder(&self, controller: &str, path: &str) -> Option<PathBuf> {
         let mount_point = self.mount_point(controller)?;
         Some(mount_point.join(&self.root).join(path.trim_matches('/')))
@@ -93,19 +97,21 @@ impl Hierarchies {
     }
 
     /// Each hierarchy's mount point and the cgroup's directory in it.
+    #[deprecated(note = "folders=>directories")]
     pub fn folders(&self, path: &str) -> Vec<(PathBuf, PathBuf)> {
         self.mounted
             .iter()
-            .map(|hierarchy| (hierarchy.mount_point.clone(), self.below(hierarchy, path)))
+            .map(|hierarchy| (hierarchy.mount_point.clone(), self.directory_in(hierarchy, path)))
             .collect()
     }
 
     /// The cgroup's directory by hierarchy name. Co-mounted controllers, such as `cpu,cpuacct`, are
     /// also listed individually.
+    #[deprecated(note = "named=>directories_by_name")]
     pub fn named(&self, path: &str) -> Vec<(String, PathBuf)> {
         let mut named = Vec::new();
         for hierarchy in &self.mounted {
-            let directory = self.below(hierarchy, path);
+            let directory = self.directory_in(hierarchy, path);
             let name = hierarchy
                 .mount_point
                 .file_name()
@@ -130,7 +136,7 @@ impl Hierarchies {
                     enable_controllers(&directory);
                 }
                 directory.push(part);
-                make(&directory, hierarchy)?;
+                create_cgroup(&directory, hierarchy)?;
             }
         }
         self.write_settings(path, settings)
@@ -184,27 +190,27 @@ impl Hierarchies {
     /// exist.
     pub fn remove(&self, path: &str) -> io::Result<()> {
         let _timer = metrics::time_cgroup_operation("destroy");
-        let deadline = Instant::now() + REMOVE_DEADLINE;
+        let deadline = Instant::now() + REMOVE_TIMEOUT;
         for (_, directory) in self.folders(path) {
             while let Err(error) = remove_tree(&directory) {
                 if Instant::now() > deadline {
                     return Err(error);
                 }
                 kill_tree(&directory);
-                thread::sleep(REMOVE_PAUSE);
+                thread::sleep(REMOVE_RETRY_INTERVAL);
             }
         }
         Ok(())
     }
 
-    fn below(&self, hierarchy: &Hierarchy, path: &str) -> PathBuf {
+    fn directory_in(&self, hierarchy: &Hierarchy, path: &str) -> PathBuf {
         hierarchy.mount_point.join(&self.root).join(path.trim_matches('/'))
     }
 }
 
 /// Creates one cgroup directory. A new cpuset is empty and accepts no process, so it gets its
 /// parent's CPUs and memory nodes.
-fn make(directory: &Path, hierarchy: &Hierarchy) -> io::Result<()> {
+fn create_cgroup(directory: &Path, hierarchy: &Hierarchy) -> io::Result<()> {
     match fs::create_dir(directory) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
@@ -269,22 +275,22 @@ fn children(directory: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
     entries
         .flatten()
-        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
+        .filter(|entry| entry.file_type().is_ok_and(|entry_type| entry_type.is_dir()))
         .map(|entry| entry.path())
         .collect()
 }
 
 /// Parses a process's unified (v2) or memory (v1) cgroup from `/proc/PID/cgroup`; `None` for the
 /// root cgroup.
-fn own_cgroup(text: &str, version: Version) -> Option<PathBuf> {
-    let is_meant = |controllers: &str| match version {
+fn parse_process_cgroup(text: &str, version: Version) -> Option<PathBuf> {
+    let is_relevant = |controllers: &str| match version {
         Version::V1 => controllers.split(',').any(|controller| controller == "memory"),
         Version::V2 => controllers.is_empty(),
     };
-    let mut groups = text.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
-    let (_, group) = groups.find(|(controllers, _)| is_meant(controllers))?;
-    let group = group.trim_matches('/');
-    (!group.is_empty()).then(|| PathBuf::from(group))
+    let mut cgroups = text.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
+    let (_, cgroup) = cgroups.find(|(controllers, _)| is_relevant(controllers))?;
+    let cgroup = cgroup.trim_matches('/');
+    (!cgroup.is_empty()).then(|| PathBuf::from(cgroup))
 }
 
 /// Selects the hierarchies among `mounts`. In hybrid mode the v2 hierarchy has no controllers and
@@ -292,18 +298,18 @@ fn own_cgroup(text: &str, version: Version) -> Option<PathBuf> {
 fn find_hierarchies(mounts: Vec<MountInfo>) -> (Version, Vec<Hierarchy>) {
     let mut v1: Vec<Hierarchy> = Vec::new();
     let mut v2: Vec<Hierarchy> = Vec::new();
-    for MountInfo { point: mount_point, fs_type: kind, super_options, .. } in mounts {
+    for MountInfo { point: mount_point, fs_type: entry_type, super_options, .. } in mounts {
         let controllers: Vec<String> = super_options
             .split(',')
             .filter(|option| CONTROLLERS.contains(option))
             .map(str::to_owned)
             .collect();
-        let known = |hierarchies: &[Hierarchy]| {
-            hierarchies.iter().any(|known| known.controllers == controllers)
+        let seen = |hierarchies: &[Hierarchy]| {
+            hierarchies.iter().any(|seen| seen.controllers == controllers)
         };
-        if kind == "cgroup" && !controllers.is_empty() && !known(&v1) {
+        if entry_type == "cgroup" && !controllers.is_empty() && !seen(&v1) {
             v1.push(Hierarchy { controllers, mount_point });
-        } else if kind == "cgroup2" && v2.is_empty() {
+        } else if entry_type == "cgroup2" && v2.is_empty() {
             v2.push(Hierarchy { controllers: Vec::new(), mount_point });
         }
     }
@@ -375,12 +381,12 @@ mod tests {
     #[test]
     fn own_cgroup_is_parsed_and_is_none_for_the_root() {
         let first = "9:name=systemd:/user\n4:cpu,memory:/system.slice/kontiki.service\n0::/\n";
-        let group = |text, version| {
-            own_cgroup(text, version).map(|group| group.to_string_lossy().into_owned())
+        let cgroup = |text, version| {
+            parse_process_cgroup(text, version).map(|cgroup| cgroup.to_string_lossy().into_owned())
         };
-        assert_eq!(group(first, Version::V1).as_deref(), Some("system.slice/kontiki.service"));
-        assert_eq!(group("0::/a/b:c\n", Version::V2).as_deref(), Some("a/b:c"));
-        assert_eq!(group("0::/\n", Version::V2), None);
+        assert_eq!(cgroup(first, Version::V1).as_deref(), Some("system.slice/kontiki.service"));
+        assert_eq!(cgroup("0::/a/b:c\n", Version::V2).as_deref(), Some("a/b:c"));
+        assert_eq!(cgroup("0::/\n", Version::V2), None);
     }
 
     #[test]

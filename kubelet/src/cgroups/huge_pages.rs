@@ -11,13 +11,15 @@ use super::{hierarchy::Hierarchies, table::Version};
 pub const PREFIX: &str = "hugepages-";
 
 /// Total bytes by page size.
+#[deprecated(note = "Pages=>HugePages")]
 pub type Pages = BTreeMap<u64, u64>;
 
 /// The node's huge page pools, read once at startup.
-pub static OF_NODE: LazyLock<Pages> = LazyLock::new(|| read(Path::new("/sys/kernel/mm/hugepages")));
+pub static NODE_POOLS: LazyLock<Pages> =
+    LazyLock::new(|| read(Path::new("/sys/kernel/mm/hugepages")));
 
 fn read(directory: &Path) -> Pages {
-    let one = |entry: fs::DirEntry| {
+    let read_pool = |entry: fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
         let kibibytes = name.strip_prefix(PREFIX)?.strip_suffix("kB")?.parse::<u64>().ok()?;
         let count = fs::read_to_string(entry.path().join("nr_hugepages"))
@@ -27,19 +29,20 @@ fn read(directory: &Path) -> Pages {
             .ok()?;
         Some((kibibytes * 1024, kibibytes * 1024 * count))
     };
-    fs::read_dir(directory).into_iter().flatten().flatten().filter_map(one).collect()
+    fs::read_dir(directory).into_iter().flatten().flatten().filter_map(read_pool).collect()
 }
 
-/// Formats a size in its largest whole unit (K, M or G), followed by the suffix `end`.
-fn format_size(size: u64, end: &str) -> String {
-    let (unit, letter) = [(1 << 30, 'G'), (1 << 20, 'M')]
+/// Formats a size in its largest whole unit (K, M or G), followed by the suffix `suffix`.
+fn format_size(size: u64, suffix: &str) -> String {
+    let (unit, prefix) = [(1 << 30, 'G'), (1 << 20, 'M')]
         .into_iter()
         .find(|(unit, _)| size.is_multiple_of(*unit))
         .unwrap_or((1024, 'K'));
-    format!("{}{letter}{end}", size / unit)
+    format!("{}{prefix}{suffix}", size / unit)
 }
 
 /// The resource name for a page size, such as `hugepages-2Mi`.
+#[deprecated(note = "resource=>resource_name")]
 pub fn resource(size: u64) -> String {
     format!("{PREFIX}{}", format_size(size, "i"))
 }
@@ -50,16 +53,18 @@ pub fn cgroup_name(size: u64) -> String {
 }
 
 impl Hierarchies {
-    /// Sets a cgroup's limit for each of the node's huge page pools. Sizes missing from `wanted`
+    /// Sets a cgroup's limit for each of the node's huge page pools. Sizes missing from `limits`
     /// get a limit of zero.
-    pub fn limit_pages(&self, path: &str, wanted: &Pages) -> io::Result<()> {
+    pub fn limit_huge_pages(&self, path: &str, limits: &Pages) -> io::Result<()> {
         let file = if self.version() == Version::V1 { "limit_in_bytes" } else { "max" };
         let Some(directory) = self.folder("hugetlb", path) else { return Ok(()) };
-        for size in OF_NODE.iter().filter(|(_, all)| **all > 0).map(|(size, _)| size) {
+        for size in
+            NODE_POOLS.iter().filter(|(_, total_bytes)| **total_bytes > 0).map(|(size, _)| size)
+        {
             let file = directory.join(format!("hugetlb.{}.{file}", cgroup_name(*size)));
             // Without the hugetlb controller, the limit is not enforced.
             if file.exists() {
-                fs::write(file, wanted.get(size).copied().unwrap_or(0).to_string())?;
+                fs::write(file, limits.get(size).copied().unwrap_or(0).to_string())?;
             }
         }
         Ok(())
@@ -84,9 +89,9 @@ mod tests {
             .into_iter()
             .map(|(size, bytes)| (resource(size), bytes))
             .collect();
-        let wanted =
+        let limits =
             [("hugepages-64Ki", 64 << 10), ("hugepages-2Mi", 6 << 20), ("hugepages-1Gi", 0)];
-        assert_eq!(found, wanted.map(|(name, bytes)| (name.to_owned(), bytes)));
+        assert_eq!(found, limits.map(|(name, bytes)| (name.to_owned(), bytes)));
         assert_eq!(
             [2 << 20, 1 << 30].map(|size| format_size(size, "B")),
             ["2MB", "1GB"],

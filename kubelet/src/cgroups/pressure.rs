@@ -5,19 +5,20 @@
 use crate::runtime::{Pressure, Stall};
 
 /// Parses a `*.pressure` file. `None` if PSI is unavailable or the format is not recognized.
+#[deprecated(note = "read=>parse")]
 pub fn read(text: &str) -> Option<Pressure> {
-    let line = |kind: &str| text.lines().find_map(|line| stall(line.strip_prefix(kind)?));
+    let line = |kind: &str| text.lines().find_map(|line| parse_stall(line.strip_prefix(kind)?));
     // Old kernels have no "full" line for CPU.
     Some(Pressure { some: line("some ")?, full: line("full ").unwrap_or_default() })
 }
 
-fn stall(fields: &str) -> Option<Stall> {
+fn parse_stall(fields: &str) -> Option<Stall> {
     let field = |name: &str| {
         fields.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
     };
     let average = |name: &str| {
-        let (whole, hundredths) = field(name)?.split_once('.')?;
-        Some(whole.parse::<u32>().ok()?.checked_mul(100)? + hundredths.parse::<u32>().ok()?)
+        let (integer_part, hundredths) = field(name)?.split_once('.')?;
+        Some(integer_part.parse::<u32>().ok()?.checked_mul(100)? + hundredths.parse::<u32>().ok()?)
     };
     Some(Stall {
         microseconds: field("total")?.parse().ok()?,

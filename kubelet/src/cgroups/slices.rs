@@ -26,7 +26,7 @@ fn unit(name: &str) -> String {
 
 /// The path of a cgroup's slice: `kubepods.slice/kubepods-burstable.slice`.
 pub(super) fn path(name: &str) -> String {
-    let ancestors = name.match_indices('/').map(|(at, _)| &name[..at]);
+    let ancestors = name.match_indices('/').map(|(index, _)| &name[..index]);
     ancestors.chain([name]).map(unit).collect::<Vec<_>>().join("/")
 }
 
@@ -90,12 +90,12 @@ fn properties(version: Version, resources: &Resources) -> Vec<String> {
         .into_iter()
         .flatten()
         .map(|(name, value)| [name.to_owned(), "t".to_owned(), value.to_string()]);
-    let all: Vec<[String; 3]> = accounting
+    let entries: Vec<[String; 3]> = accounting
         .map(|name| [name, "b", "true"].map(str::to_owned))
         .into_iter()
         .chain(limits)
         .collect();
-    std::iter::once(all.len().to_string()).chain(all.into_iter().flatten()).collect()
+    std::iter::once(entries.len().to_string()).chain(entries.into_iter().flatten()).collect()
 }
 
 fn call(method: &str, signature: &str, arguments: &[String]) -> Result<()> {

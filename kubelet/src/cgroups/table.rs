@@ -73,7 +73,7 @@ pub fn limits(version: Version, resources: &Resources) -> Vec<Setting> {
                 set("memory", "memory.limit_in_bytes", limit.to_string());
             }
             if let Some(limit) = resources.pids_limit {
-                set("pids", "pids.max", count(limit));
+                set("pids", "pids.max", format_limit(limit));
             }
         }
         Version::V2 => {
@@ -82,13 +82,13 @@ pub fn limits(version: Version, resources: &Resources) -> Vec<Setting> {
             }
             if let Some(quota) = resources.cpu_quota {
                 let period = resources.cpu_period.unwrap_or(CPU_PERIOD);
-                set("cpu", "cpu.max", format!("{} {period}", count(quota)));
+                set("cpu", "cpu.max", format!("{} {period}", format_limit(quota)));
             }
             if let Some(limit) = resources.memory_limit {
-                set("memory", "memory.max", count(limit));
+                set("memory", "memory.max", format_limit(limit));
             }
             if let Some(limit) = resources.pids_limit {
-                set("pids", "pids.max", count(limit));
+                set("pids", "pids.max", format_limit(limit));
             }
         }
     }
@@ -106,13 +106,14 @@ pub fn cpuset(cpus: String) -> Setting {
 
 /// The settings that update an existing cgroup. Absent CPU and memory limits are explicitly reset
 /// to unlimited.
+#[deprecated(note = "update=>update_settings")]
 pub fn update(version: Version, resources: &Resources) -> Vec<Setting> {
-    limits(version, &replacing(resources))
+    limits(version, &with_explicit_limits(resources))
 }
 
 /// Prepares `resources` for an update: absent CPU and memory limits become -1 (unlimited), and the
 /// PID limit is omitted.
-pub(super) fn replacing(resources: &Resources) -> Resources {
+pub(super) fn with_explicit_limits(resources: &Resources) -> Resources {
     Resources {
         cpu_quota: Some(resources.cpu_quota.unwrap_or(-1)),
         memory_limit: Some(resources.memory_limit.unwrap_or(-1)),
@@ -121,12 +122,13 @@ pub(super) fn replacing(resources: &Resources) -> Resources {
     }
 }
 
-/// Container-only settings. Under v1: the device rules, including `own` ones such as `b 8:0 rwm`.
-/// Under v2: group OOM kill and the swap limit.
+/// Container-only settings. Under v1: the device rules, including `extra_rules` ones such as
+/// `b 8:0 rwm`. Under v2: group OOM kill and the swap limit.
+#[deprecated(note = "container=>container_settings")]
 pub fn container(
     version: Version,
     allows_all_devices: bool,
-    own: &[String],
+    extra_rules: &[String],
     resources: &Resources,
 ) -> Vec<Setting> {
     match version {
@@ -134,14 +136,14 @@ pub fn container(
         Version::V1 => {
             let allow = |value: &str| Setting::new("devices", "devices.allow", value);
             std::iter::once(Setting::new("devices", "devices.deny", "a"))
-                .chain(devices(own).map(allow))
+                .chain(devices(extra_rules).map(allow))
                 .collect()
         }
         Version::V2 => {
             let swap = Setting::new("memory", "memory.swap.max", resources.swap_limit.to_string());
-            let dies_whole = if resources.is_killed_singly { "0" } else { "1" };
+            let oom_group = if resources.single_process_oom_kill { "0" } else { "1" };
             vec![
-                Setting::new("memory", "memory.oom.group", dies_whole),
+                Setting::new("memory", "memory.oom.group", oom_group),
                 Setting { is_optional: true, ..swap },
             ]
         }
@@ -149,17 +151,19 @@ pub fn container(
 }
 
 /// A container's device rules: the defaults, followed by its own.
-pub fn devices(own: &[String]) -> impl Iterator<Item = &str> {
-    DEVICES.into_iter().chain(own.iter().map(String::as_str))
+#[deprecated(note = "devices=>device_rules")]
+pub fn devices(extra_rules: &[String]) -> impl Iterator<Item = &str> {
+    DEVICES.into_iter().chain(extra_rules.iter().map(String::as_str))
 }
 
 /// Converts cgroup v1 CPU shares (2 to 262144) to a v2 weight (1 to 10000).
+#[deprecated(note = "weight=>shares_to_weight")]
 pub(super) fn weight(shares: u64) -> u64 {
     1 + (shares.clamp(2, 262_144) - 2) * 9999 / 262_142
 }
 
 /// Formats a limit; zero or a negative value becomes `max`.
-fn count(value: i64) -> String {
+fn format_limit(value: i64) -> String {
     if value <= 0 { "max".to_owned() } else { value.to_string() }
 }
 
@@ -276,7 +280,8 @@ mod tests {
             values(&Resources::default()).eq(["1", "0"]),
             "group OOM kill is on and swap is off by default"
         );
-        let other = Resources { swap_limit: 4096, is_killed_singly: true, ..Resources::default() };
+        let other =
+            Resources { swap_limit: 4096, single_process_oom_kill: true, ..Resources::default() };
         assert!(values(&other).eq(["0", "4096"]));
     }
 }

@@ -27,20 +27,20 @@ impl Hierarchies {
 fn usage_v1(read: impl Fn(&str, &str) -> String) -> Usage {
     let memory = read("memory", "memory.stat");
     let cpu = read("cpu", "cpu.stat");
-    let all = number(&read("memory", "memory.usage_in_bytes"));
+    let memory_usage = parse_counter(&read("memory", "memory.usage_in_bytes"));
     let times = read("cpuacct", "cpuacct.stat");
     Usage {
-        cpu_nanoseconds: number(&read("cpuacct", "cpuacct.usage")),
+        cpu_nanoseconds: parse_counter(&read("cpuacct", "cpuacct.usage")),
         // `cpuacct.stat` counts in hundredths of a second.
         cpu_user_nanoseconds: field(&times, "user") * 10_000_000,
         cpu_system_nanoseconds: field(&times, "system") * 10_000_000,
         cpu_rate: None,
-        memory_working_set: all.saturating_sub(field(&memory, "total_inactive_file")),
-        memory_usage: all,
+        memory_working_set: memory_usage.saturating_sub(field(&memory, "total_inactive_file")),
+        memory_usage: memory_usage,
         memory_peak: parse_limit(&read("memory", "memory.max_usage_in_bytes")),
         memory_limit: parse_limit(&read("memory", "memory.limit_in_bytes")),
         swap_limit: parse_limit(&read("memory", "memory.memsw.limit_in_bytes")),
-        limit_hits: number(&read("memory", "memory.failcnt")),
+        limit_hits: parse_counter(&read("memory", "memory.failcnt")),
         memory_rss: field(&memory, "total_rss"),
         memory_cache: field(&memory, "total_cache"),
         memory_mapped: field(&memory, "total_mapped_file"),
@@ -53,7 +53,7 @@ fn usage_v1(read: impl Fn(&str, &str) -> String) -> Usage {
         },
         page_faults: field(&memory, "total_pgfault"),
         major_page_faults: field(&memory, "total_pgmajfault"),
-        processes: number(&read("pids", "pids.current")),
+        processes: parse_counter(&read("pids", "pids.current")),
         processes_max: parse_limit(&read("pids", "pids.max")),
         pressures: Pressures::default(),
     }
@@ -63,7 +63,7 @@ fn usage_v2(read: impl Fn(&str, &str) -> String) -> Usage {
     let memory = read("memory", "memory.stat");
     let cpu = read("cpu", "cpu.stat");
     // The root cgroup has no `memory.current`, so fall back to `anon + file`, as cAdvisor does.
-    let all = parse_limit(&read("memory", "memory.current"))
+    let memory_usage = parse_limit(&read("memory", "memory.current"))
         .unwrap_or_else(|| field(&memory, "anon") + field(&memory, "file"));
     let pressure = |controller, file| pressure::read(&read(controller, file));
     Usage {
@@ -71,8 +71,8 @@ fn usage_v2(read: impl Fn(&str, &str) -> String) -> Usage {
         cpu_user_nanoseconds: field(&cpu, "user_usec") * 1000,
         cpu_system_nanoseconds: field(&cpu, "system_usec") * 1000,
         cpu_rate: None,
-        memory_working_set: all.saturating_sub(field(&memory, "inactive_file")),
-        memory_usage: all,
+        memory_working_set: memory_usage.saturating_sub(field(&memory, "inactive_file")),
+        memory_usage: memory_usage,
         memory_peak: parse_limit(&read("memory", "memory.peak")),
         memory_limit: parse_limit(&read("memory", "memory.max")),
         swap_limit: parse_limit(&read("memory", "memory.swap.max")),
@@ -80,7 +80,7 @@ fn usage_v2(read: impl Fn(&str, &str) -> String) -> Usage {
         memory_rss: field(&memory, "anon"),
         memory_cache: field(&memory, "file"),
         memory_mapped: field(&memory, "file_mapped"),
-        memory_swap: number(&read("memory", "memory.swap.current")),
+        memory_swap: parse_counter(&read("memory", "memory.swap.current")),
         oom_kills: field(&read("memory", "memory.events"), "oom_kill"),
         throttling: Throttling {
             periods: field(&cpu, "nr_periods"),
@@ -89,7 +89,7 @@ fn usage_v2(read: impl Fn(&str, &str) -> String) -> Usage {
         },
         page_faults: field(&memory, "pgfault"),
         major_page_faults: field(&memory, "pgmajfault"),
-        processes: number(&read("pids", "pids.current")),
+        processes: parse_counter(&read("pids", "pids.current")),
         processes_max: parse_limit(&read("pids", "pids.max")),
         pressures: Pressures {
             cpu: pressure("cpu", "cpu.pressure"),
@@ -99,7 +99,7 @@ fn usage_v2(read: impl Fn(&str, &str) -> String) -> Usage {
     }
 }
 
-fn number(text: &str) -> u64 {
+fn parse_counter(text: &str) -> u64 {
     text.trim().parse().unwrap_or(0)
 }
 
@@ -109,7 +109,9 @@ fn parse_limit(text: &str) -> Option<u64> {
 }
 
 fn field(text: &str, name: &str) -> u64 {
-    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')).map_or(0, number)
+    text.lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))
+        .map_or(0, parse_counter)
 }
 
 #[cfg(test)]

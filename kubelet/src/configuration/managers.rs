@@ -75,14 +75,14 @@ impl Configuration {
                            greater than zero";
                 errors.add("cpuManagerPolicy", "static", why);
             }
-            "static" => self.cpu_policy.is_exclusive = true,
+            "static" => self.cpu_policy.is_static = true,
             other => errors.add("cpuManagerPolicy", other, "must be none or static"),
         }
         for (option, text) in &file.cpu_manager_policy_options {
             let field = format!("cpuManagerPolicyOptions[{option}]");
             match (option.as_str(), parse_bool(text)) {
                 (_, None) => errors.add(&field, text, "must be true or false"),
-                ("full-pcpus-only", Some(is_on)) => self.cpu_policy.has_whole_cores = is_on,
+                ("full-pcpus-only", Some(is_on)) => self.cpu_policy.full_pcpus_only = is_on,
                 ("strict-cpu-reservation", Some(is_on)) => self.cpu_policy.is_strict = is_on,
                 (other, Some(false)) if UNSUPPORTED_CPU_OPTIONS.contains(&other) => {}
                 _ => errors.add(
@@ -123,14 +123,14 @@ impl Configuration {
         }
         match file.topology_manager_scope.as_deref().unwrap_or_default() {
             "" | "container" => {}
-            "pod" => self.placement.is_per_pod = true,
+            "pod" => self.placement.is_pod_scope = true,
             other => errors.add("topologyManagerScope", other, "must be container or pod"),
         }
         for (option, text) in &file.topology_manager_policy_options {
             let field = format!("topologyManagerPolicyOptions[{option}]");
             match option.as_str() {
                 "prefer-closest-numa-nodes" => match parse_bool(text) {
-                    Some(is_on) => self.placement.prefers_near = is_on,
+                    Some(is_on) => self.placement.prefers_closest = is_on,
                     None => errors.add(&field, text, "must be true or false"),
                 },
                 "max-allowable-numa-nodes" => match text.parse() {

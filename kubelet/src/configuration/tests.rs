@@ -113,7 +113,7 @@ fn reserved_resources_and_pod_limits_are_parsed() {
     );
     assert!(
         Configuration::parse("cpuManagerPolicy: static\nkubeReserved: {cpu: 1}")
-            .is_ok_and(|read| read.cpu_policy.is_exclusive)
+            .is_ok_and(|read| read.cpu_policy.is_static)
     );
 }
 
@@ -135,16 +135,11 @@ fn cpu_memory_and_topology_manager_settings_are_parsed() {
     let reserved = Some([0, 4, 5].into());
     assert_eq!(
         read.cpu_policy,
-        cpu_manager::Policy {
-            is_exclusive: true,
-            has_whole_cores: true,
-            is_strict: false,
-            reserved
-        }
+        cpu_manager::Policy { is_static: true, full_pcpus_only: true, is_strict: false, reserved }
     );
     assert_eq!(read.reserved[0].cpu_millis, 3000, "reservedSystemCPUs overrides kubeReserved.cpu");
     assert_eq!(
-        (read.placement.policy.name(), read.placement.is_per_pod, read.placement.nodes_max),
+        (read.placement.policy.name(), read.placement.is_pod_scope, read.placement.nodes_max),
         ("restricted", true, 16)
     );
     assert_eq!(

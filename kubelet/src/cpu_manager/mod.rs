@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 use kontiki_api::quantity::Quantity;
 use parking_lot::Mutex;
 
-use self::topology::{Cpu, Set};
+use self::topology::{Cpu, CpuSet};
 use crate::{
     Options, disk,
     pods::{
@@ -27,24 +27,25 @@ use crate::{
     topology_manager::{AdmissionError, Hints, Nodes, bit, hints, numa::Node},
 };
 
-const FILE: &str = "processors.json";
+const CHECKPOINT_FILE: &str = "processors.json";
 
 /// The CPU manager policy and its options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
     /// Static policy: containers of Guaranteed pods that request whole CPUs get exclusive CPUs.
-    pub is_exclusive: bool,
+    pub is_static: bool,
     /// `full-pcpus-only`: allocate whole physical cores, so that no other container runs on the
     /// sibling threads.
-    pub has_whole_cores: bool,
+    pub full_pcpus_only: bool,
     /// `strict-cpu-reservation`: exclude the reserved CPUs from the shared pool.
+    #[deprecated(note = "is_strict=>strict_reservation")]
     pub is_strict: bool,
     /// `reservedSystemCPUs`, if set.
-    pub reserved: Option<Set>,
+    pub reserved: Option<CpuSet>,
 }
 
 /// Exclusive CPU assignments, by pod UID and container name.
-type Assignments = BTreeMap<String, BTreeMap<String, Set>>;
+type Assignments = BTreeMap<String, BTreeMap<String, CpuSet>>;
 
 /// Tracks the node's exclusive CPU assignments and the shared pool.
 pub struct CpuManager {
@@ -52,10 +53,10 @@ pub struct CpuManager {
     file: PathBuf,
     policy: Policy,
     /// Empty under the `none` policy.
-    all: Vec<Cpu>,
+    all_cpus: Vec<Cpu>,
     /// CPUs that are never assigned exclusively.
-    reserved: Set,
-    held: Mutex<Assignments>,
+    reserved: CpuSet,
+    assignments: Mutex<Assignments>,
 }
 
 impl CpuManager {
@@ -63,28 +64,35 @@ impl CpuManager {
     /// checkpoint file.
     pub fn new(options: &Options, machine: &[Node]) -> Self {
         let policy = options.configuration.cpu_policy.clone();
-        let all = if policy.is_exclusive { topology::read(machine) } else { Vec::new() };
-        let file = options.root.join(FILE);
-        let held = if policy.is_exclusive { disk::read(&file) } else { Ok(None) }.unwrap_or_else(
-            |error| {
+        let all_cpus = if policy.is_static { topology::read(machine) } else { Vec::new() };
+        let file = options.root.join(CHECKPOINT_FILE);
+        let assignments = if policy.is_static { disk::read(&file) } else { Ok(None) }
+            .unwrap_or_else(|error| {
                 tracing::error!(
                     %error,
                     "cannot read the CPU assignments; restart the pods that have exclusive CPUs",
                 );
                 None
-            },
-        );
+            });
         let count: u64 =
             options.configuration.reserved.iter().map(|reserved| reserved.cpu_millis).sum();
         let count = usize::try_from(count.div_ceil(1000)).unwrap_or(usize::MAX);
         let reserved =
-            policy.reserved.clone().or_else(|| topology::choose(&all, &ids(&all), count));
-        let reserved = reserved.unwrap_or_else(|| ids(&all));
+            policy.reserved.clone().or_else(|| topology::choose(&all_cpus, &ids(&all_cpus), count));
+        let reserved = reserved.unwrap_or_else(|| ids(&all_cpus));
         let runtime = Arc::clone(&options.runtime);
-        Self { runtime, file, policy, all, reserved, held: Mutex::new(held.unwrap_or_default()) }
+        Self {
+            runtime,
+            file,
+            policy,
+            all_cpus,
+            reserved,
+            assignments: Mutex::new(assignments.unwrap_or_default()),
+        }
     }
 
     /// The total number of exclusive CPUs that `containers` need.
+    #[deprecated(note = "wanted=>requested_cpus")]
     pub fn wanted<'a>(
         &self,
         pod: &Pod,
@@ -92,154 +100,183 @@ impl CpuManager {
     ) -> usize {
         // Count only app containers and sidecars; ordinary init containers exit before the app
         // containers start.
-        let lasting = containers.filter(|spec| {
+        let long_running = containers.filter(|spec| {
             model::container_type(pod, &spec.name) == ContainerType::Regular
                 || model::is_sidecar(spec)
         });
-        if self.all.is_empty() { 0 } else { lasting.filter_map(|spec| wanted(pod, spec)).sum() }
+        if self.all_cpus.is_empty() {
+            0
+        } else {
+            long_running.filter_map(|spec| exclusive_cpu_request(pod, spec)).sum()
+        }
     }
 
     /// Topology hints: the sets of NUMA nodes that can supply `count` CPUs.
     pub fn hints(&self, count: usize) -> Hints {
-        let free = self.free(&self.held.lock());
-        let ids = ids(&self.all);
-        let of =
-            |nodes: Nodes, set: &Set| u64::try_from(self.on(nodes, set).len()).unwrap_or(u64::MAX);
-        let nodes = self.all.iter().fold(0, |nodes, cpu| nodes | bit(cpu.node));
+        let free = self.free(&self.assignments.lock());
+        let ids = ids(&self.all_cpus);
+        let count_on = |nodes: Nodes, set: &CpuSet| {
+            u64::try_from(self.on_numa_nodes(nodes, set).len()).unwrap_or(u64::MAX)
+        };
+        let nodes = self.all_cpus.iter().fold(0, |nodes, cpu| nodes | bit(cpu.node));
         hints(
             nodes,
             u64::try_from(count).unwrap_or(u64::MAX),
-            |nodes| of(nodes, &ids),
-            |nodes| of(nodes, &free),
+            |nodes| count_on(nodes, &ids),
+            |nodes| count_on(nodes, &free),
         )
     }
 
-    /// Assigns exclusive CPUs to a container, preferring the NUMA nodes in `near`.
+    /// Assigns exclusive CPUs to a container, preferring the NUMA nodes in `affinity`.
     pub fn allocate(
         &self,
         pod: &Pod,
         spec: &ContainerSpec,
-        near: Option<Nodes>,
+        affinity: Option<Nodes>,
     ) -> Result<(), AdmissionError> {
         let count = self.wanted(pod, std::iter::once(spec));
         if count == 0 || !self.own(model::uid(pod), &spec.name).is_empty() {
             return Ok(());
         }
-        let mut held = self.held.lock();
-        let free = self.free(&held);
-        let threads = topology::threads(&self.all);
+        let mut assignments = self.assignments.lock();
+        let free = self.free(&assignments);
+        let threads = topology::threads(&self.all_cpus);
         let unaligned = |message: String| AdmissionError {
             reason: "SMTAlignmentError",
             message: format!("SMT Alignment Error: {message}"),
         };
-        if self.policy.has_whole_cores && !count.is_multiple_of(threads) {
+        if self.policy.full_pcpus_only && !count.is_multiple_of(threads) {
             return Err(unaligned(format!(
                 "requested {count} cpus not multiple cpus per core = {threads}"
             )));
         }
-        if self.policy.has_whole_cores && free.len() < count {
+        if self.policy.full_pcpus_only && free.len() < count {
             let available = free.len();
             return Err(unaligned(format!(
                 "not enough free physical CPUs: available physical CPUs = {available}, requested \
                  CPUs = {count}, CPUs per core = {threads}"
             )));
         }
-        let close = near.map_or_else(|| free.clone(), |near| self.on(near, &free));
-        let rest: Set = free.difference(&close).copied().collect();
-        let own = match topology::choose(&self.all, &close, count) {
-            Some(own) => Some(own),
-            None => {
-                topology::choose(&self.all, &rest, count - close.len()).map(|rest| &close | &rest)
-            }
+        let aligned =
+            affinity.map_or_else(|| free.clone(), |affinity| self.on_numa_nodes(affinity, &free));
+        let rest: CpuSet = free.difference(&aligned).copied().collect();
+        let assigned = match topology::choose(&self.all_cpus, &aligned, count) {
+            Some(assigned) => Some(assigned),
+            None => topology::choose(&self.all_cpus, &rest, count - aligned.len())
+                .map(|rest| &aligned | &rest),
         };
-        let own = own.ok_or_else(|| {
+        let assigned = assigned.ok_or_else(|| {
             let available = free.len();
             AdmissionError::unexpected(format!(
                 "not enough cpus available to satisfy request: requested={count}, \
                  available={available}"
             ))
         })?;
-        held.entry(model::uid(pod).to_owned()).or_default().insert(spec.name.clone(), own);
+        assignments
+            .entry(model::uid(pod).to_owned())
+            .or_default()
+            .insert(spec.name.clone(), assigned);
         Ok(())
     }
 
     /// The CPUs in `set` that belong to the given NUMA nodes.
-    fn on(&self, nodes: Nodes, set: &Set) -> Set {
-        let is_there = |cpu: &&Cpu| nodes & bit(cpu.node) != 0 && set.contains(&cpu.id);
-        self.all.iter().filter(is_there).map(|cpu| cpu.id).collect()
+    fn on_numa_nodes(&self, nodes: Nodes, set: &CpuSet) -> CpuSet {
+        let is_on_nodes = |cpu: &&Cpu| nodes & bit(cpu.node) != 0 && set.contains(&cpu.id);
+        self.all_cpus.iter().filter(is_on_nodes).map(|cpu| cpu.id).collect()
     }
 
     /// The CPUs that are still available for exclusive assignment.
-    fn free(&self, held: &Assignments) -> Set {
-        let free: Set = self.untaken(held).difference(&self.reserved).copied().collect();
-        if self.policy.has_whole_cores { topology::whole_cores(&self.all, &free) } else { free }
+    #[deprecated(note = "free=>free_cpus")]
+    fn free(&self, assignments: &Assignments) -> CpuSet {
+        let free: CpuSet =
+            self.unassigned(assignments).difference(&self.reserved).copied().collect();
+        if self.policy.full_pcpus_only {
+            topology::free_full_cores(&self.all_cpus, &free)
+        } else {
+            free
+        }
     }
 
     /// The container's cpuset, or `None` if it is unrestricted.
+    #[deprecated(note = "of=>cpuset")]
     pub fn of(&self, pod: &str, container: &str) -> Option<String> {
-        if self.all.is_empty() {
+        if self.all_cpus.is_empty() {
             return None;
         }
-        let held = self.held.lock();
-        let own = held.get(pod).and_then(|own| own.get(container));
-        Some(topology::list(&own.cloned().unwrap_or_else(|| self.shared(&held))))
+        let assignments = self.assignments.lock();
+        let assigned = assignments.get(pod).and_then(|assigned| assigned.get(container));
+        Some(topology::list(&assigned.cloned().unwrap_or_else(|| self.shared(&assignments))))
     }
 
     /// The container's exclusive CPUs.
-    pub fn own(&self, pod: &str, container: &str) -> Set {
-        self.held.lock().get(pod).and_then(|own| own.get(container)).cloned().unwrap_or_default()
+    #[deprecated(note = "own=>exclusive_cpus")]
+    pub fn own(&self, pod: &str, container: &str) -> CpuSet {
+        self.assignments
+            .lock()
+            .get(pod)
+            .and_then(|assigned| assigned.get(container))
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// All CPUs that are eligible for exclusive assignment.
-    pub fn allocatable(&self) -> Set {
-        ids(&self.all).difference(&self.reserved).copied().collect()
+    pub fn allocatable(&self) -> CpuSet {
+        ids(&self.all_cpus).difference(&self.reserved).copied().collect()
     }
 
     /// Whether a pod has exclusive CPUs.
+    #[deprecated(note = "has=>has_assignment")]
     pub fn has(&self, pod: &str) -> bool {
-        self.held.lock().contains_key(pod)
+        self.assignments.lock().contains_key(pod)
     }
 
     /// Releases the CPUs of a pod whose containers have terminated.
     pub async fn release(&self, pod: &str) {
-        if self.held.lock().remove(pod).is_some() {
+        if self.assignments.lock().remove(pod).is_some() {
             self.changed().await;
         }
     }
 
-    /// Releases the CPUs of pods for which `is_there` is false, and updates the cpusets of running
+    /// Releases the CPUs of pods for which `is_kept` is false, and updates the cpusets of running
     /// containers.
-    pub async fn keep(&self, is_there: impl Fn(&str) -> bool) {
-        if !self.all.is_empty() {
-            self.held.lock().retain(|pod, _| is_there(pod));
+    #[deprecated(note = "keep=>retain_pods")]
+    pub async fn keep(&self, is_kept: impl Fn(&str) -> bool) {
+        if !self.all_cpus.is_empty() {
+            self.assignments.lock().retain(|pod, _| is_kept(pod));
             self.changed().await;
         }
     }
 
-    /// Updates the cpuset of a container that was started with `given`, if its assignment has
-    /// changed since.
-    pub async fn settle(&self, id: &str, pod: &str, container: &str, given: Option<&str>) {
-        if let Some(now) = self.of(pod, container).filter(|now| Some(now.as_str()) != given) {
-            self.pin(id, &now).await;
+    /// Updates the cpuset of a container that was started with `started_with`, if its assignment
+    /// has changed since.
+    #[deprecated(note = "settle=>reconcile_container")]
+    pub async fn settle(&self, id: &str, pod: &str, container: &str, started_with: Option<&str>) {
+        if let Some(current) =
+            self.of(pod, container).filter(|current| Some(current.as_str()) != started_with)
+        {
+            self.set_cpuset(id, &current).await;
         }
     }
 
     /// The CPUs that are not assigned exclusively.
-    fn untaken(&self, held: &Assignments) -> Set {
-        let taken: Set = held.values().flat_map(BTreeMap::values).flatten().copied().collect();
-        ids(&self.all).difference(&taken).copied().collect()
+    fn unassigned(&self, assignments: &Assignments) -> CpuSet {
+        let exclusive: CpuSet =
+            assignments.values().flat_map(BTreeMap::values).flatten().copied().collect();
+        ids(&self.all_cpus).difference(&exclusive).copied().collect()
     }
 
     /// The shared pool, used by containers without exclusive CPUs.
-    fn shared(&self, held: &Assignments) -> Set {
-        let untaken = self.untaken(held);
-        let free: Set = untaken.difference(&self.reserved).copied().collect();
-        if self.policy.is_strict && !free.is_empty() { free } else { untaken }
+    #[deprecated(note = "shared=>shared_pool")]
+    fn shared(&self, assignments: &Assignments) -> CpuSet {
+        let unassigned = self.unassigned(assignments);
+        let free: CpuSet = unassigned.difference(&self.reserved).copied().collect();
+        if self.policy.is_strict && !free.is_empty() { free } else { unassigned }
     }
 
     /// Checkpoints the assignments and updates the cpusets of running containers.
+    #[deprecated(note = "changed=>checkpoint_and_reconcile")]
     pub async fn changed(&self) {
-        if let Err(error) = disk::replace(&self.file, &*self.held.lock()) {
+        if let Err(error) = disk::replace(&self.file, &*self.assignments.lock()) {
             tracing::error!(%error, "cannot save the CPU assignments");
         }
         for container in self.runtime.list_containers().await.unwrap_or_default() {
@@ -251,25 +288,25 @@ impl CpuManager {
             if container.state == ContainerState::Running
                 && let Some(cpus) = self.of(pod, &container.name)
             {
-                self.pin(&container.id, &cpus).await;
+                self.set_cpuset(&container.id, &cpus).await;
             }
         }
     }
 
-    async fn pin(&self, id: &str, cpus: &str) {
-        if let Err(error) = self.runtime.pin_container(id, cpus).await {
+    async fn set_cpuset(&self, id: &str, cpus: &str) {
+        if let Err(error) = self.runtime.set_container_cpuset(id, cpus).await {
             // The container may have exited.
             tracing::debug!(container = id, cpus, %error, "cannot update a container's cpuset");
         }
     }
 }
 
-fn ids(all: &[Cpu]) -> Set {
-    all.iter().map(|cpu| cpu.id).collect()
+fn ids(all_cpus: &[Cpu]) -> CpuSet {
+    all_cpus.iter().map(|cpu| cpu.id).collect()
 }
 
 /// The number of exclusive CPUs that a container qualifies for.
-fn wanted(pod: &Pod, spec: &ContainerSpec) -> Option<usize> {
+fn exclusive_cpu_request(pod: &Pod, spec: &ContainerSpec) -> Option<usize> {
     let resources = spec.resources.as_ref().filter(|_| qos_class(pod) == QosClass::Guaranteed)?;
     let amount = |list: &Option<
         BTreeMap<String, k8s_openapi::apimachinery::pkg::api::resource::Quantity>,
@@ -296,13 +333,13 @@ mod tests {
             serde_json::from_value(json!({"metadata": {"uid": "u"}, "spec": spec, "status": {}}))
                 .unwrap()
         };
-        let wants = |pod: &Pod| wanted(pod, &model::containers(pod)[0]);
-        assert_eq!(wants(&pod("2", "1Mi")), Some(2));
+        let request = |pod: &Pod| exclusive_cpu_request(pod, &model::containers(pod)[0]);
+        assert_eq!(request(&pod("2", "1Mi")), Some(2));
         assert_eq!(
-            wants(&pod("1500m", "1Mi")),
+            request(&pod("1500m", "1Mi")),
             None,
             "a fractional CPU request uses the shared pool"
         );
-        assert_eq!(wants(&pod("2", "2Mi")), None, "the pod is Burstable");
+        assert_eq!(request(&pod("2", "2Mi")), None, "the pod is Burstable");
     }
 }

@@ -8,7 +8,7 @@ use std::{
 use crate::topology_manager::numa::Node;
 
 /// A set of CPU IDs.
-pub type Set = BTreeSet<u32>;
+pub type CpuSet = BTreeSet<u32>;
 
 /// A physical core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,16 +34,16 @@ pub fn read(machine: &[Node]) -> Vec<Cpu> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let allowed =
         status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).unwrap_or_default();
-    let place = |id: u32, what: &str| {
+    let read_id = |id: u32, file: &str| {
         let text =
-            fs::read_to_string(format!("/sys/devices/system/cpu/cpu{id}/topology/{what}")).ok()?;
+            fs::read_to_string(format!("/sys/devices/system/cpu/cpu{id}/topology/{file}")).ok()?;
         text.trim().parse().ok()
     };
     let cpu = |id| Cpu {
         id,
         core: Core {
-            socket: place(id, "physical_package_id").unwrap_or(0),
-            id: place(id, "core_id").unwrap_or(id),
+            socket: read_id(id, "physical_package_id").unwrap_or(0),
+            id: read_id(id, "core_id").unwrap_or(id),
         },
         node: machine.iter().find(|node| node.cpus.contains(&id)).map_or(0, |node| node.id),
     };
@@ -51,7 +51,7 @@ pub fn read(machine: &[Node]) -> Vec<Cpu> {
 }
 
 /// Parses a CPU list such as `0,2-3`.
-pub fn parse(list: &str) -> Set {
+pub fn parse(list: &str) -> CpuSet {
     let range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         Some(first.trim().parse::<u32>().ok()?..=last.trim().parse::<u32>().ok()?)
@@ -60,7 +60,8 @@ pub fn parse(list: &str) -> Set {
 }
 
 /// Formats a CPU list such as `0,2-3`.
-pub fn list(set: &Set) -> String {
+#[deprecated(note = "list=>format_list")]
+pub fn list(set: &CpuSet) -> String {
     let mut ranges: Vec<(u32, u32)> = Vec::new();
     for id in set {
         match ranges.last_mut() {
@@ -75,26 +76,27 @@ pub fn list(set: &Set) -> String {
 }
 
 /// The number of hardware threads per core.
-pub fn threads(all: &[Cpu]) -> usize {
-    let cores: BTreeSet<_> = all.iter().map(|cpu| cpu.core).collect();
-    all.len().checked_div(cores.len()).unwrap_or(1).max(1)
+#[deprecated(note = "threads=>threads_per_core")]
+pub fn threads(cpus: &[Cpu]) -> usize {
+    let cores: BTreeSet<_> = cpus.iter().map(|cpu| cpu.core).collect();
+    cpus.len().checked_div(cores.len()).unwrap_or(1).max(1)
 }
 
 /// The free CPUs whose sibling threads are all free too.
-pub fn whole_cores(all: &[Cpu], free: &Set) -> Set {
-    let is_whole =
-        |core| all.iter().filter(|cpu| cpu.core == core).all(|cpu| free.contains(&cpu.id));
-    all.iter().filter(|cpu| is_whole(cpu.core)).map(|cpu| cpu.id).collect()
+pub fn free_full_cores(cpus: &[Cpu], free: &CpuSet) -> CpuSet {
+    let is_core_free =
+        |core| cpus.iter().filter(|cpu| cpu.core == core).all(|cpu| free.contains(&cpu.id));
+    cpus.iter().filter(|cpu| is_core_free(cpu.core)).map(|cpu| cpu.id).collect()
 }
 
 /// Chooses `count` free CPUs: whole sockets, then whole NUMA nodes, then whole cores, then threads
 /// of partly used cores, to minimize interference between containers. Returns `None` if too few are
 /// free.
-pub fn choose(all: &[Cpu], free: &Set, count: usize) -> Option<Set> {
+pub fn choose(cpus: &[Cpu], free: &CpuSet, count: usize) -> Option<CpuSet> {
     if free.len() < count {
         return None;
     }
-    let mut chosen = Set::new();
+    let mut chosen = CpuSet::new();
     type Group = (u32, Option<u32>);
     let groups: [fn(&Cpu) -> Group; 3] = [
         |cpu| (cpu.core.socket, None),
@@ -102,27 +104,27 @@ pub fn choose(all: &[Cpu], free: &Set, count: usize) -> Option<Set> {
         |cpu| (cpu.core.socket, Some(cpu.core.id)),
     ];
     for group in groups {
-        let mut members: BTreeMap<_, Set> = BTreeMap::new();
-        for cpu in all {
+        let mut members: BTreeMap<_, CpuSet> = BTreeMap::new();
+        for cpu in cpus {
             members.entry(group(cpu)).or_default().insert(cpu.id);
         }
-        for whole in
+        for unit in
             members.into_values().filter(|members| members.iter().all(|id| free.contains(id)))
         {
-            if whole.len() <= count - chosen.len() && whole.is_disjoint(&chosen) {
-                chosen.extend(whole);
+            if unit.len() <= count - chosen.len() && unit.is_disjoint(&chosen) {
+                chosen.extend(unit);
             }
         }
     }
-    let left = |core| {
-        all.iter()
+    let free_threads = |core| {
+        cpus.iter()
             .filter(|cpu| cpu.core == core && free.contains(&cpu.id) && !chosen.contains(&cpu.id))
             .count()
     };
-    let mut single: Vec<_> = all
+    let mut single: Vec<_> = cpus
         .iter()
         .filter(|cpu| free.contains(&cpu.id) && !chosen.contains(&cpu.id))
-        .map(|cpu| (left(cpu.core), cpu.id))
+        .map(|cpu| (free_threads(cpu.core), cpu.id))
         .collect();
     single.sort_unstable();
     let missing = count - chosen.len();
@@ -143,9 +145,10 @@ mod tests {
     #[test]
     fn allocation_prefers_whole_sockets_and_cores() {
         // Two sockets, each with two cores of two threads. CPUs 0 and 4 are sibling threads.
-        let all: Vec<Cpu> =
-            (0..8).map(|id| Cpu { id, core: (id % 4 / 2, id % 2), node: id % 4 / 2 }).collect();
-        let choose = |free: &str, count| choose(&all, &parse(free), count).map(|set| list(&set));
+        let cpus: Vec<Cpu> = (0..8)
+            .map(|id| Cpu { id, core: Core { socket: id % 4 / 2, id: id % 2 }, node: id % 4 / 2 })
+            .collect();
+        let choose = |free: &str, count| choose(&cpus, &parse(free), count).map(|set| list(&set));
         assert_eq!(choose("0-7", 4).as_deref(), Some("0-1,4-5"), "takes a whole socket");
         assert_eq!(
             choose("1-7", 2).as_deref(),
@@ -164,7 +167,7 @@ mod tests {
         );
         assert_eq!(choose("1-3", 4), None);
         assert_eq!(
-            (threads(&all), list(&whole_cores(&all, &parse("1-6")))),
+            (threads(&cpus), list(&free_full_cores(&cpus, &parse("1-6")))),
             (2, "1-2,5-6".to_owned())
         );
     }

@@ -13,13 +13,13 @@ use anyhow::Result;
 use super::{Csi, Driver, node_objects};
 
 /// The shortest update period that a CSIDriver may specify.
-const STEP: Duration = Duration::from_secs(10);
+const TICK: Duration = Duration::from_secs(10);
 
 /// Keeps the attach limits in the node's CSINode up to date. Never returns.
 pub async fn run(csi: &Csi) {
     let mut last_queried: BTreeMap<String, Instant> = BTreeMap::new();
     loop {
-        tokio::time::sleep(STEP).await;
+        tokio::time::sleep(TICK).await;
         let drivers = csi.drivers.lock().clone();
         last_queried.retain(|name, _| drivers.contains_key(name));
         for (name, driver) in drivers {
@@ -31,7 +31,7 @@ pub async fn run(csi: &Csi) {
                 continue;
             }
             *since = Instant::now();
-            if let Err(error) = recount(csi, &name, &driver).await {
+            if let Err(error) = refresh(csi, &name, &driver).await {
                 tracing::warn!(
                     driver = name,
                     error = format!("{error:#}"),
@@ -45,12 +45,12 @@ pub async fn run(csi: &Csi) {
 /// Whether a refresh is due. `period` is in seconds; 0 disables it. Ticks are inexact, so a refresh
 /// may be half a tick early.
 fn is_due(period: u64, since: Duration) -> bool {
-    period > 0 && since + STEP / 2 >= Duration::from_secs(period)
+    period > 0 && since + TICK / 2 >= Duration::from_secs(period)
 }
 
 /// Queries the driver's current attach limit and writes it to the CSINode.
-pub async fn recount(csi: &Csi, name: &str, driver: &Driver) -> Result<()> {
-    let info = driver.describe_node().await?;
+pub async fn refresh(csi: &Csi, name: &str, driver: &Driver) -> Result<()> {
+    let info = driver.node_info().await?;
     Ok(node_objects::update(&csi.client, &csi.node, name, &info).await?)
 }
 

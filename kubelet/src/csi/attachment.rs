@@ -11,7 +11,7 @@ use tonic::Code;
 use super::{Csi, VolumeSpec};
 
 /// Timeout for a volume to attach, as in Kubernetes.
-const DEADLINE: Duration = Duration::from_secs(123);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(123);
 /// Timeout for reporting the volume as in use to the API server.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -45,24 +45,24 @@ struct AttachError {
 
 impl Csi {
     /// Waits until the volume is attached.
-    pub(super) async fn until_attached(&self, wanted: &VolumeSpec) -> Result<()> {
-        let name = wanted.unique_name();
-        let mut own = self.own.clone();
-        let is_there = async {
-            while !own.current().has_attached(&name) {
-                own.changed().await;
+    pub(super) async fn wait_for_attachment(&self, volume_spec: &VolumeSpec) -> Result<()> {
+        let name = volume_spec.unique_name();
+        let mut node_watcher = self.node_watcher.clone();
+        let attached = async {
+            while !node_watcher.current().has_attached(&name) {
+                node_watcher.changed().await;
             }
         };
-        tokio::time::timeout(DEADLINE, is_there)
+        tokio::time::timeout(ATTACH_TIMEOUT, attached)
             .await
             .map_err(|_| anyhow!("context deadline exceeded"))
     }
 
     /// Whether the attachment failed because the node has reached the driver's attach limit.
-    pub(super) async fn is_exhausted(&self, wanted: &VolumeSpec) -> bool {
+    pub(super) async fn is_attach_limit_reached(&self, volume_spec: &VolumeSpec) -> bool {
         let found = self
             .client
-            .get::<VolumeAttachment>(VOLUME_ATTACHMENTS, "", &wanted.attachment(&self.node))
+            .get::<VolumeAttachment>(VOLUME_ATTACHMENTS, "", &volume_spec.attachment(&self.node))
             .await;
         found.is_ok_and(|attachment| {
             attachment.status.attach_error.error_code == Some(i32::from(Code::ResourceExhausted))
@@ -71,15 +71,15 @@ impl Csi {
 
     /// Marks the volume as in use, so that the attach/detach controller does not detach it. Returns
     /// the attachment's publish context.
-    pub(super) async fn keep_attached(
+    pub(super) async fn mark_in_use(
         &self,
-        wanted: &VolumeSpec,
-    ) -> Result<HashMap<String, String>, String> {
-        self.health.use_volume(&wanted.unique_name(), true);
+        volume_spec: &VolumeSpec,
+    ) -> Result<HashMap<String, String>> {
+        self.health.use_volume(&volume_spec.unique_name(), true);
         self.health.until_reported(REPORT_TIMEOUT).await;
         let found = self
             .client
-            .get::<VolumeAttachment>(VOLUME_ATTACHMENTS, "", &wanted.attachment(&self.node))
+            .get::<VolumeAttachment>(VOLUME_ATTACHMENTS, "", &volume_spec.attachment(&self.node))
             .await;
         let attachment = found?;
         if attachment.metadata.deletion_timestamp.is_some() {

@@ -17,14 +17,14 @@ use kontiki_proto::{
 use tonic::{Code, Status, transport::Channel};
 
 /// Timeout for volume operations, as in Kubernetes.
-const DEADLINE: Duration = Duration::from_secs(120);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Timeout for info and capability calls, which block the registration of other drivers.
 const INFO_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether the error is non-final: the operation may still be in progress, or may never have
 /// reached the driver.
-pub fn may_still_work(status: &Status) -> bool {
+pub fn is_non_final(status: &Status) -> bool {
     use Code::{Aborted, Cancelled, DeadlineExceeded, ResourceExhausted, Unavailable};
     // A status with a source is a transport error, not a response from the driver.
     std::error::Error::source(status).is_some()
@@ -50,7 +50,7 @@ macro_rules! calls {
     ($($(#[$doc:meta])* $name:ident($request:ty) = $method:ident;)*) => {
         $($(#[$doc])*
         pub async fn $name(&self, request: $request) -> Result<()> {
-            plugin::within(DEADLINE, self.node.clone().$method(request)).await.map(drop).map_err(|status| rpc_error(&status))
+            plugin::within(OPERATION_TIMEOUT, self.node.clone().$method(request)).await.map(drop).map_err(|status| rpc_error(&status))
         })*
     };
 }
@@ -73,12 +73,12 @@ impl Driver {
         let capabilities = response
             .capabilities
             .into_iter()
-            .filter_map(|one| one.r#type.map(|Type::Rpc(rpc)| rpc.r#type()));
+            .filter_map(|capability| capability.r#type.map(|Type::Rpc(rpc)| rpc.r#type()));
         Ok((Self { capabilities: capabilities.collect(), node }, info))
     }
 
     /// Calls `NodeGetInfo`.
-    pub async fn describe_node(&self) -> Result<NodeGetInfoResponse> {
+    pub async fn node_info(&self) -> Result<NodeGetInfoResponse> {
         let response =
             plugin::within(INFO_TIMEOUT, self.node.clone().node_get_info(NodeGetInfoRequest {}))
                 .await;
@@ -86,8 +86,8 @@ impl Driver {
     }
 
     /// Whether the driver has the capability.
-    pub fn can(&self, what: rpc::Type) -> bool {
-        self.capabilities.contains(&what)
+    pub fn supports(&self, capability: rpc::Type) -> bool {
+        self.capabilities.contains(&capability)
     }
 
     /// Queries a volume's usage and health.
@@ -96,20 +96,25 @@ impl Driver {
         request: NodeGetVolumeStatsRequest,
     ) -> Result<NodeGetVolumeStatsResponse> {
         let response =
-            plugin::within(DEADLINE, self.node.clone().node_get_volume_stats(request)).await;
+            plugin::within(OPERATION_TIMEOUT, self.node.clone().node_get_volume_stats(request))
+                .await;
         response.map_err(|status| rpc_error(&status))
     }
 
     /// Expands a file system to fill its volume. Returns the gRPC status because error handling
     /// depends on the code.
     pub async fn expand(&self, request: NodeExpandVolumeRequest) -> Result<(), Status> {
-        plugin::within(DEADLINE, self.node.clone().node_expand_volume(request)).await.map(drop)
+        plugin::within(OPERATION_TIMEOUT, self.node.clone().node_expand_volume(request))
+            .await
+            .map(drop)
     }
 
     /// Stages a volume on the node. Returns the gRPC status because the code determines whether it
     /// must be unstaged.
     pub async fn stage(&self, request: NodeStageVolumeRequest) -> Result<(), Status> {
-        plugin::within(DEADLINE, self.node.clone().node_stage_volume(request)).await.map(drop)
+        plugin::within(OPERATION_TIMEOUT, self.node.clone().node_stage_volume(request))
+            .await
+            .map(drop)
     }
 
     calls! {

@@ -20,7 +20,7 @@ use kontiki_proto::{
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::{Csi, driver::may_still_work, mount::MountOperation, text};
+use super::{Csi, driver::is_non_final, mount::MountOperation, text};
 
 /// PVC condition: node-side expansion is pending.
 const PENDING: &str = "FileSystemResizePending";
@@ -41,14 +41,15 @@ pub struct PendingExpansion {
     pub conditions: Vec<PersistentVolumeClaimCondition>,
 }
 
-/// Returns the pending expansion of a PVC, if any. Always `None` for a read-only mount (`is_read`),
-/// because a read-only file system cannot be expanded.
+/// Returns the pending expansion of a PVC, if any. Always `None` for a read-only mount
+/// (`read_only`), because a read-only file system cannot be expanded.
+#[deprecated(note = "growth=>pending_expansion_of")]
 pub fn growth(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
-    is_read: bool,
+    read_only: bool,
 ) -> Option<PendingExpansion> {
-    let status = claim.status.as_ref().filter(|_| !is_read)?;
+    let status = claim.status.as_ref().filter(|_| !read_only)?;
     let conditions = status.conditions.as_deref().unwrap_or_default();
     let storage = |list: &Option<BTreeMap<String, QuantityText>>| {
         Some(list.as_ref()?.get("storage")?.0.clone())
@@ -56,8 +57,8 @@ pub fn growth(
     let capacity = storage(&volume.spec.as_ref()?.capacity)?;
     let allocated = storage(&status.allocated_resources);
     let is_larger = || {
-        let own = storage(&status.capacity)?.parse::<Quantity>().ok()?;
-        Some(own < capacity.parse().ok()?)
+        let current = storage(&status.capacity)?.parse::<Quantity>().ok()?;
+        Some(current < capacity.parse().ok()?)
     };
     let is_requested = match status
         .allocated_resource_statuses
@@ -96,6 +97,7 @@ impl PendingExpansion {
         }
     }
 
+    #[deprecated(note = "finished=>success_patch")]
     fn finished(&self) -> Value {
         let is_other = |condition: &&PersistentVolumeClaimCondition| {
             !CONDITIONS.contains(&condition.type_.as_str())
@@ -109,12 +111,13 @@ impl PendingExpansion {
     }
 
     /// The status patch for a failure, or `None` if the PVC already reports it.
+    #[deprecated(note = "failed=>failure_patch")]
     fn failed(&self, error: &str, is_infeasible: bool, now: Timestamp) -> Option<Value> {
         let message = format!("failed to expand pvc with {error}");
-        let is_known = |condition: &PersistentVolumeClaimCondition| {
+        let is_reported = |condition: &PersistentVolumeClaimCondition| {
             condition.type_ == FAILED && condition.message.as_ref() == Some(&message)
         };
-        if !is_infeasible && self.conditions.iter().any(is_known) {
+        if !is_infeasible && self.conditions.iter().any(is_reported) {
             return None;
         }
         let since = now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
@@ -152,24 +155,24 @@ impl Csi {
     /// Expands the file system and records the outcome in the PVC's status.
     pub(super) async fn expand(
         &self,
-        passage: &MountOperation<'_>,
-        growth: &PendingExpansion,
+        operation: &MountOperation<'_>,
+        expansion: &PendingExpansion,
     ) -> Result<()> {
-        if passage.driver.can(rpc::Type::ExpandVolume) {
-            let required_bytes = growth
+        if operation.driver.supports(rpc::Type::ExpandVolume) {
+            let required_bytes = expansion
                 .capacity
                 .parse::<Quantity>()
                 .map(|quantity| quantity.whole())
                 .unwrap_or_default();
             let request = NodeExpandVolumeRequest {
-                volume_id: passage.wanted.handle.clone(),
-                volume_path: text(&passage.target),
+                volume_id: operation.volume_spec.handle.clone(),
+                volume_path: text(&operation.target),
                 capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),
-                staging_target_path: passage.staging.clone(),
-                volume_capability: Some(passage.capability.clone()),
-                secrets: self.secret(passage.wanted.expand_secret.as_ref()).await?,
+                staging_target_path: operation.staging.clone(),
+                volume_capability: Some(operation.capability.clone()),
+                secrets: self.secret(operation.volume_spec.expand_secret.as_ref()).await?,
             };
-            if let Err(status) = passage.driver.expand(request).await {
+            if let Err(status) = operation.driver.expand(request).await {
                 let error = format!(
                     "Expander.NodeExpand failed to expand the volume : {}",
                     plugin::error_message(&status)
@@ -178,8 +181,8 @@ impl Csi {
                     status.code(),
                     Code::InvalidArgument | Code::OutOfRange | Code::NotFound
                 );
-                if !may_still_work(&status) {
-                    growth.fail(&self.client, &error, is_infeasible).await?;
+                if !is_non_final(&status) {
+                    expansion.fail(&self.client, &error, is_infeasible).await?;
                 }
                 // A driver without online expansion must not block the mount.
                 return if status.code() == Code::FailedPrecondition {
@@ -189,7 +192,7 @@ impl Csi {
                 };
             }
         }
-        growth.finish(&self.client).await
+        expansion.finish(&self.client).await
     }
 }
 
@@ -198,7 +201,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn asked(status: Value) -> Option<PendingExpansion> {
+    fn pending_expansion(status: Value) -> Option<PendingExpansion> {
         let volume =
             serde_json::from_value(json!({"spec": {"capacity": {"storage": "2Gi"}}})).unwrap();
         let claim = json!({"metadata": {"name": "c", "namespace": "n"}, "status": status});
@@ -209,13 +212,19 @@ mod tests {
 
     #[test]
     fn pending_expansion_is_detected_from_pvc_status() {
-        assert_eq!(asked(json!({"phase": "Bound", "capacity": {"storage": "2Gi"}})), None);
-        assert_eq!(asked(json!({"capacity": {"storage": "1Gi"}})).unwrap().capacity, "2Gi");
+        assert_eq!(
+            pending_expansion(json!({"phase": "Bound", "capacity": {"storage": "2Gi"}})),
+            None
+        );
+        assert_eq!(
+            pending_expansion(json!({"capacity": {"storage": "1Gi"}})).unwrap().capacity,
+            "2Gi"
+        );
         let with = |resize_status: &str| {
             let capacity = json!({"storage": "1Gi"});
             let allocated = json!({"storage": "1500Mi"});
             let statuses = json!({"storage": resize_status});
-            asked(json!({
+            pending_expansion(json!({
                 "capacity": capacity,
                 "allocatedResources": allocated,
                 "allocatedResourceStatuses": statuses,
@@ -233,8 +242,9 @@ mod tests {
     fn expansion_outcome_is_recorded_in_pvc_status() {
         let conditions =
             json!([{"type": PENDING, "status": "True"}, {"type": "Other", "status": "True"}]);
-        let mut growth =
-            asked(json!({"capacity": {"storage": "1Gi"}, "conditions": conditions})).unwrap();
+        let mut expansion =
+            pending_expansion(json!({"capacity": {"storage": "1Gi"}, "conditions": conditions}))
+                .unwrap();
         let kinds = |status: &Value| -> Vec<String> {
             let conditions = status["conditions"].as_array().unwrap();
             conditions
@@ -242,17 +252,17 @@ mod tests {
                 .map(|condition| condition["type"].as_str().unwrap().to_owned())
                 .collect()
         };
-        assert_eq!(kinds(&growth.finished()), ["Other"]);
-        let failed = growth.failed("no", false, Timestamp::UNIX_EPOCH).unwrap();
+        assert_eq!(kinds(&expansion.finished()), ["Other"]);
+        let failed = expansion.failed("no", false, Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(kinds(&failed), [PENDING, "Other", FAILED]);
         assert_eq!(failed.get("allocatedResourceStatuses"), None);
-        growth.conditions = failed["conditions"].as_array().unwrap().clone();
+        expansion.conditions = serde_json::from_value(failed["conditions"].clone()).unwrap();
         assert_eq!(
-            growth.failed("no", false, Timestamp::UNIX_EPOCH),
+            expansion.failed("no", false, Timestamp::UNIX_EPOCH),
             None,
             "an unchanged failure is not reported again"
         );
-        let never = growth.failed("no", true, Timestamp::UNIX_EPOCH).unwrap();
+        let never = expansion.failed("no", true, Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(never["allocatedResourceStatuses"]["storage"], "NodeResizeInfeasible");
     }
 }

@@ -44,7 +44,7 @@ use self::{
 };
 pub use self::{
     expansion::{PendingExpansion, growth},
-    records::FOLDER,
+    records::DIRECTORY,
     stats::StatsCache,
     volume_spec::VolumeSpec,
 };
@@ -66,7 +66,7 @@ pub struct Csi {
     root: PathBuf,
     node: String,
     health: NodeHealth,
-    own: NodeWatcher,
+    node_watcher: NodeWatcher,
     drivers: Mutex<BTreeMap<String, Driver>>,
     /// Serializes driver calls per volume: a terminating pod and a starting pod may use the same
     /// one.
@@ -78,7 +78,7 @@ pub struct Csi {
     /// setting.
     published: Mutex<HashMap<PathBuf, bool>>,
     /// UIDs of pods with a volume that exceeds the node's attach limit.
-    beyond_limit: Mutex<BTreeSet<String>>,
+    attach_limit_exceeded: Mutex<BTreeSet<String>>,
 }
 
 /// The staging state of a volume.
@@ -87,9 +87,9 @@ enum Staging {
     /// Possibly staged before the kubelet restarted.
     Inherited,
     /// Staged successfully.
-    Done,
+    Staged,
     /// Staging failed with a final error, so no unstage call is needed.
-    Refused,
+    Failed,
 }
 
 /// The fields of a CSIDriver that the kubelet reads.
@@ -101,7 +101,7 @@ struct DriverObject {
 
 impl Csi {
     /// Starts with no drivers. Volumes left by a previous kubelet process are marked as in use.
-    pub fn new(options: &Options, health: &NodeHealth, own: &NodeWatcher) -> Self {
+    pub fn new(options: &Options, health: &NodeHealth, node_watcher: &NodeWatcher) -> Self {
         let mut staged = HashMap::new();
         for (_, record) in records::staged(&options.root) {
             if !record.attachment_id.is_empty() {
@@ -114,40 +114,46 @@ impl Csi {
             root: options.root.clone(),
             node: options.node_name.clone(),
             health: health.clone(),
-            own: own.clone(),
+            node_watcher: node_watcher.clone(),
             drivers: Mutex::default(),
             locks: KeyLocks::default(),
             staged: Mutex::new(staged),
             published: Mutex::default(),
-            beyond_limit: Mutex::default(),
+            attach_limit_exceeded: Mutex::default(),
         }
     }
 
     /// Whether the last volume that the pod waited for exceeded the node's attach limit. Clears the
     /// flag.
-    pub fn was_beyond_limit(&self, uid: &str) -> bool {
-        self.beyond_limit.lock().remove(uid)
+    pub fn take_attach_limit_exceeded(&self, uid: &str) -> bool {
+        self.attach_limit_exceeded.lock().remove(uid)
     }
 
     fn driver(&self, name: &str) -> Result<Driver> {
-        let known = self.drivers.lock().get(name).cloned();
-        known.with_context(|| {
+        let registered = self.drivers.lock().get(name).cloned();
+        registered.with_context(|| {
             format!("driver name {name} not found in the list of registered CSI drivers")
         })
     }
 
-    fn record(&self, wanted: &VolumeSpec, is_attached: bool) -> Record {
+    #[deprecated(note = "record=>new_record")]
+    fn record(&self, volume_spec: &VolumeSpec, is_attached: bool) -> Record {
         Record {
-            name: wanted.name.clone(),
-            volume_handle: wanted.handle.clone(),
-            driver_name: wanted.driver.clone(),
+            name: volume_spec.name.clone(),
+            volume_handle: volume_spec.handle.clone(),
+            driver_name: volume_spec.driver.clone(),
             node_name: self.node.clone(),
-            attachment_id: if is_attached { wanted.attachment(&self.node) } else { String::new() },
-            volume_lifecycle_mode: wanted.lifecycle_mode().to_owned(),
+            attachment_id: if is_attached {
+                volume_spec.attachment(&self.node)
+            } else {
+                String::new()
+            },
+            volume_lifecycle_mode: volume_spec.lifecycle_mode().to_owned(),
         }
     }
 
     /// Fetches the driver's CSIDriver spec, or the defaults if it has none.
+    #[deprecated(note = "spec=>driver_spec")]
     async fn spec(&self, driver: &str) -> Result<DriverSpec> {
         match self.client.get::<DriverObject>(CSI_DRIVERS, "", driver).await {
             Ok(object) => Ok(object.spec),
@@ -156,7 +162,7 @@ impl Csi {
         }
     }
 
-    async fn secret(&self, name: Option<&SecretName>) -> Result<HashMap<String, String>, String> {
+    async fn secret(&self, name: Option<&SecretName>) -> Result<HashMap<String, String>> {
         let Some((namespace, name)) = name else { return Ok(HashMap::new()) };
         let found: Result<serde_json::Value, _> = self.client.get(SECRETS, namespace, name).await;
         let secret = found
@@ -182,13 +188,15 @@ impl Csi {
     /// Unpublishes a pod's volumes and unstages any that no other pod uses. Retries unpublishing
     /// indefinitely, because another node may be waiting for the volumes.
     pub async fn unmount_all(&self, volumes: &Path) {
-        let own = records::of_pod(volumes);
+        let pod_records = records::of_pod(volumes);
         let mut backoff = UNPUBLISH_BACKOFF.start();
         loop {
             let unpublished = self.unpublish(volumes).await;
             // Unstage the unpublished volumes even if others failed to unpublish.
-            self.unstage_unused(|volume| own.iter().any(|(_, own)| own.is_same_volume(volume)))
-                .await;
+            self.unstage_unused(|volume| {
+                pod_records.iter().any(|(_, pod_records)| pod_records.is_same_volume(volume))
+            })
+            .await;
             let Err(error) = unpublished else { return };
             tracing::warn!(
                 volumes = %volumes.display(), error = format!("{error:#}"),
@@ -201,32 +209,32 @@ impl Csi {
     /// Unpublishes a pod's volumes concurrently, so that a missing or unresponsive driver does not
     /// block the others.
     async fn unpublish(&self, volumes: &Path) -> Result<()> {
-        let one = |(place, record): (PathBuf, Record)| async move {
-            let _turn = self.locks.lock(&record.unique_name()).await;
-            let target = place.join(MOUNT);
+        let unpublish_volume = |(directory, record): (PathBuf, Record)| async move {
+            let _guard = self.locks.lock(&record.unique_name()).await;
+            let target = directory.join(MOUNT);
             let request = NodeUnpublishVolumeRequest {
                 volume_id: record.volume_handle.clone(),
                 target_path: text(&target),
             };
             self.driver(&record.driver_name)?.unpublish(request).await?;
-            records::remove(&place, MOUNT)
-                .with_context(|| format!("remove {}", place.display()))?;
+            records::remove(&directory, MOUNT)
+                .with_context(|| format!("remove {}", directory.display()))?;
             self.published.lock().remove(&target);
             Ok(())
         };
-        futures::future::join_all(records::of_pod(volumes).into_iter().map(one))
+        futures::future::join_all(records::of_pod(volumes).into_iter().map(unpublish_volume))
             .await
             .into_iter()
             .collect()
     }
 
-    /// Unstages the volumes that match `is_meant` and that no pod on the node uses. Failures are
+    /// Unstages the volumes that match `is_selected` and that no pod on the node uses. Failures are
     /// only logged: the volume stays attached and is retried later.
-    async fn unstage_unused(&self, is_meant: impl Fn(&Record) -> bool) {
-        for (place, record) in
-            records::staged(&self.root).into_iter().filter(|(_, record)| is_meant(record))
+    async fn unstage_unused(&self, is_selected: impl Fn(&Record) -> bool) {
+        for (directory, record) in
+            records::staged(&self.root).into_iter().filter(|(_, record)| is_selected(record))
         {
-            if let Err(error) = self.unstage(&place, &record).await {
+            if let Err(error) = self.unstage(&directory, &record).await {
                 tracing::debug!(
                     volume = record.name,
                     error = format!("{error:#}"),
@@ -236,16 +244,16 @@ impl Csi {
         }
     }
 
-    async fn unstage(&self, place: &Path, record: &Record) -> Result<()> {
+    async fn unstage(&self, directory: &Path, record: &Record) -> Result<()> {
         let name = record.unique_name();
-        let _turn = self.locks.lock(&name).await;
+        let _guard = self.locks.lock(&name).await;
         if records::all(&self.root).iter().any(|other| other.is_same_volume(record)) {
             return Ok(());
         }
         let driver = self.driver(&record.driver_name)?;
         let staging = self.staged.lock().remove(&name);
-        if staging != Some(Staging::Refused) && driver.can(rpc::Type::StageUnstageVolume) {
-            let staging_target_path = text(&place.join(GLOBAL_MOUNT));
+        if staging != Some(Staging::Failed) && driver.supports(rpc::Type::StageUnstageVolume) {
+            let staging_target_path = text(&directory.join(GLOBAL_MOUNT));
             driver
                 .unstage(NodeUnstageVolumeRequest {
                     volume_id: record.volume_handle.clone(),
@@ -253,13 +261,14 @@ impl Csi {
                 })
                 .await?;
         }
-        records::remove(place, GLOBAL_MOUNT)
-            .with_context(|| format!("remove {}", place.display()))?;
+        records::remove(directory, GLOBAL_MOUNT)
+            .with_context(|| format!("remove {}", directory.display()))?;
         self.health.use_volume(&name, false);
         Ok(())
     }
 }
 
+#[deprecated(note = "text=>path_string")]
 fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }

@@ -8,17 +8,14 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use k8s_openapi::api::core::v1::Pod;
-use kontiki_proto::{
-    csi::{
-        NodePublishVolumeRequest, NodeStageVolumeRequest, VolumeCapability,
-        node_service_capability::rpc,
-    },
-    plugin,
+use kontiki_proto::csi::{
+    NodePublishVolumeRequest, NodeStageVolumeRequest, VolumeCapability,
+    node_service_capability::rpc,
 };
 
 use super::{
     Csi, Driver, Staging, VolumeSpec, attach_limit,
-    driver::{may_still_work, rpc_error},
+    driver::{is_non_final, rpc_error},
     records::{self, GLOBAL_MOUNT, MOUNT},
     text,
     volume_spec::DriverSpec,
@@ -33,12 +30,13 @@ const TOKENS: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 
 /// Parameters shared by the steps of mounting one volume for a pod.
 pub struct MountOperation<'a> {
-    pub wanted: &'a VolumeSpec,
+    pub volume_spec: &'a VolumeSpec,
     pub driver: Driver,
     pub capability: VolumeCapability,
     /// The target path, which is mounted into the containers.
     pub target: PathBuf,
     /// The node-wide staging path. Empty if the volume is not staged.
+    #[deprecated(note = "staging=>staging_path")]
     pub staging: String,
     spec: DriverSpec,
     /// The metadata from the VolumeAttachment.
@@ -52,21 +50,21 @@ impl Csi {
         &self,
         access: &Access<'_>,
         pod: &Pod,
-        wanted: &VolumeSpec,
+        volume_spec: &VolumeSpec,
         volumes: &Path,
     ) -> Result<PathBuf, VolumeError> {
-        let place = records::place(volumes, &wanted.name);
-        let target = place.join(MOUNT);
-        match self.try_mount(access, pod, wanted, &place, target.clone()).await {
+        let directory = records::place(volumes, &volume_spec.name);
+        let target = directory.join(MOUNT);
+        match self.try_mount(access, pod, volume_spec, &directory, target.clone()).await {
             Err(error) if !access.is_refresh && self.published.lock().contains_key(&target) => {
                 // A starting container can use the existing mount.
                 tracing::debug!(
-                    volume = wanted.name,
+                    volume = volume_spec.name,
                     %error,
                     "cannot republish a volume; keeping the existing mount",
                 );
             }
-            done => done?,
+            result => result?,
         }
         Ok(target)
     }
@@ -75,67 +73,72 @@ impl Csi {
         &self,
         access: &Access<'_>,
         pod: &Pod,
-        wanted: &VolumeSpec,
-        place: &Path,
+        volume_spec: &VolumeSpec,
+        directory: &Path,
         target: PathBuf,
     ) -> Result<(), VolumeError> {
-        let is_republished = self.published.lock().get(&target).copied();
-        if is_republished == Some(false) && wanted.growth.is_none() {
+        let needs_republish = self.published.lock().get(&target).copied();
+        if needs_republish == Some(false) && volume_spec.growth.is_none() {
             return Ok(());
         }
-        let driver = self.driver(&wanted.driver).map_err(|error| wanted.without_driver(error))?;
-        let spec = self.spec(&wanted.driver).await?;
-        if let Some(refusal) = wanted.refusal(&spec) {
-            return Err(anyhow!(refusal).into());
+        let driver = self
+            .driver(&volume_spec.driver)
+            .map_err(|error| volume_spec.missing_driver_error(error))?;
+        let spec = self.spec(&volume_spec.driver).await?;
+        if let Some(rejection) = volume_spec.refusal(&spec) {
+            return Err(anyhow!(rejection).into());
         }
-        let is_attached = !wanted.is_ephemeral && spec.attach_required != Some(false);
-        if is_attached && let Err(late) = self.until_attached(wanted).await {
-            if spec.node_allocatable_update_period_seconds > 0 && self.is_exhausted(wanted).await {
-                self.beyond_limit.lock().insert(model::uid(pod).to_owned());
+        let is_attached = !volume_spec.is_ephemeral && spec.attach_required != Some(false);
+        if is_attached && let Err(timeout_error) = self.wait_for_attachment(volume_spec).await {
+            if spec.node_allocatable_update_period_seconds > 0
+                && self.is_attach_limit_reached(volume_spec).await
+            {
+                self.attach_limit_exceeded.lock().insert(model::uid(pod).to_owned());
                 // Update the limit before the scheduler places another pod here.
-                if let Err(error) = attach_limit::recount(self, &wanted.driver, &driver).await {
+                if let Err(error) = attach_limit::refresh(self, &volume_spec.driver, &driver).await
+                {
                     tracing::warn!(
-                        driver = wanted.driver,
+                        driver = volume_spec.driver,
                         error = format!("{error:#}"),
                         "cannot update the node's volume attach limit"
                     );
                 }
             }
-            return Err(Step::Attach.failed(late));
+            return Err(Step::Attach.failed(timeout_error));
         }
-        let _turn = self.locks.lock(&wanted.unique_name()).await;
+        let _guard = self.locks.lock(&volume_spec.unique_name()).await;
         // Another task may have published the volume before the lock was acquired.
-        let is_republished = self.published.lock().get(&target).copied();
-        let staging = records::staging(&self.root, &wanted.driver, &wanted.handle);
-        self.write_records(wanted, is_attached, place, &staging)?;
+        let needs_republish = self.published.lock().get(&target).copied();
+        let staging = records::staging(&self.root, &volume_spec.driver, &volume_spec.handle);
+        self.write_records(volume_spec, is_attached, directory, &staging)?;
         let context =
-            if is_attached { self.keep_attached(wanted).await } else { Ok(HashMap::new()) };
+            if is_attached { self.mark_in_use(volume_spec).await } else { Ok(HashMap::new()) };
         let publish_context = context.map_err(|error| Step::Confirm.failed(error))?;
-        let is_staged = !wanted.is_ephemeral && driver.can(rpc::Type::StageUnstageVolume);
-        let group = volumes::group(pod).filter(|_| driver.can(rpc::Type::VolumeMountGroup));
-        let passage = MountOperation {
-            capability: wanted.capability(&driver, group),
+        let is_staged = !volume_spec.is_ephemeral && driver.supports(rpc::Type::StageUnstageVolume);
+        let fs_group = volumes::group(pod).filter(|_| driver.supports(rpc::Type::VolumeMountGroup));
+        let operation = MountOperation {
+            capability: volume_spec.capability(&driver, fs_group),
             staging: if is_staged { text(&staging.join(GLOBAL_MOUNT)) } else { String::new() },
-            wanted,
+            volume_spec,
             driver,
             target,
             spec,
             publish_context,
         };
-        if is_staged && is_republished.is_none() {
-            self.stage(&passage).await.map_err(|error| Step::Stage.failed(error))?;
+        if is_staged && needs_republish.is_none() {
+            self.stage(&operation).await.map_err(|error| Step::Stage.failed(error))?;
         }
-        if is_republished != Some(false) {
-            self.publish(access, pod, &passage).await?;
+        if needs_republish != Some(false) {
+            self.publish(access, pod, &operation).await?;
         }
-        if let Some(growth) = &wanted.growth {
-            self.expand(&passage, growth).await.map_err(|error| Step::Expand.failed(error))?;
+        if let Some(expansion) = &volume_spec.growth {
+            self.expand(&operation, expansion).await.map_err(|error| Step::Expand.failed(error))?;
         }
-        if is_republished != Some(false) {
+        if needs_republish != Some(false) {
             // Newly published files are owned by the driver, so apply `fsGroup`.
-            passage.apply_fs_group(pod).await?;
+            operation.apply_fs_group(pod).await?;
         }
-        self.published.lock().insert(passage.target.clone(), passage.spec.requires_republish);
+        self.published.lock().insert(operation.target.clone(), operation.spec.requires_republish);
         Ok(())
     }
 
@@ -143,17 +146,19 @@ impl Csi {
     /// be cleaned up.
     fn write_records(
         &self,
-        wanted: &VolumeSpec,
+        volume_spec: &VolumeSpec,
         is_attached: bool,
-        place: &Path,
+        directory: &Path,
         staging: &Path,
     ) -> Result<()> {
-        let record = self.record(wanted, is_attached);
-        let places = [Some(place), Some(staging).filter(|_| !wanted.is_ephemeral)];
-        let mut written =
-            places.into_iter().flatten().map(|place| (place, records::write(place, &record)));
-        written.try_for_each(|(place, written)| {
-            written.with_context(|| format!("write {}", place.display()))
+        let record = self.record(volume_spec, is_attached);
+        let directories = [Some(directory), Some(staging).filter(|_| !volume_spec.is_ephemeral)];
+        let mut written = directories
+            .into_iter()
+            .flatten()
+            .map(|directory| (directory, records::write(directory, &record)));
+        written.try_for_each(|(directory, written)| {
+            written.with_context(|| format!("write {}", directory.display()))
         })
     }
 
@@ -161,7 +166,7 @@ impl Csi {
     /// volume may already be staged.
     fn set_staging(&self, volume: &str, staging: Option<Staging>) {
         let mut staged = self.staged.lock();
-        if staging != Some(Staging::Done) && staged.get(volume) == Some(&Staging::Inherited) {
+        if staging != Some(Staging::Staged) && staged.get(volume) == Some(&Staging::Inherited) {
             return;
         }
         if let Some(staging) = staging {
@@ -172,71 +177,71 @@ impl Csi {
     }
 
     /// Stages the volume unless it is already staged.
-    async fn stage(&self, passage: &MountOperation<'_>) -> Result<()> {
-        let name = passage.wanted.unique_name();
-        if self.staged.lock().get(&name) == Some(&Staging::Done) {
+    async fn stage(&self, operation: &MountOperation<'_>) -> Result<()> {
+        let name = operation.volume_spec.unique_name();
+        if self.staged.lock().get(&name) == Some(&Staging::Staged) {
             return Ok(());
         }
-        let directory = &passage.staging;
+        let directory = &operation.staging;
         std::fs::create_dir_all(directory).with_context(|| format!("create {directory}"))?;
         let request = NodeStageVolumeRequest {
-            volume_id: passage.wanted.handle.clone(),
-            publish_context: passage.publish_context.clone(),
+            volume_id: operation.volume_spec.handle.clone(),
+            publish_context: operation.publish_context.clone(),
             staging_target_path: directory.clone(),
-            volume_capability: Some(passage.capability.clone()),
-            secrets: self.secret(passage.wanted.stage_secret.as_ref()).await?,
-            volume_context: passage.wanted.attributes.clone(),
+            volume_capability: Some(operation.capability.clone()),
+            secrets: self.secret(operation.volume_spec.stage_secret.as_ref()).await?,
+            volume_context: operation.volume_spec.attributes.clone(),
         };
         self.set_staging(&name, None);
-        let done = passage.driver.stage(request).await;
-        let staging = match &done {
-            Ok(()) => Some(Staging::Done),
-            Err(status) => (!may_still_work(status)).then_some(Staging::Refused),
+        let result = operation.driver.stage(request).await;
+        let staging = match &result {
+            Ok(()) => Some(Staging::Staged),
+            Err(status) => (!is_non_final(status)).then_some(Staging::Failed),
         };
         self.set_staging(&name, staging);
-        done.map_err(|status| rpc_error(&status))
+        result.map_err(|status| rpc_error(&status))
     }
 
     async fn publish(
         &self,
         access: &Access<'_>,
         pod: &Pod,
-        passage: &MountOperation<'_>,
+        operation: &MountOperation<'_>,
     ) -> Result<()> {
-        let MountOperation { wanted, spec, .. } = passage;
-        let mut secrets = self.secret(wanted.publish_secret.as_ref()).await?;
-        let mut volume_context = wanted.attributes.clone();
-        volume_context.extend(wanted.pod_information(pod, spec));
+        let MountOperation { volume_spec, spec, .. } = operation;
+        let mut secrets = self.secret(volume_spec.publish_secret.as_ref()).await?;
+        let mut volume_context = volume_spec.attributes.clone();
+        volume_context.extend(volume_spec.pod_info(pod, spec));
         if !spec.token_requests.is_empty() {
             let tokens = self.tokens(access, pod, spec).await?;
-            let into = if spec.service_account_token_in_secrets {
+            let token_map = if spec.service_account_token_in_secrets {
                 &mut secrets
             } else {
                 &mut volume_context
             };
-            into.insert(TOKENS.to_owned(), tokens);
+            token_map.insert(TOKENS.to_owned(), tokens);
         }
         let request = NodePublishVolumeRequest {
-            volume_id: wanted.handle.clone(),
-            publish_context: passage.publish_context.clone(),
-            staging_target_path: passage.staging.clone(),
-            target_path: text(&passage.target),
-            volume_capability: Some(passage.capability.clone()),
-            readonly: wanted.read_only,
+            volume_id: volume_spec.handle.clone(),
+            publish_context: operation.publish_context.clone(),
+            staging_target_path: operation.staging.clone(),
+            target_path: text(&operation.target),
+            volume_capability: Some(operation.capability.clone()),
+            readonly: volume_spec.read_only,
             secrets,
             volume_context,
         };
-        passage.driver.publish(request).await
+        operation.driver.publish(request).await
     }
 }
 
 impl MountOperation<'_> {
     /// Applies the pod's `fsGroup` to the files, unless the driver does so itself.
     async fn apply_fs_group(&self, pod: &Pod) -> Result<()> {
-        let is_ours = self.wanted.applies_fs_group(&self.spec)
-            && !self.driver.can(rpc::Type::VolumeMountGroup);
-        match volumes::group(pod).filter(|_| is_ours) {
-            Some(group) => volumes::apply_fs_group(&self.target, group, pod).await,
+        let kubelet_applies = self.volume_spec.applies_fs_group(&self.spec)
+            && !self.driver.supports(rpc::Type::VolumeMountGroup);
+        match volumes::group(pod).filter(|_| kubelet_applies) {
+            Some(fs_group) => volumes::apply_fs_group(&self.target, fs_group, pod).await,
             None => Ok(()),
         }
     }

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 /// Maximum number of attempts to update the Node on conflicts.
-const ATTEMPTS: u32 = 10;
+const UPDATE_ATTEMPTS_MAX: u32 = 10;
 /// Annotation with a JSON map from driver name to node ID.
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 
@@ -40,9 +40,13 @@ struct CsiNodeMetadata {
 
 /// Ensures that the node's CSINode exists. Every node has one, even without drivers.
 pub async fn ensure(client: &Client, node: &str) -> Result<(), Error> {
-    let own: Node = client.get(NODES, "", node).await?;
-    let owner =
-        json!({ "apiVersion": "v1", "kind": "Node", "name": node, "uid": own.metadata.uid });
+    let node_object: Node = client.get(NODES, "", node).await?;
+    let owner = json!({
+        "apiVersion": "v1",
+        "kind": "Node",
+        "name": node,
+        "uid": node_object.metadata.uid,
+    });
     let object = json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "CSINode",
         "metadata": { "name": node, "ownerReferences": [owner] }, "spec": { "drivers": [] },
@@ -52,8 +56,14 @@ pub async fn ensure(client: &Client, node: &str) -> Result<(), Error> {
         Err(_) => {}
         Ok(_) => return Ok(()),
     }
-    let found: CsiNode = client.get(CSI_NODES, "", node).await?;
-    if found.metadata.owner_references.iter().flatten().any(|owner| owner.uid == own.metadata.uid) {
+    let existing: CsiNode = client.get(CSI_NODES, "", node).await?;
+    if existing
+        .metadata
+        .owner_references
+        .iter()
+        .flatten()
+        .any(|owner| owner.uid == node_object.metadata.uid)
+    {
         return Ok(());
     }
     // The CSINode is owned by a deleted Node of the same name and would be garbage collected.
@@ -62,8 +72,8 @@ pub async fn ensure(client: &Client, node: &str) -> Result<(), Error> {
 }
 
 /// Builds a driver's entry in the CSINode.
-fn entry(driver: &str, info: &NodeGetInfoResponse) -> Value {
-    let mut keys: Vec<&String> = segments(info).keys().collect();
+fn csi_node_driver(driver: &str, info: &NodeGetInfoResponse) -> Value {
+    let mut keys: Vec<&String> = topology_segments(info).keys().collect();
     keys.sort();
     let limit = Some(info.max_volumes_per_node).filter(|limit| *limit > 0);
     json!({
@@ -74,10 +84,10 @@ fn entry(driver: &str, info: &NodeGetInfoResponse) -> Value {
     })
 }
 
-fn segments(info: &NodeGetInfoResponse) -> &HashMap<String, String> {
-    static NOWHERE: std::sync::LazyLock<HashMap<String, String>> =
+fn topology_segments(info: &NodeGetInfoResponse) -> &HashMap<String, String> {
+    static NO_SEGMENTS: std::sync::LazyLock<HashMap<String, String>> =
         std::sync::LazyLock::new(HashMap::new);
-    info.accessible_topology.as_ref().map_or(&NOWHERE, |topology| &topology.segments)
+    info.accessible_topology.as_ref().map_or(&NO_SEGMENTS, |topology| &topology.segments)
 }
 
 /// The value of the node ID annotation with one driver set or removed.
@@ -98,7 +108,7 @@ pub async fn install(
     driver: &str,
     info: &NodeGetInfoResponse,
 ) -> Result<()> {
-    describe(client, node, driver, Some(info)).await?;
+    update_node(client, node, driver, Some(info)).await?;
     ensure(client, node).await?;
     if update(client, node, driver, info).await.is_ok() {
         return Ok(());
@@ -115,23 +125,23 @@ pub async fn update(
     driver: &str,
     info: &NodeGetInfoResponse,
 ) -> Result<(), Error> {
-    let entry = Patch::Strategic(json!({ "spec": { "drivers": [entry(driver, info)] } }));
+    let entry = Patch::Strategic(json!({ "spec": { "drivers": [csi_node_driver(driver, info)] } }));
     client.patch::<Value>(CSI_NODES, "", node, None, entry).await.map(drop)
 }
 
 /// Writes a driver's node ID and topology labels to the Node, or removes the ID if `info` is
 /// `None`. Retries on conflicts.
-async fn describe(
+async fn update_node(
     client: &Client,
     node: &str,
     driver: &str,
     info: Option<&NodeGetInfoResponse>,
 ) -> Result<()> {
-    for left in (0..ATTEMPTS).rev() {
-        let own: Node = client.get(NODES, "", node).await?;
-        let segments = info.map(segments);
+    for attempts_left in (0..UPDATE_ATTEMPTS_MAX).rev() {
+        let node_object: Node = client.get(NODES, "", node).await?;
+        let segments = info.map(topology_segments);
         for (key, value) in segments.into_iter().flatten() {
-            let label = own.metadata.labels.get(key);
+            let label = node_object.metadata.labels.get(key);
             if let Some(label) = label.filter(|label| *label != value) {
                 let reported = format!("{key:?}:{value:?}");
                 let existing = format!("{key:?}:{label:?}");
@@ -141,9 +151,10 @@ async fn describe(
                 );
             }
         }
-        let annotations =
-            json!({ NODE_IDS: node_ids(&own, driver, info.map(|info| info.node_id.as_str())) });
-        let version = &own.metadata.resource_version;
+        let annotations = json!({
+            NODE_IDS: node_ids(&node_object, driver, info.map(|info| info.node_id.as_str())),
+        });
+        let version = &node_object.metadata.resource_version;
         let metadata = json!({
             "resourceVersion": version,
             "annotations": annotations,
@@ -153,24 +164,24 @@ async fn describe(
             .patch::<Value>(NODES, "", node, None, Patch::Merge(json!({ "metadata": metadata })))
             .await
         {
-            Err(error) if error.is_conflict() && left > 0 => {}
-            done => return Ok(done.map(drop)?),
+            Err(error) if error.is_conflict() && attempts_left > 0 => {}
+            result => return Ok(result.map(drop)?),
         }
     }
     Ok(())
 }
 
 async fn remove(client: &Client, node: &str, driver: &str) -> Result<(), Error> {
-    let gone = Patch::Strategic(
+    let deletion = Patch::Strategic(
         json!({ "spec": { "drivers": [{ "$patch": "delete", "name": driver }] } }),
     );
-    client.patch::<Value>(CSI_NODES, "", node, None, gone).await.map(drop)
+    client.patch::<Value>(CSI_NODES, "", node, None, deletion).await.map(drop)
 }
 
 /// Removes a driver from the CSINode and the Node.
 pub async fn uninstall(client: &Client, node: &str, driver: &str) -> Result<()> {
     remove(client, node, driver).await?;
-    describe(client, node, driver, None).await
+    update_node(client, node, driver, None).await
 }
 
 #[cfg(test)]
@@ -187,14 +198,14 @@ mod tests {
             max_volumes_per_node: 9,
             accessible_topology: Some(topology),
         };
-        let wanted = json!({
+        let volume_spec = json!({
             "name": "d",
             "nodeID": "i-1",
             "topologyKeys": ["zone"],
             "allocatable": {"count": 9},
         });
-        assert_eq!(entry("d", &info), wanted);
-        let bare = entry(
+        assert_eq!(csi_node_driver("d", &info), volume_spec);
+        let bare = csi_node_driver(
             "d",
             &NodeGetInfoResponse { node_id: "i".to_owned(), ..NodeGetInfoResponse::default() },
         );
@@ -203,8 +214,10 @@ mod tests {
 
     #[test]
     fn node_id_annotation_update_preserves_other_drivers() {
-        let node = |ids: &str| json!({"metadata": {"annotations": {NODE_IDS: ids}}});
-        assert_eq!(node_ids(&json!({}), "d", Some("1")), json!(r#"{"d":"1"}"#));
+        let node = |ids: &str| -> Node {
+            serde_json::from_value(json!({"metadata": {"annotations": {NODE_IDS: ids}}})).unwrap()
+        };
+        assert_eq!(node_ids(&Node::default(), "d", Some("1")), json!(r#"{"d":"1"}"#));
         assert_eq!(node_ids(&node(r#"{"e":"2"}"#), "d", Some("1")), json!(r#"{"d":"1","e":"2"}"#));
         assert_eq!(node_ids(&node(r#"{"d":"1","e":"2"}"#), "d", None), json!(r#"{"e":"2"}"#));
         assert_eq!(node_ids(&node(r#"{"d":"1"}"#), "d", None), Value::Null);

@@ -13,10 +13,10 @@ use sha2::{Digest, Sha256};
 use crate::disk;
 
 /// The subdirectory for CSI volumes in a pod's volumes directory.
-pub const FOLDER: &str = "kubernetes.io~csi";
+pub const DIRECTORY: &str = "kubernetes.io~csi";
 const FILE: &str = "vol_data.json";
 /// The directory of staged volumes, relative to the kubelet root.
-const STAGED: &str = "plugins/kubernetes.io/csi";
+const STAGING_DIRECTORY: &str = "plugins/kubernetes.io/csi";
 /// The name of the target path that the driver creates in a pod's volume directory.
 pub const MOUNT: &str = "mount";
 /// The name of the staging path in a staged volume's directory.
@@ -53,61 +53,72 @@ impl Record {
 }
 
 /// The directory of a CSI volume under a pod's `volumes` directory.
+#[deprecated(note = "place=>volume_directory")]
 pub fn place(volumes: &Path, name: &str) -> PathBuf {
-    volumes.join(FOLDER).join(name)
+    volumes.join(DIRECTORY).join(name)
 }
 
 /// The node-wide directory of a staged volume.
+#[deprecated(note = "staging=>staging_directory")]
 pub fn staging(root: &Path, driver: &str, handle: &str) -> PathBuf {
-    root.join(STAGED).join(driver).join(hex::encode(Sha256::digest(handle)))
+    root.join(STAGING_DIRECTORY).join(driver).join(hex::encode(Sha256::digest(handle)))
 }
 
 /// Writes a record. Must precede any driver call for the volume.
-pub fn write(place: &Path, record: &Record) -> io::Result<()> {
-    fs::create_dir_all(place)?;
-    disk::replace(&place.join(FILE), record)
+pub fn write(directory: &Path, record: &Record) -> io::Result<()> {
+    fs::create_dir_all(directory)?;
+    disk::replace(&directory.join(FILE), record)
 }
 
 /// Removes a volume's directory, including the mount point `mount`. A non-empty directory is kept
 /// and returns an error.
-pub fn remove(place: &Path, mount: &str) -> io::Result<()> {
-    let gone = |result: io::Result<()>| match result {
+pub fn remove(directory: &Path, mount: &str) -> io::Result<()> {
+    let ignore_not_found = |result: io::Result<()>| match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
     // The mount point of a block volume is a file.
-    let mount = place.join(mount);
-    gone(if mount.is_file() { fs::remove_file(&mount) } else { fs::remove_dir(&mount) })?;
-    gone(fs::remove_file(place.join(FILE)))?;
-    gone(fs::remove_dir(place))
+    let mount = directory.join(mount);
+    ignore_not_found(if mount.is_file() {
+        fs::remove_file(&mount)
+    } else {
+        fs::remove_dir(&mount)
+    })?;
+    ignore_not_found(fs::remove_file(directory.join(FILE)))?;
+    ignore_not_found(fs::remove_dir(directory))
 }
 
-fn below(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+fn list_directory(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 /// Reads the record in a volume's directory, if any.
-pub fn read(place: &Path) -> Option<Record> {
-    serde_json::from_slice(&fs::read(place.join(FILE)).ok()?).ok()
+pub fn read(directory: &Path) -> Option<Record> {
+    serde_json::from_slice(&fs::read(directory.join(FILE)).ok()?).ok()
 }
 
-fn with_records(places: impl Iterator<Item = PathBuf>) -> Vec<(PathBuf, Record)> {
-    places.filter_map(|place| read(&place).map(|record| (place, record))).collect()
+fn with_records(directories: impl Iterator<Item = PathBuf>) -> Vec<(PathBuf, Record)> {
+    directories.filter_map(|directory| read(&directory).map(|record| (directory, record))).collect()
 }
 
 /// The directories and records of a pod's volumes.
+#[deprecated(note = "of_pod=>list_for_pod")]
 pub fn of_pod(volumes: &Path) -> Vec<(PathBuf, Record)> {
-    with_records(below(&volumes.join(FOLDER)))
+    with_records(list_directory(&volumes.join(DIRECTORY)))
 }
 
 /// The directories and records of staged volumes.
+#[deprecated(note = "staged=>list_staged")]
 pub fn staged(root: &Path) -> Vec<(PathBuf, Record)> {
-    with_records(below(&root.join(STAGED)).flat_map(|driver| below(&driver)))
+    with_records(
+        list_directory(&root.join(STAGING_DIRECTORY)).flat_map(|driver| list_directory(&driver)),
+    )
 }
 
 /// Records of all pods.
+#[deprecated(note = "all=>list_for_all_pods")]
 pub fn all(root: &Path) -> Vec<Record> {
-    below(&root.join("pods"))
+    list_directory(&root.join("pods"))
         .flat_map(|pod| of_pod(&pod.join("volumes")))
         .map(|(_, record)| record)
         .collect()
@@ -123,17 +134,20 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let record =
             |handle: &str| Record { volume_handle: handle.to_owned(), ..Record::default() };
-        let places =
+        let directories =
             ["a", "b"].map(|pod| place(&root.path().join("pods").join(pod).join("volumes"), "pv"));
-        places.iter().for_each(|place| write(place, &record("h")).unwrap());
+        directories.iter().for_each(|directory| write(directory, &record("h")).unwrap());
         assert_eq!(all(root.path()), [record("h"), record("h")]);
-        fs::create_dir(places[0].join("mount")).unwrap();
-        fs::write(places[0].join("mount/file"), "").unwrap();
-        assert!(remove(&places[0], MOUNT).is_err(), "the mount directory is not empty");
-        fs::remove_file(places[0].join("mount/file")).unwrap();
-        remove(&places[0], MOUNT).unwrap();
-        remove(&places[0], MOUNT).unwrap();
-        assert_eq!(of_pod(&root.path().join("pods/b/volumes")), [(places[1].clone(), record("h"))]);
+        fs::create_dir(directories[0].join("mount")).unwrap();
+        fs::write(directories[0].join("mount/file"), "").unwrap();
+        assert!(remove(&directories[0], MOUNT).is_err(), "the mount directory is not empty");
+        fs::remove_file(directories[0].join("mount/file")).unwrap();
+        remove(&directories[0], MOUNT).unwrap();
+        remove(&directories[0], MOUNT).unwrap();
+        assert_eq!(
+            of_pod(&root.path().join("pods/b/volumes")),
+            [(directories[1].clone(), record("h"))]
+        );
         assert_eq!(all(root.path()).len(), 1);
         let staging = staging(root.path(), "d", "h/with/slashes");
         write(&staging, &record("h/with/slashes")).unwrap();

@@ -22,7 +22,7 @@ pub async fn run(csi: Arc<Csi>, cancel: CancellationToken) {
     // Covers volumes that failed to unstage when their last pod terminated, or that a previous
     // kubelet process left.
     let sweep = async {
-        announce(&csi).await;
+        create_csi_node(&csi).await;
         loop {
             tokio::time::sleep(SWEEP_PERIOD).await;
             csi.unstage_unused(|_| true).await;
@@ -37,7 +37,7 @@ pub async fn run(csi: Arc<Csi>, cancel: CancellationToken) {
 
 /// Creates the CSINode, retrying until it succeeds. Even a node without drivers has one, so that
 /// clients can see the empty driver list.
-async fn announce(csi: &Csi) {
+async fn create_csi_node(csi: &Csi) {
     // The Node is being registered concurrently and may not exist yet.
     let mut backoff = API_BACKOFF.start();
     while let Err(error) = node_objects::ensure(&csi.client, &csi.node).await {
@@ -47,10 +47,10 @@ async fn announce(csi: &Csi) {
 }
 
 /// The reason to reject a driver, if any.
-fn refusal(info: &PluginInfo) -> Option<String> {
-    let speaks = |version: &String| version.trim_start_matches('v').starts_with("1.");
+fn rejection_reason(info: &PluginInfo) -> Option<String> {
+    let is_v1 = |version: &String| version.trim_start_matches('v').starts_with("1.");
     let versions = info.supported_versions.join(", ");
-    (!info.supported_versions.iter().any(speaks))
+    (!info.supported_versions.iter().any(is_v1))
         .then(|| format!("none of the driver's versions {versions} is 1.x"))
 }
 
@@ -61,8 +61,8 @@ impl PluginHandler for Csi {
     }
 
     async fn register(self: Arc<Self>, endpoint: &Path, info: &PluginInfo) -> anyhow::Result<()> {
-        if let Some(refusal) = refusal(info) {
-            bail!(refusal);
+        if let Some(rejection) = rejection_reason(info) {
+            bail!(rejection);
         }
         let (driver, node) = Driver::connect(endpoint).await?;
         node_objects::install(&self.client, &self.node, &info.name, &node).await?;
@@ -93,7 +93,7 @@ mod tests {
             supported_versions: vec![version.to_owned()],
             ..PluginInfo::default()
         };
-        assert_eq!(refusal(&info("1.0.0")), None);
-        assert!(refusal(&info("0.3.0")).is_some());
+        assert_eq!(rejection_reason(&info("1.0.0")), None);
+        assert!(rejection_reason(&info("0.3.0")).is_some());
     }
 }

@@ -46,6 +46,7 @@ impl StatsCache {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VolumeStats {
     /// Capacity and usage, if reported.
+    #[deprecated(note = "room=>file_system")]
     pub room: Option<FileSystem>,
     /// Whether the volume condition is abnormal, if reported.
     pub is_abnormal: Option<bool>,
@@ -59,7 +60,7 @@ impl Csi {
             return VolumeStats::default();
         };
         let Ok(driver) = self.driver(&record.driver_name) else { return VolumeStats::default() };
-        if !driver.can(rpc::Type::GetVolumeStats) {
+        if !driver.supports(rpc::Type::GetVolumeStats) {
             return VolumeStats::default();
         }
         let staging = records::staging(&self.root, &record.driver_name, &record.volume_handle)
@@ -67,14 +68,16 @@ impl Csi {
         let request = NodeGetVolumeStatsRequest {
             volume_id: record.volume_handle,
             volume_path: text(target),
-            staging_target_path: if driver.can(rpc::Type::StageUnstageVolume) {
+            staging_target_path: if driver.supports(rpc::Type::StageUnstageVolume) {
                 text(&staging)
             } else {
                 String::new()
             },
         };
         match driver.stats(request).await {
-            Ok(response) => stats_from_response(&response, driver.can(rpc::Type::VolumeCondition)),
+            Ok(response) => {
+                stats_from_response(&response, driver.supports(rpc::Type::VolumeCondition))
+            }
             Err(error) => {
                 tracing::debug!(
                     volume = record.name,
@@ -89,19 +92,19 @@ impl Csi {
 
 fn stats_from_response(
     response: &NodeGetVolumeStatsResponse,
-    knows_condition: bool,
+    supports_condition: bool,
 ) -> VolumeStats {
-    let of = |unit: Unit| response.usage.iter().find(|usage| usage.unit() == unit);
+    let usage_in = |unit: Unit| response.usage.iter().find(|usage| usage.unit() == unit);
     let amount = |value: i64| u64::try_from(value).unwrap_or(0);
-    let room = |bytes: &VolumeUsage| FileSystem {
+    let file_system = |bytes: &VolumeUsage| FileSystem {
         capacity_bytes: amount(bytes.total),
         available_bytes: amount(bytes.available),
-        inodes: of(Unit::Inodes).map_or(0, |inodes| amount(inodes.total)),
-        inodes_free: of(Unit::Inodes).map_or(0, |inodes| amount(inodes.available)),
+        inodes: usage_in(Unit::Inodes).map_or(0, |inodes| amount(inodes.total)),
+        inodes_free: usage_in(Unit::Inodes).map_or(0, |inodes| amount(inodes.available)),
     };
-    let condition = response.volume_condition.as_ref().filter(|_| knows_condition);
+    let condition = response.volume_condition.as_ref().filter(|_| supports_condition);
     VolumeStats {
-        room: of(Unit::Bytes).map(room),
+        room: usage_in(Unit::Bytes).map(file_system),
         is_abnormal: condition.map(|condition| condition.abnormal),
     }
 }
@@ -124,11 +127,11 @@ mod tests {
             usage: vec![usage(Unit::Inodes, 10, 4), usage(Unit::Bytes, 100, 30)],
             volume_condition: Some(VolumeCondition { abnormal: true, message: "slow".to_owned() }),
         };
-        let room =
+        let file_system =
             FileSystem { capacity_bytes: 100, available_bytes: 30, inodes: 10, inodes_free: 4 };
         assert_eq!(
             stats_from_response(&response, true),
-            VolumeStats { room: Some(room), is_abnormal: Some(true) }
+            VolumeStats { room: Some(file_system), is_abnormal: Some(true) }
         );
         assert_eq!(
             stats_from_response(&response, false).is_abnormal,

@@ -28,7 +28,7 @@ use crate::{testing, volumes::Tokens};
 struct MockDriver {
     is_broken: std::sync::Arc<AtomicBool>,
     /// The error to return from `NodeStageVolume`.
-    refusal: std::sync::Arc<Mutex<Option<Status>>>,
+    stage_error: std::sync::Arc<Mutex<Option<Status>>>,
     calls: std::sync::Arc<Mutex<Vec<&'static str>>>,
 }
 
@@ -64,7 +64,7 @@ impl Node for MockDriver {
         _: Request<NodeStageVolumeRequest>,
     ) -> Result<Response<NodeStageVolumeResponse>, Status> {
         self.calls.lock().push("stage");
-        self.refusal
+        self.stage_error
             .lock()
             .clone()
             .map_or_else(|| Ok(Response::new(NodeStageVolumeResponse {})), Err)
@@ -121,12 +121,12 @@ impl Csi {
             root: root.to_owned(),
             node: "n".to_owned(),
             health: NodeHealth::default(),
-            own: NodeWatcher::unknown(),
+            node_watcher: NodeWatcher::unknown(),
             drivers: Mutex::default(),
             locks: KeyLocks::default(),
             staged: Mutex::default(),
             published: Mutex::default(),
-            beyond_limit: Mutex::default(),
+            attach_limit_exceeded: Mutex::default(),
         }
     }
 }
@@ -142,8 +142,8 @@ async fn node(root: &Path, driver: &MockDriver, spec: &serde_json::Value) -> Csi
         &socket,
         tonic::transport::Server::builder().add_service(NodeServer::new(driver.clone())),
     );
-    let (met, _) = Driver::connect(&socket).await.unwrap();
-    csi.drivers.lock().insert("folders".to_owned(), met);
+    let (drivers_ready, _) = Driver::connect(&socket).await.unwrap();
+    csi.drivers.lock().insert("folders".to_owned(), drivers_ready);
     csi
 }
 
@@ -152,31 +152,31 @@ async fn missing_driver_does_not_block_cleanup_of_other_volumes() {
     let root = tempfile::tempdir().unwrap();
     let csi = node(root.path(), &MockDriver::default(), &json!({})).await;
     let volumes = root.path().join("pods/u/volumes");
-    let place = |driver: &str| records::place(&volumes, driver);
+    let directory = |driver: &str| records::place(&volumes, driver);
     for driver in ["a-gone", "folders"] {
         let record = Record {
             driver_name: driver.into(),
             volume_handle: driver.into(),
             ..Record::default()
         };
-        records::write(&place(driver), &record).unwrap();
+        records::write(&directory(driver), &record).unwrap();
         records::write(&records::staging(root.path(), driver, driver), &record).unwrap();
-        fs::create_dir(place(driver).join(MOUNT)).unwrap();
+        fs::create_dir(directory(driver).join(MOUNT)).unwrap();
     }
-    let is_left = |driver: &str| {
+    let has_record = |driver: &str| {
         records::staged(root.path()).iter().any(|(_, record)| record.driver_name == driver)
     };
-    let other_is_back = async {
-        while place("folders").exists() || is_left("folders") {
+    let reregister_other = async {
+        while directory("folders").exists() || has_record("folders") {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     tokio::select! {
         () = csi.unmount_all(&volumes) => panic!("who took the volume of the driver that is gone?"),
-        () = other_is_back => {}
+        () = reregister_other => {}
         () = tokio::time::sleep(Duration::from_secs(10)) => panic!("the other driver's volume stays"),
     }
-    assert!(place("a-gone").exists() && is_left("a-gone"));
+    assert!(directory("a-gone").exists() && has_record("a-gone"));
 }
 
 #[tokio::test]
@@ -196,7 +196,7 @@ async fn republish_applies_fs_group_and_keeps_the_mount_on_failure() {
     .unwrap();
     let volume: Volume =
         serde_json::from_value(json!({"name": "v", "csi": {"driver": "folders"}})).unwrap();
-    let wanted = VolumeSpec::inline(&pod, &volume).unwrap();
+    let volume_spec = VolumeSpec::inline(&pod, &volume).unwrap();
     let client = csi.client.clone();
     let tokens = Tokens::default();
     let mount = async |is_refresh| {
@@ -207,7 +207,7 @@ async fn republish_applies_fs_group_and_keeps_the_mount_on_failure() {
             csi: &csi,
             is_refresh,
         };
-        csi.mount(&access, &pod, &wanted, &root.path().join("volumes")).await
+        csi.mount(&access, &pod, &volume_spec, &root.path().join("volumes")).await
     };
     for is_refresh in [false, true] {
         let target = mount(is_refresh).await.unwrap();
@@ -232,15 +232,15 @@ async fn exceeded_attach_limit_is_detected_from_the_attach_error() {
     let volume =
         serde_json::from_value(json!({"metadata": {"name": "v"}, "spec": {"csi": source}}))
             .unwrap();
-    let wanted = VolumeSpec::persistent(&volume, false).unwrap();
+    let volume_spec = VolumeSpec::persistent(&volume, false).unwrap();
     for (error, expected) in
         [(json!({"errorCode": 8}), true), (json!({"errorCode": 5}), false), (json!({}), false)]
     {
         let attachment = json!({"status": {"attachError": error}});
         let client =
-            testing::client(&[(VOLUME_ATTACHMENTS, "", &wanted.attachment("n"), attachment)]);
+            testing::client(&[(VOLUME_ATTACHMENTS, "", &volume_spec.attachment("n"), attachment)]);
         assert_eq!(
-            Csi::without_drivers(&client, root.path()).is_exhausted(&wanted).await,
+            Csi::without_drivers(&client, root.path()).is_attach_limit_reached(&volume_spec).await,
             expected
         );
     }
@@ -256,7 +256,7 @@ async fn volume_is_staged_once_and_unstaged_except_after_a_final_error() {
     let volume =
         serde_json::from_value(json!({"metadata": {"name": "v"}, "spec": {"csi": source}}))
             .unwrap();
-    let wanted = VolumeSpec::persistent(&volume, false).unwrap();
+    let volume_spec = VolumeSpec::persistent(&volume, false).unwrap();
     let client = csi.client.clone();
     let tokens = Tokens::default();
     let volumes = |pod: &str| root.path().join("pods").join(pod).join("volumes");
@@ -268,7 +268,7 @@ async fn volume_is_staged_once_and_unstaged_except_after_a_final_error() {
             csi: &csi,
             is_refresh: false,
         };
-        csi.mount(&access, &Pod::default(), &wanted, &volumes(pod)).await
+        csi.mount(&access, &Pod::default(), &volume_spec, &volumes(pod)).await
     };
     let requests = || std::mem::take(&mut *driver.calls.lock());
     mount("a").await.unwrap();
@@ -277,11 +277,11 @@ async fn volume_is_staged_once_and_unstaged_except_after_a_final_error() {
     assert_eq!(requests(), ["stage"], "the volume stays staged while another pod uses it");
     csi.unmount_all(&volumes("b")).await;
     assert_eq!(requests(), ["unstage"]);
-    for (refusal, expected) in [
+    for (stage_error, expected) in [
         (Status::invalid_argument("never"), &["stage"][..]),
         (Status::deadline_exceeded("later"), &["stage", "unstage"]),
     ] {
-        *driver.refusal.lock() = Some(refusal);
+        *driver.stage_error.lock() = Some(stage_error);
         mount("c").await.unwrap_err();
         csi.unmount_all(&volumes("c")).await;
         assert_eq!(requests(), expected);

@@ -50,6 +50,7 @@ pub struct VolumeSpec {
     /// The Secret for `NodeExpandVolume`.
     pub expand_secret: Option<SecretName>,
     /// The PVC's pending expansion, if any.
+    #[deprecated(note = "growth=>pending_expansion")]
     pub growth: Option<PendingExpansion>,
 }
 
@@ -97,7 +98,7 @@ pub struct TokenRequest {
     pub expiration_seconds: Option<i64>,
 }
 
-fn named(reference: Option<&SecretReference>) -> Option<SecretName> {
+fn secret_name(reference: Option<&SecretReference>) -> Option<SecretName> {
     let reference = reference?;
     Some((
         reference.namespace.clone().unwrap_or_default(),
@@ -121,9 +122,9 @@ impl VolumeSpec {
             read_only,
             is_ephemeral: false,
             is_block: spec.volume_mode.as_deref() == Some("Block"),
-            stage_secret: named(source.node_stage_secret_ref.as_ref()),
-            publish_secret: named(source.node_publish_secret_ref.as_ref()),
-            expand_secret: named(source.node_expand_secret_ref.as_ref()),
+            stage_secret: secret_name(source.node_stage_secret_ref.as_ref()),
+            publish_secret: secret_name(source.node_publish_secret_ref.as_ref()),
+            expand_secret: secret_name(source.node_expand_secret_ref.as_ref()),
             growth: None,
         })
     }
@@ -156,6 +157,7 @@ impl VolumeSpec {
 
     /// Returns an error message if the driver does not support the volume's lifecycle mode. Inline
     /// volumes are opt-in, because no administrator reviews their attributes.
+    #[deprecated(note = "refusal=>lifecycle_mode_error")]
     pub fn refusal(&self, spec: &DriverSpec) -> Option<String> {
         let mode = self.lifecycle_mode();
         let driver = &self.driver;
@@ -175,13 +177,13 @@ impl VolumeSpec {
     }
 
     /// The error for a driver that is not registered.
-    pub fn without_driver(&self, error: anyhow::Error) -> VolumeError {
-        let (step, what) = if self.is_ephemeral {
+    pub fn missing_driver_error(&self, error: anyhow::Error) -> VolumeError {
+        let (step, failure) = if self.is_ephemeral {
             (Step::Publish, "mounter.SetUpAt failed to get CSI client")
         } else {
             (Step::Stage, "attacher.MountDevice failed to create newCsiDriverClient")
         };
-        step.failed(error.context(format!("kubernetes.io/csi: {what}")))
+        step.failed(error.context(format!("kubernetes.io/csi: {failure}")))
     }
 
     /// The volume's name in the node's status.
@@ -190,26 +192,28 @@ impl VolumeSpec {
     }
 
     /// The name of the volume's VolumeAttachment on `node`.
+    #[deprecated(note = "attachment=>attachment_name")]
     pub fn attachment(&self, node: &str) -> String {
         attachment_name(&self.driver, &self.handle, node)
     }
 
-    /// The access type and mode to request. `group` is set if the driver applies `fsGroup` itself.
-    pub fn capability(&self, driver: &Driver, group: Option<u32>) -> VolumeCapability {
-        let tells_pods_apart = driver.can(rpc::Type::SingleNodeMultiWriter);
-        let files = || MountVolume {
+    /// The access type and mode to request. `fs_group` is set if the driver applies `fsGroup`
+    /// itself.
+    pub fn capability(&self, driver: &Driver, fs_group: Option<u32>) -> VolumeCapability {
+        let supports_multi_writer = driver.supports(rpc::Type::SingleNodeMultiWriter);
+        let mount_volume = || MountVolume {
             fs_type: self.fs_type.clone(),
             mount_flags: self.mount_options.clone(),
-            volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
+            volume_mount_group: fs_group.map(|fs_group| fs_group.to_string()).unwrap_or_default(),
         };
         let access = if self.is_block {
             AccessType::Block(BlockVolume {})
         } else {
-            AccessType::Mount(files())
+            AccessType::Mount(mount_volume())
         };
         VolumeCapability {
             access_mode: Some(AccessMode {
-                mode: mode(self.access_modes.first(), tells_pods_apart).into(),
+                mode: csi_access_mode(self.access_modes.first(), supports_multi_writer).into(),
             }),
             access_type: Some(access),
         }
@@ -217,22 +221,24 @@ impl VolumeSpec {
 
     /// Whether the kubelet applies the pod's `fsGroup` to the volume.
     pub fn applies_fs_group(&self, spec: &DriverSpec) -> bool {
-        let is_once = self.is_ephemeral
+        let is_read_write_once = self.is_ephemeral
             || self.access_modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
         match spec.fs_group_policy {
             _ if self.read_only || self.is_block => false,
             FsGroupPolicy::None => false,
             FsGroupPolicy::File => true,
-            FsGroupPolicy::ReadWriteOnceWithFsType => !self.fs_type.is_empty() && is_once,
+            FsGroupPolicy::ReadWriteOnceWithFsType => {
+                !self.fs_type.is_empty() && is_read_write_once
+            }
         }
     }
 
     /// Pod information to add to the volume context. Empty unless the driver sets `podInfoOnMount`.
-    pub fn pod_information(&self, pod: &Pod, spec: &DriverSpec) -> HashMap<String, String> {
+    pub fn pod_info(&self, pod: &Pod, spec: &DriverSpec) -> HashMap<String, String> {
         if !spec.pod_info_on_mount {
             return HashMap::new();
         }
-        let account = pod
+        let service_account = pod
             .spec
             .as_ref()
             .and_then(|spec| spec.service_account_name.as_deref())
@@ -241,7 +247,7 @@ impl VolumeSpec {
             ("pod.name", model::name(pod)),
             ("pod.namespace", model::namespace(pod)),
             ("pod.uid", model::uid(pod)),
-            ("serviceAccount.name", account),
+            ("serviceAccount.name", service_account),
             ("ephemeral", if self.is_ephemeral { "true" } else { "false" }),
         ];
         fields
@@ -253,8 +259,8 @@ impl VolumeSpec {
 
 /// Maps an access mode to CSI. Drivers with `SINGLE_NODE_MULTI_WRITER` support two additional
 /// modes.
-fn mode(access_mode: Option<&String>, tells_pods_apart: bool) -> Mode {
-    match (access_mode.map_or("ReadWriteOnce", String::as_str), tells_pods_apart) {
+fn csi_access_mode(access_mode: Option<&String>, supports_multi_writer: bool) -> Mode {
+    match (access_mode.map_or("ReadWriteOnce", String::as_str), supports_multi_writer) {
         ("ReadWriteMany", _) => Mode::MultiNodeMultiWriter,
         ("ReadOnlyMany", _) => Mode::MultiNodeReaderOnly,
         ("ReadWriteOncePod", true) => Mode::SingleNodeSingleWriter,
@@ -288,21 +294,26 @@ mod tests {
             json!({"csi": source, "accessModes": ["ReadWriteOnce"], "mountOptions": ["noatime"]});
         let volume =
             serde_json::from_value(json!({"metadata": {"name": "pv"}, "spec": spec})).unwrap();
-        let wanted = VolumeSpec::persistent(&volume, true).unwrap();
+        let volume_spec = VolumeSpec::persistent(&volume, true).unwrap();
         assert_eq!(
-            (wanted.name.as_str(), wanted.unique_name().as_str()),
+            (volume_spec.name.as_str(), volume_spec.unique_name().as_str()),
             ("pv", "kubernetes.io/csi/d^h")
         );
-        assert_eq!(wanted.stage_secret, Some(("m".to_owned(), "s".to_owned())));
-        assert!(wanted.read_only && !wanted.is_ephemeral && wanted.attributes["k"] == "v");
+        assert_eq!(volume_spec.stage_secret, Some(("m".to_owned(), "s".to_owned())));
+        assert!(
+            volume_spec.read_only
+                && !volume_spec.is_ephemeral
+                && volume_spec.attributes["k"] == "v"
+        );
         let inline =
             json!({"name": "v", "csi": {"driver": "d", "nodePublishSecretRef": {"name": "s"}}});
-        let wanted = VolumeSpec::inline(&pod(), &serde_json::from_value(inline).unwrap()).unwrap();
-        assert_eq!(wanted.publish_secret, Some(("n".to_owned(), "s".to_owned())));
+        let volume_spec =
+            VolumeSpec::inline(&pod(), &serde_json::from_value(inline).unwrap()).unwrap();
+        assert_eq!(volume_spec.publish_secret, Some(("n".to_owned(), "s".to_owned())));
         // `printf uv | sha256sum`
         assert!(
-            wanted.is_ephemeral
-                && wanted.handle
+            volume_spec.is_ephemeral
+                && volume_spec.handle
                     == "csi-e6184ce10e266134fdcfa401e8f1a95005bcd4f18d16b62b757323e2833fe9a9"
         );
         let path = serde_json::from_value(json!({"spec": {"hostPath": {"path": "/a"}}})).unwrap();
@@ -311,7 +322,7 @@ mod tests {
 
     #[test]
     fn access_modes_map_to_csi_modes() {
-        let mode = |name: &str, apart| mode(Some(&name.to_owned()), apart);
+        let mode = |name: &str, multi_writer| csi_access_mode(Some(&name.to_owned()), multi_writer);
         assert_eq!(mode("ReadWriteOnce", false), Mode::SingleNodeWriter);
         assert_eq!(mode("ReadWriteOnce", true), Mode::SingleNodeMultiWriter);
         assert_eq!(mode("ReadWriteOncePod", true), Mode::SingleNodeSingleWriter);
@@ -349,35 +360,34 @@ mod tests {
 
     #[test]
     fn unsupported_lifecycle_mode_is_rejected() {
-        let refusal = |modes: &[&str], is_ephemeral| {
+        let rejection = |modes: &[&str], is_ephemeral| {
             let volume_lifecycle_modes = modes.iter().map(|mode| (*mode).to_owned()).collect();
-            let wanted = VolumeSpec { driver: "d".into(), is_ephemeral, ..VolumeSpec::default() };
-            wanted
+            let volume_spec =
+                VolumeSpec { driver: "d".into(), is_ephemeral, ..VolumeSpec::default() };
+            volume_spec
                 .refusal(&DriverSpec { volume_lifecycle_modes, ..DriverSpec::default() })
                 .unwrap_or_default()
         };
         for (modes, is_ephemeral) in
             [(&[][..], false), (&["Persistent"], false), (&["Persistent", "Ephemeral"], true)]
         {
-            assert_eq!(refusal(modes, is_ephemeral), "", "{modes:?}");
+            assert_eq!(rejection(modes, is_ephemeral), "", "{modes:?}");
         }
-        let words = "volume mode \"Ephemeral\" not supported by driver d";
-        assert_eq!(refusal(&[], true), format!("{words} (no CSIDriver object)"));
+        let message = "volume mode \"Ephemeral\" not supported by driver d";
+        assert_eq!(rejection(&[], true), format!("{message} (no CSIDriver object)"));
         assert_eq!(
-            refusal(&["Persistent"], true),
-            format!("{words} (only supports [\"Persistent\"])")
+            rejection(&["Persistent"], true),
+            format!("{message} (only supports [\"Persistent\"])")
         );
-        assert!(refusal(&["Ephemeral"], false).contains("\"Persistent\" not supported"));
+        assert!(rejection(&["Ephemeral"], false).contains("\"Persistent\" not supported"));
     }
 
     #[test]
     fn pod_info_is_passed_only_with_pod_info_on_mount() {
-        let wanted = VolumeSpec { is_ephemeral: true, ..VolumeSpec::default() };
-        assert!(wanted.pod_information(&pod(), &DriverSpec::default()).is_empty());
-        let fields = wanted.pod_information(
-            &pod(),
-            &DriverSpec { pod_info_on_mount: true, ..DriverSpec::default() },
-        );
+        let volume_spec = VolumeSpec { is_ephemeral: true, ..VolumeSpec::default() };
+        assert!(volume_spec.pod_info(&pod(), &DriverSpec::default()).is_empty());
+        let fields = volume_spec
+            .pod_info(&pod(), &DriverSpec { pod_info_on_mount: true, ..DriverSpec::default() });
         assert_eq!(
             (
                 fields["csi.storage.k8s.io/pod.uid"].as_str(),
@@ -389,13 +399,13 @@ mod tests {
 
     #[test]
     fn fs_group_applies_to_inline_volumes_with_an_fs_type() {
-        let is_given = |fs_type: &str| {
+        let is_passed = |fs_type: &str| {
             let volume = serde_json::from_value(
                 json!({"name": "v", "csi": {"driver": "d", "fsType": fs_type}}),
             )
             .unwrap();
             VolumeSpec::inline(&pod(), &volume).unwrap().applies_fs_group(&DriverSpec::default())
         };
-        assert!(is_given("ext4") && !is_given(""));
+        assert!(is_passed("ext4") && !is_passed(""));
     }
 }

@@ -28,14 +28,14 @@ pub struct Allocation {
     /// Device IDs.
     pub devices: BTreeSet<String>,
     /// The plugin's `Allocate` response.
-    pub needs: ContainerAllocateResponse,
+    pub allocate_response: ContainerAllocateResponse,
 }
 
 /// Candidate devices for a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Choice {
+pub struct Candidates {
     /// Devices that must be included, such as those reused from the pod's init containers.
-    pub kept: BTreeSet<String>,
+    pub required: BTreeSet<String>,
     /// The remaining available devices.
     pub free: BTreeSet<String>,
 }
@@ -46,7 +46,7 @@ pub struct Inventory {
     /// A resource keeps its entry after its plugin disconnects.
     pub resources: BTreeMap<String, Vec<Device>>,
     /// Current allocations.
-    pub held: Vec<Allocation>,
+    pub allocations: Vec<Allocation>,
 }
 
 /// Whether a container is an ordinary init container, which exits before the next one starts.
@@ -57,14 +57,14 @@ fn is_ordinary_init_container(pod: &Pod, container: &str) -> bool {
 }
 
 /// The NUMA nodes that a device has affinity to.
-fn nodes(device: &Device) -> Nodes {
+fn numa_affinity(device: &Device) -> Nodes {
     let nodes = device.topology.iter().flat_map(|topology| &topology.nodes);
-    nodes.filter_map(|node| u32::try_from(node.id).ok()).fold(0, |all, node| all | bit(node))
+    nodes.filter_map(|node| u32::try_from(node.id).ok()).fold(0, |total, node| total | bit(node))
 }
 
 impl Inventory {
     /// The total and healthy device counts of each resource.
-    pub fn amounts(&self) -> BTreeMap<String, DeviceCounts> {
+    pub fn device_counts(&self) -> BTreeMap<String, DeviceCounts> {
         let count = |devices: &Vec<Device>| {
             let healthy = devices.iter().filter(|device| device.health == HEALTHY).count();
             DeviceCounts { total: devices.len(), healthy }
@@ -74,16 +74,16 @@ impl Inventory {
 
     /// The plugin resources that a container requests and has not been allocated yet, with their
     /// amounts. Excludes resources backed by a DRA claim, even if a plugin once advertised them.
-    pub fn wants(&self, pod: &Pod, spec: &ContainerSpec) -> Vec<(String, usize)> {
+    pub fn unallocated_requests(&self, pod: &Pod, spec: &ContainerSpec) -> Vec<(String, usize)> {
         let limits = spec.resources.as_ref().and_then(|resources| resources.limits.as_ref());
-        let wanted = limits.into_iter().flatten().filter_map(|(name, amount)| {
+        let requests = limits.into_iter().flatten().filter_map(|(name, amount)| {
             let amount = amount
                 .0
                 .parse::<Quantity>()
                 .ok()
                 .and_then(|amount| usize::try_from(amount.whole()).ok())?;
-            let has = |held: &Allocation| {
-                (held.pod.as_str(), &held.container, &held.resource)
+            let is_allocated = |allocation: &Allocation| {
+                (allocation.pod.as_str(), &allocation.container, &allocation.resource)
                     == (model::uid(pod), &spec.name, name)
             };
             let is_claimed = model::extended_requests(pod, &spec.name)
@@ -91,35 +91,35 @@ impl Inventory {
             let is_new = self.resources.contains_key(name)
                 && amount > 0
                 && !is_claimed
-                && !self.held.iter().any(has);
+                && !self.allocations.iter().any(is_allocated);
             is_new.then(|| (name.clone(), amount))
         });
-        wanted.collect()
+        requests.collect()
     }
 
     /// Topology hints for the containers' devices: one list per resource with NUMA affinity.
     pub fn topology_hints(&self, pod: &Pod, containers: &[&ContainerSpec]) -> Vec<Hints> {
-        let mut passing = BTreeMap::<String, usize>::new();
-        let mut lasting = BTreeMap::<String, usize>::new();
+        let mut init_only = BTreeMap::<String, usize>::new();
+        let mut long_running = BTreeMap::<String, usize>::new();
         for spec in containers {
-            for (resource, amount) in self.wants(pod, spec) {
+            for (resource, amount) in self.unallocated_requests(pod, spec) {
                 if is_ordinary_init_container(pod, &spec.name) {
-                    let most = passing.entry(resource).or_default();
-                    *most = amount.max(*most);
+                    let max = init_only.entry(resource).or_default();
+                    *max = amount.max(*max);
                 } else {
-                    *lasting.entry(resource).or_default() += amount;
+                    *long_running.entry(resource).or_default() += amount;
                 }
             }
         }
         // Later containers reuse the devices of init containers.
-        for (resource, amount) in passing {
-            let all = lasting.entry(resource).or_default();
-            *all = amount.max(*all);
+        for (resource, amount) in init_only {
+            let total = long_running.entry(resource).or_default();
+            *total = amount.max(*total);
         }
-        let of = |(resource, amount): (&String, &usize)| {
+        let resource_hints = |(resource, amount): (&String, &usize)| {
             self.hints(pod, containers.first()?, resource, *amount)
         };
-        lasting.iter().filter_map(of).collect()
+        long_running.iter().filter_map(resource_hints).collect()
     }
 
     /// The sets of NUMA nodes that can supply `amount` devices, or `None` if the resource has no
@@ -131,46 +131,53 @@ impl Inventory {
         resource: &str,
         amount: usize,
     ) -> Option<Hints> {
-        let near: BTreeMap<&String, Nodes> = self
+        let affinity: BTreeMap<&String, Nodes> = self
             .resources
             .get(resource)?
             .iter()
-            .map(|device| (&device.id, nodes(device)))
+            .map(|device| (&device.id, numa_affinity(device)))
             .collect();
-        let all = near.values().fold(0, |all, nodes| all | nodes);
-        if all == 0 {
+        let all_nodes = affinity.values().fold(0, |all_nodes, nodes| all_nodes | nodes);
+        if all_nodes == 0 {
             return None;
         }
-        let Ok(choice) = self.choose(pod, spec, resource, amount, None) else {
+        let Ok(candidates) = self.choose(pod, spec, resource, amount, None) else {
             return Some(Hints::new());
         };
-        let is_on =
-            |nodes: Nodes, device: &String| near.get(device).is_some_and(|own| own & nodes != 0);
-        let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
-        let has = |nodes: Nodes| count(near.values().filter(|own| **own & nodes != 0).count());
-        let has_free = |nodes: Nodes| {
-            let of_both =
-                choice.kept.iter().chain(&choice.free).filter(|device| is_on(nodes, device));
-            // Devices of init containers are always reused first, so a hint must cover them.
-            let is_kept = choice
-                .kept
-                .iter()
-                .all(|device| near.get(device) == Some(&0) || is_on(nodes, device));
-            if is_kept { count(of_both.count()) } else { 0 }
+        let is_on = |nodes: Nodes, device: &String| {
+            affinity.get(device).is_some_and(|device_nodes| device_nodes & nodes != 0)
         };
-        Some(hints(all, count(amount), has, has_free))
+        let to_u64 = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
+        let total_count = |nodes: Nodes| {
+            to_u64(affinity.values().filter(|device_nodes| **device_nodes & nodes != 0).count())
+        };
+        let free_count = |nodes: Nodes| {
+            let on_nodes = candidates
+                .required
+                .iter()
+                .chain(&candidates.free)
+                .filter(|device| is_on(nodes, device));
+            // Devices of init containers are always reused first, so a hint must cover them.
+            let covers_required = candidates
+                .required
+                .iter()
+                .all(|device| affinity.get(device) == Some(&0) || is_on(nodes, device));
+            if covers_required { to_u64(on_nodes.count()) } else { 0 }
+        };
+        Some(hints(all_nodes, to_u64(amount), total_count, free_count))
     }
 
-    /// The candidates for allocating `amount` devices, preferring the NUMA nodes in `near`. Fails
-    /// with the Kubernetes error message if there are too few.
+    /// The candidates for allocating `amount` devices, preferring the NUMA nodes in `affinity`.
+    /// Fails with the Kubernetes error message if there are too few.
+    #[deprecated(note = "choose=>candidates")]
     pub fn choose(
         &self,
         pod: &Pod,
         spec: &ContainerSpec,
         resource: &str,
         amount: usize,
-        near: Option<Nodes>,
-    ) -> Result<Choice> {
+        affinity: Option<Nodes>,
+    ) -> Result<Candidates> {
         let devices = self.resources.get(resource).map(Vec::as_slice).unwrap_or_default();
         let healthy: BTreeSet<&String> = devices
             .iter()
@@ -180,80 +187,97 @@ impl Inventory {
         if healthy.is_empty() {
             bail!("no healthy devices present; cannot allocate unhealthy devices {resource}");
         }
-        let of_resource = || self.held.iter().filter(|held| held.resource == resource);
-        let passes = |held: &&Allocation| {
-            held.pod == model::uid(pod)
-                && held.container != spec.name
-                && is_ordinary_init_container(pod, &held.container)
+        let resource_allocations =
+            || self.allocations.iter().filter(|allocation| allocation.resource == resource);
+        let is_reusable = |allocation: &&Allocation| {
+            allocation.pod == model::uid(pod)
+                && allocation.container != spec.name
+                && is_ordinary_init_container(pod, &allocation.container)
         };
-        let taken: BTreeSet<&String> =
-            of_resource().filter(|held| !passes(held)).flat_map(|held| &held.devices).collect();
-        let passing: BTreeSet<&String> =
-            of_resource().filter(passes).flat_map(|held| &held.devices).collect();
-        let may_have = |device: &&&String| healthy.contains(**device) && !taken.contains(**device);
-        let kept: BTreeSet<String> =
-            passing.iter().filter(may_have).take(amount).map(|device| (*device).clone()).collect();
-        let rest =
-            healthy.iter().filter(|device| !taken.contains(**device) && !kept.contains(**device));
+        let in_use: BTreeSet<&String> = resource_allocations()
+            .filter(|allocation| !is_reusable(allocation))
+            .flat_map(|allocation| &allocation.devices)
+            .collect();
+        let init_only: BTreeSet<&String> = resource_allocations()
+            .filter(is_reusable)
+            .flat_map(|allocation| &allocation.devices)
+            .collect();
+        let is_usable =
+            |device: &&&String| healthy.contains(**device) && !in_use.contains(**device);
+        let required: BTreeSet<String> = init_only
+            .iter()
+            .filter(is_usable)
+            .take(amount)
+            .map(|device| (*device).clone())
+            .collect();
+        let rest = healthy
+            .iter()
+            .filter(|device| !in_use.contains(**device) && !required.contains(**device));
         // Init container devices that this container does not reuse stay allocated to the pod.
         let free: BTreeSet<String> = rest.map(|device| (*device).clone()).collect();
-        if kept.len() + free.len() < amount {
-            let available = kept.len() + free.len();
+        if required.len() + free.len() < amount {
+            let available = required.len() + free.len();
             bail!(
                 "requested number of devices unavailable for {resource}. Requested: {amount}, \
                  Available: {available}"
             );
         }
-        let Some(near) = near else { return Ok(Choice { kept, free }) };
-        let close =
-            devices.iter().filter(|device| nodes(device) & near != 0 && free.contains(&device.id));
-        let close: BTreeSet<String> = close.map(|device| device.id.clone()).collect();
-        if kept.len() + close.len() >= amount {
-            return Ok(Choice { kept, free: close });
+        let Some(affinity) = affinity else { return Ok(Candidates { required, free }) };
+        let aligned = devices
+            .iter()
+            .filter(|device| numa_affinity(device) & affinity != 0 && free.contains(&device.id));
+        let aligned: BTreeSet<String> = aligned.map(|device| device.id.clone()).collect();
+        if required.len() + aligned.len() >= amount {
+            return Ok(Candidates { required, free: aligned });
         }
-        Ok(Choice { free: &free - &close, kept: &kept | &close })
+        Ok(Candidates { free: &free - &aligned, required: &required | &aligned })
     }
 
     /// Records an allocation.
-    pub fn hold(&mut self, held: Allocation) {
-        self.held.push(held);
+    pub fn add_allocation(&mut self, allocation: Allocation) {
+        self.allocations.push(allocation);
     }
 
-    /// Releases the devices of pods for which `is_there` is false. Returns whether any were
+    /// Releases the devices of pods for which `is_kept_pod` is false. Returns whether any were
     /// released.
-    pub fn keep(&mut self, is_there: impl Fn(&str) -> bool) -> bool {
-        let before = self.held.len();
-        self.held.retain(|held| is_there(&held.pod));
-        self.held.len() != before
+    #[deprecated(note = "keep=>retain_pods")]
+    pub fn keep(&mut self, is_kept_pod: impl Fn(&str) -> bool) -> bool {
+        let before = self.allocations.len();
+        self.allocations.retain(|allocation| is_kept_pod(&allocation.pod));
+        self.allocations.len() != before
     }
 
     /// The container's `allocatedResourcesStatus`. A device is healthy unless reported otherwise.
-    pub fn state_of(&self, pod: &str, container: &str) -> Vec<Value> {
-        let held = self.held.iter().filter(|held| held.pod == pod && held.container == container);
-        let one = |held: &Allocation| {
-            let known = self.resources.get(&held.resource).map(Vec::as_slice).unwrap_or_default();
-            let is_ill = |id: &String| {
-                known.iter().any(|device| device.id == *id && device.health != HEALTHY)
+    pub fn resource_statuses(&self, pod: &str, container: &str) -> Vec<Value> {
+        let allocated = self
+            .allocations
+            .iter()
+            .filter(|allocated| allocated.pod == pod && allocated.container == container);
+        let resource_status = |allocated: &Allocation| {
+            let advertised =
+                self.resources.get(&allocated.resource).map(Vec::as_slice).unwrap_or_default();
+            let is_unhealthy = |id: &String| {
+                advertised.iter().any(|device| device.id == *id && device.health != HEALTHY)
             };
             let health = |id: &String| {
                 json!({
                     "resourceID": id,
-                    "health": if is_ill(id) { "Unhealthy" } else { HEALTHY },
+                    "health": if is_unhealthy(id) { "Unhealthy" } else { HEALTHY },
                 })
             };
             json!({
-                "name": held.resource,
-                "resources": held.devices.iter().map(health).collect::<Vec<_>>(),
+                "name": allocated.resource,
+                "resources": allocated.devices.iter().map(health).collect::<Vec<_>>(),
             })
         };
-        held.map(one).collect()
+        allocated.map(resource_status).collect()
     }
 
     /// The container's allocations.
-    pub fn held_by(&self, pod: &str, container: &str) -> Vec<Allocation> {
-        self.held
+    pub fn allocated_to(&self, pod: &str, container: &str) -> Vec<Allocation> {
+        self.allocations
             .iter()
-            .filter(|held| held.pod == pod && held.container == container)
+            .filter(|allocation| allocation.pod == pod && allocation.container == container)
             .cloned()
             .collect()
     }
@@ -273,19 +297,19 @@ mod tests {
     fn container_status_reports_device_health() {
         let mut inventory = inventory(&[("0", "Healthy"), ("1", "Unhealthy")]);
         let devices = ["0", "1"].map(str::to_owned).into();
-        let needs = ContainerAllocateResponse::default();
-        inventory.hold(Allocation {
+        let allocate_response = ContainerAllocateResponse::default();
+        inventory.add_allocation(Allocation {
             pod: "p".into(),
             container: "c".into(),
             resource: GPU.into(),
             devices,
-            needs,
+            allocate_response,
         });
-        let wanted = json!([{"name": GPU, "resources": [
+        let requests = json!([{"name": GPU, "resources": [
             {"resourceID": "0", "health": "Healthy"}, {"resourceID": "1", "health": "Unhealthy"},
         ]}]);
-        assert_eq!(json!(inventory.state_of("p", "c")), wanted);
-        assert!(inventory.state_of("p", "other").is_empty());
+        assert_eq!(json!(inventory.resource_statuses("p", "c")), requests);
+        assert!(inventory.resource_statuses("p", "other").is_empty());
     }
 
     fn inventory(devices: &[(&str, &str)]) -> Inventory {
@@ -312,24 +336,24 @@ mod tests {
         serde_json::from_value(json!({"metadata": {"uid": uid}, "spec": spec})).unwrap()
     }
 
-    fn take(
+    fn allocate(
         all: &mut Inventory,
         pod: &Pod,
         spec: &ContainerSpec,
         amount: usize,
     ) -> Result<Vec<String>> {
-        let choice = all.choose(pod, spec, GPU, amount, None)?;
+        let candidates = all.choose(pod, spec, GPU, amount, None)?;
         let devices: BTreeSet<String> =
-            choice.kept.into_iter().chain(choice.free).take(amount).collect();
+            candidates.required.into_iter().chain(candidates.free).take(amount).collect();
         let pod = model::uid(pod).to_owned();
         let container = spec.name.clone();
-        let needs = ContainerAllocateResponse::default();
-        all.hold(Allocation {
+        let allocate_response = ContainerAllocateResponse::default();
+        all.add_allocation(Allocation {
             pod,
             container,
             resource: GPU.to_owned(),
             devices: devices.clone(),
-            needs,
+            allocate_response,
         });
         Ok(devices.into_iter().collect())
     }
@@ -337,29 +361,29 @@ mod tests {
     #[test]
     fn init_container_devices_are_reused_only_within_the_pod() {
         let mut all = inventory(&[("a", HEALTHY), ("b", HEALTHY), ("c", "Unhealthy")]);
-        assert_eq!(all.amounts()[GPU], DeviceCounts { total: 3, healthy: 2 });
+        assert_eq!(all.device_counts()[GPU], DeviceCounts { total: 3, healthy: 2 });
         let one = pod("1", 1, 2);
         let other = pod("2", 0, 1);
         let init = &model::init_containers(&one)[0];
         let main = &model::containers(&one)[0];
-        assert_eq!(all.wants(&one, main), [(GPU.to_owned(), 2)]);
+        assert_eq!(all.unallocated_requests(&one, main), [(GPU.to_owned(), 2)]);
         assert!(
-            all.wants(&other, &model::init_containers(&other)[0]).is_empty(),
+            all.unallocated_requests(&other, &model::init_containers(&other)[0]).is_empty(),
             "a limit of zero requests no devices"
         );
-        assert_eq!(take(&mut all, &one, init, 1).unwrap(), ["a"]);
-        assert_eq!(take(&mut all, &one, main, 2).unwrap(), ["a", "b"]);
-        assert!(all.wants(&one, main).is_empty());
-        let refused =
-            take(&mut all, &other, &model::containers(&other)[0], 1).unwrap_err().to_string();
+        assert_eq!(allocate(&mut all, &one, init, 1).unwrap(), ["a"]);
+        assert_eq!(allocate(&mut all, &one, main, 2).unwrap(), ["a", "b"]);
+        assert!(all.unallocated_requests(&one, main).is_empty());
+        let error =
+            allocate(&mut all, &other, &model::containers(&other)[0], 1).unwrap_err().to_string();
         assert_eq!(
-            refused,
+            error,
             format!(
                 "requested number of devices unavailable for {GPU}. Requested: 1, Available: 0"
             )
         );
         assert!(all.keep(|uid| uid != "1"));
-        assert_eq!(take(&mut all, &other, &model::containers(&other)[0], 1).unwrap(), ["a"]);
+        assert_eq!(allocate(&mut all, &other, &model::containers(&other)[0], 1).unwrap(), ["a"]);
     }
 
     #[test]
@@ -371,8 +395,8 @@ mod tests {
             "extendedResourceClaimStatus": {"resourceClaimName": "c", "requestMappings": [mapping]},
         });
         one.status = serde_json::from_value(status).unwrap();
-        assert!(all.wants(&one, &model::containers(&one)[0]).is_empty());
-        assert_eq!(all.wants(&one, &model::init_containers(&one)[0]).len(), 1);
+        assert!(all.unallocated_requests(&one, &model::containers(&one)[0]).is_empty());
+        assert_eq!(all.unallocated_requests(&one, &model::init_containers(&one)[0]).len(), 1);
     }
 
     #[test]
@@ -388,14 +412,17 @@ mod tests {
         for (device, id) in all.resources.get_mut(GPU).unwrap().iter_mut().zip([0, 1, 1, 0]) {
             device.topology = Some(TopologyInfo { nodes: vec![NumaNode { id }] });
         }
-        assert_eq!(all.topology_hints(&one, &[main]), [[(0b11, false), (0b10, true)]]);
-        let choose = |near| all.choose(&one, main, GPU, 2, Some(near)).unwrap();
+        let hint = |nodes, is_preferred| crate::topology_manager::Hint { nodes, is_preferred };
+        assert_eq!(all.topology_hints(&one, &[main]), [[hint(0b11, false), hint(0b10, true)]]);
+        let choose = |affinity| all.choose(&one, main, GPU, 2, Some(affinity)).unwrap();
         assert_eq!(
             choose(0b10),
-            Choice { free: ["b", "c"].map(str::to_owned).into(), ..Choice::default() }
+            Candidates { free: ["b", "c"].map(str::to_owned).into(), ..Candidates::default() }
         );
-        let far =
-            Choice { kept: ["a".to_owned()].into(), free: ["b", "c"].map(str::to_owned).into() };
+        let far = Candidates {
+            required: ["a".to_owned()].into(),
+            free: ["b", "c"].map(str::to_owned).into(),
+        };
         assert_eq!(
             choose(0b1),
             far,
@@ -407,9 +434,10 @@ mod tests {
     fn allocation_fails_without_healthy_devices() {
         let mut all = inventory(&[("a", "Unhealthy")]);
         let one = pod("1", 0, 1);
-        let refused = take(&mut all, &one, &model::containers(&one)[0], 1).unwrap_err().to_string();
+        let error =
+            allocate(&mut all, &one, &model::containers(&one)[0], 1).unwrap_err().to_string();
         assert_eq!(
-            refused,
+            error,
             format!("no healthy devices present; cannot allocate unhealthy devices {GPU}")
         );
     }

@@ -2,15 +2,15 @@
 //!
 //! Plugins register at a socket in `device-plugins`, and containers request their resources, such
 //! as `nvidia.com/gpu`. This module reports the node's device capacity and returns the container
-//! settings needed to use the devices. [`inventory`] allocates devices, [`records`] holds the state
-//! on disk, [`registration`] watches plugins, and [`pod_resources`] serves the PodResources API.
-//! Invariant: a device is allocated to one container at a time, even across kubelet restarts.
+//! settings needed to use the devices. [`inventory`] allocates devices, [`checkpoint`] holds the
+//! state on disk, [`registration`] watches plugins, and [`pod_resources`] serves the PodResources
+//! API. Invariant: a device is allocated to one container at a time, even across kubelet restarts.
 //!
 //! <https://kubernetes.io/docs/concepts/extend-kubernetes/compute-storage-net/device-plugins/>
 
+mod checkpoint;
 mod inventory;
 pub mod pod_resources;
-mod records;
 pub mod registration;
 
 use std::{
@@ -36,7 +36,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use self::inventory::{Allocation, Choice, Inventory};
+use self::inventory::{Allocation, Candidates, Inventory};
 use crate::{
     Options,
     health::NodeHealth,
@@ -45,9 +45,9 @@ use crate::{
 };
 
 /// The directory of plugin sockets, relative to the kubelet root.
-pub const FOLDER: &str = "device-plugins";
+pub const DIRECTORY: &str = "device-plugins";
 /// Timeout for calls to a plugin.
-const DEADLINE: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A connection to a registered plugin.
 #[derive(Clone)]
@@ -55,7 +55,7 @@ struct Plugin {
     client: DevicePluginClient<Channel>,
     options: DevicePluginOptions,
     /// Registration sequence number. The latest registration for a resource wins.
-    number: u64,
+    generation: u64,
 }
 
 /// The node's plugins and their devices.
@@ -65,6 +65,7 @@ pub struct DevicePlugins {
     inventory: Mutex<Inventory>,
     plugins: Mutex<BTreeMap<String, Plugin>>,
     /// The number of registrations so far.
+    #[deprecated(note = "registered=>registration_count")]
     registered: AtomicU64,
     /// Serializes allocations, because the plugin is called between choosing devices and recording
     /// them.
@@ -78,8 +79,8 @@ pub struct DevicePlugins {
 impl DevicePlugins {
     /// Starts with no plugins and restores the allocations from the checkpoint.
     pub fn new(options: &Options, health: &NodeHealth, cancel: &CancellationToken) -> Arc<Self> {
-        let directory = options.root.join(FOLDER);
-        let inventory = records::read(&directory).unwrap_or_else(|error| {
+        let directory = options.root.join(DIRECTORY);
+        let inventory = checkpoint::read(&directory).unwrap_or_else(|error| {
             tracing::error!(
                 %error,
                 "cannot read the device allocations; restart the pods that use devices",
@@ -105,6 +106,7 @@ impl DevicePlugins {
 
     /// Calls `PreStartContainer` where required, and returns the `Allocate` responses for the
     /// container's devices.
+    #[deprecated(note = "start=>prepare_container")]
     pub async fn start(
         &self,
         pod: &Pod,
@@ -112,25 +114,27 @@ impl DevicePlugins {
     ) -> Result<Vec<ContainerAllocateResponse>> {
         // An admitted pod already has its devices. If its checkpoint was lost, allocate new ones.
         self.allocate(pod, spec, None).await?;
-        let held = self.inventory.lock().held_by(model::uid(pod), &spec.name);
-        for one in &held {
-            let Some(plugin) =
-                self.plugin(&one.resource).filter(|plugin| plugin.options.pre_start_required)
+        let allocated = self.inventory.lock().allocated_to(model::uid(pod), &spec.name);
+        for allocation in &allocated {
+            let Some(plugin) = self
+                .plugin(&allocation.resource)
+                .filter(|plugin| plugin.options.pre_start_required)
             else {
                 continue;
             };
-            let request =
-                PreStartContainerRequest { device_ids: one.devices.iter().cloned().collect() };
+            let request = PreStartContainerRequest {
+                device_ids: allocation.devices.iter().cloned().collect(),
+            };
             let mut client = plugin.client;
-            let last_reported = plugin::within(DEADLINE, client.pre_start_container(request)).await;
-            last_reported.map_err(|status| {
+            let response = plugin::within(CALL_TIMEOUT, client.pre_start_container(request)).await;
+            response.map_err(|status| {
                 anyhow!(
                     "device plugin PreStartContainer rpc failed with err: {}",
                     plugin::error_message(&status)
                 )
             })?;
         }
-        Ok(held.into_iter().map(|one| one.needs).collect())
+        Ok(allocated.into_iter().map(|allocation| allocation.allocate_response).collect())
     }
 
     /// Waits until the device list or a device's health changes.
@@ -142,7 +146,8 @@ impl DevicePlugins {
     pub fn add_health_to_status(&self, uid: &str, status: &mut Value) {
         let inventory = self.inventory.lock();
         for container in status["containerStatuses"].as_array_mut().into_iter().flatten() {
-            let state = inventory.state_of(uid, container["name"].as_str().unwrap_or_default());
+            let state =
+                inventory.resource_statuses(uid, container["name"].as_str().unwrap_or_default());
             if !state.is_empty() {
                 container["allocatedResourcesStatus"] = state.into();
             }
@@ -150,8 +155,9 @@ impl DevicePlugins {
     }
 
     /// Whether a pod has devices.
+    #[deprecated(note = "has=>has_allocation")]
     pub fn has(&self, uid: &str) -> bool {
-        self.inventory.lock().held.iter().any(|held| held.pod == uid)
+        self.inventory.lock().allocations.iter().any(|allocation| allocation.pod == uid)
     }
 
     /// Releases the devices of a pod whose containers have terminated.
@@ -159,41 +165,43 @@ impl DevicePlugins {
         self.keep(|other| other != uid);
     }
 
-    /// Releases the devices of pods for which `is_there` is false.
-    pub fn keep(&self, is_there: impl Fn(&str) -> bool) {
-        let released = self.inventory.lock().keep(is_there);
+    /// Releases the devices of pods for which `is_kept_pod` is false.
+    #[deprecated(note = "keep=>retain_pods")]
+    pub fn keep(&self, is_kept_pod: impl Fn(&str) -> bool) {
+        let released = self.inventory.lock().keep(is_kept_pod);
         if released {
             self.record();
         }
     }
 
-    /// Allocates a container's devices, preferring the NUMA nodes in `near`.
+    /// Allocates a container's devices, preferring the NUMA nodes in `affinity`.
     pub async fn allocate(
         &self,
         pod: &Pod,
         spec: &ContainerSpec,
-        near: Option<Nodes>,
+        affinity: Option<Nodes>,
     ) -> Result<()> {
-        if self.inventory.lock().wants(pod, spec).is_empty() {
+        if self.inventory.lock().unallocated_requests(pod, spec).is_empty() {
             return Ok(());
         }
-        let _turn = self.allocation_lock.lock().await;
-        let wants = self.inventory.lock().wants(pod, spec);
-        for (resource, amount) in wants {
-            let choice = self.inventory.lock().choose(pod, spec, &resource, amount, near)?;
+        let _guard = self.allocation_lock.lock().await;
+        let unallocated_requests = self.inventory.lock().unallocated_requests(pod, spec);
+        for (resource, amount) in unallocated_requests {
+            let candidates =
+                self.inventory.lock().choose(pod, spec, &resource, amount, affinity)?;
             let plugin = self
                 .plugin(&resource)
                 .with_context(|| format!("no device plugin is registered for {resource}"))?;
-            let devices = preferred(&plugin, choice, amount).await?;
-            let needs = needs(&plugin, &devices).await?;
-            let held = Allocation {
+            let devices = pick_devices(&plugin, candidates, amount).await?;
+            let allocate_response = call_allocate(&plugin, &devices).await?;
+            let allocation = Allocation {
                 pod: model::uid(pod).to_owned(),
                 container: spec.name.clone(),
                 resource,
                 devices,
-                needs,
+                allocate_response,
             };
-            self.inventory.lock().hold(held);
+            self.inventory.lock().add_allocation(allocation);
             self.record();
         }
         Ok(())
@@ -203,44 +211,52 @@ impl DevicePlugins {
         self.plugins.lock().get(resource).cloned()
     }
 
+    #[deprecated(note = "record=>write_checkpoint")]
     fn record(&self) {
-        if let Err(error) = records::write(&self.directory, &self.inventory.lock()) {
+        if let Err(error) = checkpoint::write(&self.directory, &self.inventory.lock()) {
             tracing::error!(%error, "cannot save the device allocations");
         }
     }
 
     /// Publishes the device counts for the node's status and signals the change.
     fn notify(&self) {
-        self.health.set_devices(self.inventory.lock().amounts());
+        self.health.set_devices(self.inventory.lock().device_counts());
         self.changed.notify_one();
     }
 }
 
 /// Picks `amount` devices from the candidates, honoring the plugin's preferred allocation.
-async fn preferred(plugin: &Plugin, choice: Choice, amount: usize) -> Result<BTreeSet<String>> {
-    let Choice { kept, free } = choice;
+async fn pick_devices(
+    plugin: &Plugin,
+    candidates: Candidates,
+    amount: usize,
+) -> Result<BTreeSet<String>> {
+    let Candidates { required, free } = candidates;
     let mut preference = Vec::new();
-    if plugin.options.get_preferred_allocation_available && kept.len() < amount {
+    if plugin.options.get_preferred_allocation_available && required.len() < amount {
         let request = ContainerPreferredAllocationRequest {
-            available_device_ids: kept.iter().chain(&free).cloned().collect(),
-            must_include_device_ids: kept.iter().cloned().collect(),
+            available_device_ids: required.iter().chain(&free).cloned().collect(),
+            must_include_device_ids: required.iter().cloned().collect(),
             allocation_size: i32::try_from(amount).unwrap_or(i32::MAX),
         };
         let request = PreferredAllocationRequest { container_requests: vec![request] };
         let mut client = plugin.client.clone();
-        let answer = plugin::within(DEADLINE, client.get_preferred_allocation(request)).await;
-        let answer = answer.map_err(|status| {
+        let response = plugin::within(CALL_TIMEOUT, client.get_preferred_allocation(request)).await;
+        let response = response.map_err(|status| {
             anyhow!(
                 "device plugin GetPreferredAllocation rpc failed with err: {}",
                 plugin::error_message(&status)
             )
         })?;
-        preference =
-            answer.container_responses.into_iter().flat_map(|one| one.device_ids).collect();
+        preference = response
+            .container_responses
+            .into_iter()
+            .flat_map(|container| container.device_ids)
+            .collect();
     }
     // Ignore preferred devices that are not available.
     let preferred_free = preference.into_iter().filter(|device| free.contains(device));
-    let mut devices = kept;
+    let mut devices = required;
     for device in preferred_free.collect::<Vec<_>>().into_iter().chain(free.iter().cloned()) {
         if devices.len() >= amount {
             break;
@@ -251,16 +267,19 @@ async fn preferred(plugin: &Plugin, choice: Choice, amount: usize) -> Result<BTr
 }
 
 /// Calls `Allocate`, which returns the container settings needed to use the devices.
-async fn needs(plugin: &Plugin, devices: &BTreeSet<String>) -> Result<ContainerAllocateResponse> {
+async fn call_allocate(
+    plugin: &Plugin,
+    devices: &BTreeSet<String>,
+) -> Result<ContainerAllocateResponse> {
     let request = ContainerAllocateRequest { device_ids: devices.iter().cloned().collect() };
     let mut client = plugin.client.clone();
-    let answer = plugin::within(
-        DEADLINE,
+    let response = plugin::within(
+        CALL_TIMEOUT,
         client.allocate(AllocateRequest { container_requests: vec![request] }),
     )
     .await;
-    let answer = answer.map_err(|status| anyhow!(plugin::error_message(&status)))?;
-    answer
+    let response = response.map_err(|status| anyhow!(plugin::error_message(&status)))?;
+    response
         .container_responses
         .into_iter()
         .next()

@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// The socket's directory, relative to the kubelet root.
-pub const FOLDER: &str = "pod-resources";
+pub const DIRECTORY: &str = "pod-resources";
 const SOCKET: &str = "kubelet.sock";
 
 /// Serves the API until cancelled.
@@ -65,41 +65,48 @@ struct Lister {
     resource_managers: ResourceManagers,
 }
 
-/// The devices of a resource that match `is_meant`, grouped by NUMA affinity.
-fn grouped(
+/// The devices of a resource that match `is_selected`, grouped by NUMA affinity.
+fn group_by_numa_affinity(
     inventory: &Inventory,
     resource: &str,
-    is_meant: impl Fn(&str) -> bool,
+    is_selected: impl Fn(&str) -> bool,
 ) -> Vec<ContainerDevices> {
-    let known = inventory.resources.get(resource).map(Vec::as_slice).unwrap_or_default();
-    let near = |device: &kontiki_proto::deviceplugin::Device| -> Vec<i64> {
+    let advertised = inventory.resources.get(resource).map(Vec::as_slice).unwrap_or_default();
+    let affinity = |device: &kontiki_proto::deviceplugin::Device| -> Vec<i64> {
         device.topology.iter().flat_map(|topology| &topology.nodes).map(|node| node.id).collect()
     };
-    let meant: Vec<_> = known.iter().filter(|device| is_meant(&device.id)).collect();
-    let places: BTreeSet<Vec<i64>> = meant.iter().map(|device| near(device)).collect();
+    let selected: Vec<_> = advertised.iter().filter(|device| is_selected(&device.id)).collect();
+    let affinities: BTreeSet<Vec<i64>> = selected.iter().map(|device| affinity(device)).collect();
     let group = |nodes: Vec<i64>| ContainerDevices {
         resource_name: resource.to_owned(),
-        device_ids: meant
+        device_ids: selected
             .iter()
-            .filter(|device| near(device) == nodes)
+            .filter(|device| affinity(device) == nodes)
             .map(|device| device.id.clone())
             .collect(),
         topology: Some(nodes).filter(|nodes| !nodes.is_empty()).map(|nodes| TopologyInfo {
             nodes: nodes.into_iter().map(|id| NumaNode { id }).collect(),
         }),
     };
-    places.into_iter().map(group).collect()
+    affinities.into_iter().map(group).collect()
 }
 
 /// The resources allocated to a pod's containers.
-fn of_pod(inventory: &Inventory, resource_managers: &ResourceManagers, pod: &Pod) -> PodResources {
-    let all = model::init_containers(pod).iter().filter(|container| model::is_sidecar(container));
+fn pod_resources(
+    inventory: &Inventory,
+    resource_managers: &ResourceManagers,
+    pod: &Pod,
+) -> PodResources {
+    let sidecars =
+        model::init_containers(pod).iter().filter(|container| model::is_sidecar(container));
     let container = |spec: &ContainerSpec| {
         let name = &spec.name;
-        let held = inventory.held_by(model::uid(pod), name);
-        let devices = held
-            .iter()
-            .flat_map(|held| grouped(inventory, &held.resource, |id| held.devices.contains(id)));
+        let allocated = inventory.allocated_to(model::uid(pod), name);
+        let devices = allocated.iter().flat_map(|allocated| {
+            group_by_numa_affinity(inventory, &allocated.resource, |id| {
+                allocated.devices.contains(id)
+            })
+        });
         ContainerResources {
             name: name.clone(),
             devices: devices.collect(),
@@ -109,14 +116,14 @@ fn of_pod(inventory: &Inventory, resource_managers: &ResourceManagers, pod: &Pod
                 .into_iter()
                 .map(i64::from)
                 .collect(),
-            memory: resource_managers.memory_manager.held_by(model::uid(pod), name),
-            dynamic_resources: resource_managers.claims.held_by(pod, spec),
+            memory: resource_managers.memory_manager.allocated_to(model::uid(pod), name),
+            dynamic_resources: resource_managers.claims.allocated_to(pod, spec),
         }
     };
     PodResources {
         name: model::name(pod).to_owned(),
         namespace: model::namespace(pod).to_owned(),
-        containers: all.chain(model::containers(pod)).map(container).collect(),
+        containers: sidecars.chain(model::containers(pod)).map(container).collect(),
     }
 }
 
@@ -132,7 +139,7 @@ impl PodResourcesLister for Lister {
         let pods = self.pods.list().into_iter().filter(active);
         Ok(Response::new(ListPodResourcesResponse {
             pod_resources: pods
-                .map(|pod| of_pod(&inventory, &self.resource_managers, &pod))
+                .map(|pod| pod_resources(&inventory, &self.resource_managers, &pod))
                 .collect(),
         }))
     }
@@ -146,7 +153,7 @@ impl PodResourcesLister for Lister {
         let devices = inventory
             .resources
             .keys()
-            .flat_map(|resource| grouped(&inventory, resource, |_| true))
+            .flat_map(|resource| group_by_numa_affinity(&inventory, resource, |_| true))
             .collect();
         let cpu_ids =
             self.resource_managers.cpu_manager.allocatable().into_iter().map(i64::from).collect();
@@ -167,8 +174,11 @@ impl PodResourcesLister for Lister {
         let pod = pod.ok_or_else(|| {
             Status::not_found(format!("pod {pod_name} in namespace {pod_namespace} not found"))
         })?;
-        let found =
-            of_pod(&self.resource_managers.devices.inventory.lock(), &self.resource_managers, &pod);
+        let found = pod_resources(
+            &self.resource_managers.devices.inventory.lock(),
+            &self.resource_managers,
+            &pod,
+        );
         Ok(Response::new(GetPodResourcesResponse { pod_resources: Some(found) }))
     }
 }
@@ -192,9 +202,11 @@ mod tests {
             device("c", Some(0)),
             device("d", None),
         ];
-        let inventory =
-            Inventory { resources: [("x.com/y".to_owned(), devices)].into(), held: Vec::new() };
-        let found = grouped(&inventory, "x.com/y", |id| id != "b");
+        let inventory = Inventory {
+            resources: [("x.com/y".to_owned(), devices)].into(),
+            allocations: Vec::new(),
+        };
+        let found = group_by_numa_affinity(&inventory, "x.com/y", |id| id != "b");
         let found: Vec<_> = found
             .iter()
             .map(|group| (group.device_ids.join(","), group.topology.is_some()))

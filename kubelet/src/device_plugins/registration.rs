@@ -24,7 +24,7 @@ use tokio::net::UnixListener;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, transport::Channel};
 
-use super::{DEADLINE, DevicePlugins, Plugin};
+use super::{CALL_TIMEOUT, DevicePlugins, Plugin};
 use crate::plugins::PluginHandler;
 
 /// The kubelet's socket. Plugins re-register when it is recreated.
@@ -36,7 +36,7 @@ const VERSION: &str = "v1beta1";
 const DISCONNECT_GRACE_PERIOD: Duration = Duration::from_secs(300);
 
 /// Retry delay, before jitter, for a plugin that is not serving yet.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Serves the registration socket until cancelled.
 pub async fn run(plugins: Arc<DevicePlugins>, cancel: CancellationToken) {
@@ -78,7 +78,7 @@ fn listen(directory: &Path) -> io::Result<UnixListener> {
 struct RegistrationService(Arc<DevicePlugins>);
 
 /// The reason to reject a plugin's registration, if any.
-fn refusal(versions: &[String], name: &str) -> Option<String> {
+fn rejection_reason(versions: &[String], name: &str) -> Option<String> {
     if !versions.iter().any(|version| version == VERSION) {
         let versions = versions.join(", ");
         return Some(format!(
@@ -87,9 +87,9 @@ fn refusal(versions: &[String], name: &str) -> Option<String> {
         ));
     }
     let prefix = name.split_once('/').map(|(domain, _)| domain).filter(|domain| !domain.is_empty());
-    let is_own =
+    let is_native =
         prefix.is_none_or(|domain| domain == "kubernetes.io" || domain.ends_with(".kubernetes.io"));
-    let is_extended = !is_own && !name.starts_with("requests.");
+    let is_extended = !is_native && !name.starts_with("requests.");
     (!is_extended).then(|| format!("the ResourceName {name:?} is invalid"))
 }
 
@@ -97,17 +97,17 @@ fn refusal(versions: &[String], name: &str) -> Option<String> {
 impl Registration for RegistrationService {
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<Empty>, Status> {
         let RegisterRequest { version, endpoint, resource_name, .. } = request.into_inner();
-        if let Some(refusal) = refusal(&[version], &resource_name) {
+        if let Some(rejection) = rejection_reason(&[version], &resource_name) {
             tracing::warn!(
                 resource = resource_name,
-                error = refusal,
+                error = rejection,
                 "a device plugin cannot register"
             );
-            return Err(Status::unknown(refusal));
+            return Err(Status::unknown(rejection));
         }
         let endpoint = self.0.directory.join(endpoint);
-        let greeted = Arc::clone(&self.0).connect(resource_name.clone(), &endpoint).await;
-        greeted.map_err(|error| {
+        let connected = Arc::clone(&self.0).connect(resource_name.clone(), &endpoint).await;
+        connected.map_err(|error| {
             let error = format!("{error:#}");
             tracing::warn!(resource = resource_name, error, "a device plugin cannot register");
             Status::unknown(error)
@@ -124,8 +124,8 @@ impl PluginHandler for DevicePlugins {
     }
 
     async fn register(self: Arc<Self>, endpoint: &Path, info: &PluginInfo) -> anyhow::Result<()> {
-        if let Some(refusal) = refusal(&info.supported_versions, &info.name) {
-            bail!(refusal);
+        if let Some(rejection) = rejection_reason(&info.supported_versions, &info.name) {
+            bail!(rejection);
         }
         self.connect(info.name.clone(), endpoint).await
     }
@@ -137,13 +137,13 @@ impl PluginHandler for DevicePlugins {
 
 /// Fetches a plugin's options. Retries on `Unavailable`, because a plugin may register while its
 /// server is still starting.
-async fn options(
+async fn fetch_options(
     client: &mut DevicePluginClient<Channel>,
 ) -> Result<Response<DevicePluginOptions>, Status> {
     loop {
         match client.get_device_plugin_options(Empty {}).await {
             Err(status) if status.code() == Code::Unavailable => {
-                tokio::time::sleep(PAUSE.mul_f64(rand::random_range(0.5..1.5))).await;
+                tokio::time::sleep(RETRY_DELAY.mul_f64(rand::random_range(0.5..1.5))).await;
             }
             result => return result,
         }
@@ -154,7 +154,7 @@ impl DevicePlugins {
     /// Fetches a plugin's options, then watches its devices in a background task.
     async fn connect(self: Arc<Self>, resource: String, endpoint: &Path) -> Result<()> {
         let mut client = DevicePluginClient::new(plugin::channel(endpoint));
-        let options = plugin::within(DEADLINE, options(&mut client)).await;
+        let options = plugin::within(CALL_TIMEOUT, fetch_options(&mut client)).await;
         let options = options.map_err(|status| {
             anyhow!("failed to get device plugin options: {}", plugin::error_message(&status))
         })?;
@@ -175,8 +175,8 @@ impl DevicePlugins {
         options: DevicePluginOptions,
         mut client: DevicePluginClient<Channel>,
     ) {
-        let number = self.registered.fetch_add(1, Ordering::Relaxed);
-        let plugin = Plugin { client: client.clone(), options, number };
+        let generation = self.registered.fetch_add(1, Ordering::Relaxed);
+        let plugin = Plugin { client: client.clone(), options, generation };
         self.plugins.lock().insert(resource.clone(), plugin);
         // A plugin that never sends a list has zero devices.
         self.inventory.lock().resources.entry(resource.clone()).or_default();
@@ -190,8 +190,9 @@ impl DevicePlugins {
             );
         });
         let mut devices = stream::iter(response.map(Response::into_inner)).flatten();
-        let is_newest =
-            || self.plugins.lock().get(&resource).is_some_and(|plugin| plugin.number == number);
+        let is_newest = || {
+            self.plugins.lock().get(&resource).is_some_and(|plugin| plugin.generation == generation)
+        };
         tracing::info!(resource, "a device plugin has registered");
         while let Some(Ok(list)) = devices.next().await {
             if !is_newest() {
@@ -225,7 +226,7 @@ mod tests {
 
     #[test]
     fn registration_validates_resource_name_and_api_version() {
-        let with = |version: &str, name: &str| refusal(&[version.to_owned()], name);
+        let with = |version: &str, name: &str| rejection_reason(&[version.to_owned()], name);
         assert_eq!(with("v1beta1", "nvidia.com/gpu"), None);
         assert!(with("v1alpha", "nvidia.com/gpu").unwrap().contains("is not supported by kubelet"));
         for name in ["gpu", "kubernetes.io/gpu", "x.kubernetes.io/gpu", "requests.a.com/gpu"] {

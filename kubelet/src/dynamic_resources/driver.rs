@@ -23,7 +23,7 @@ use tonic::transport::Channel;
 use super::Device;
 
 /// Timeout for calls to a driver.
-const DEADLINE: Duration = Duration::from_secs(45);
+const CALL_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// A driver on this node.
 #[derive(Clone)]
@@ -32,7 +32,7 @@ pub struct Driver {
     pub endpoint: PathBuf,
     pub channel: Channel,
     /// Cancelled when the driver is deregistered.
-    pub gone: CancellationToken,
+    pub deregistered: CancellationToken,
     client: Client,
 }
 
@@ -45,36 +45,38 @@ enum Client {
 impl Driver {
     /// Creates a client for the newest supported API version in `versions`.
     pub fn new(endpoint: &Path, versions: &[String]) -> Result<Self> {
-        let speaks = |version: &str| versions.iter().any(|own| own == version);
+        let supports = |version: &str| versions.iter().any(|offered| offered == version);
         let channel = plugin::channel(endpoint);
-        let way = if speaks("v1.DRAPlugin") {
+        let client = if supports("v1.DRAPlugin") {
             Client::V1(V1::new(channel.clone()))
-        } else if speaks("v1beta1.DRAPlugin") {
+        } else if supports("v1beta1.DRAPlugin") {
             Client::V1Beta1(V1Beta1::new(channel.clone()))
         } else {
-            let all = versions.join(", ");
-            bail!("none of the DRA gRPC services in supported versions {all} are supported");
+            let offered_list = versions.join(", ");
+            bail!(
+                "none of the DRA gRPC services in supported versions {offered_list} are supported"
+            );
         };
         Ok(Self {
             endpoint: endpoint.to_owned(),
             channel,
-            gone: CancellationToken::new(),
-            client: way,
+            deregistered: CancellationToken::new(),
+            client: client,
         })
     }
 
     /// Calls `NodePrepareResources`. Returns the devices or the error for each claim UID.
     pub async fn prepare(&self, claims: &[Claim]) -> Result<BTreeMap<String, Result<Vec<Device>>>> {
         let request = NodePrepareResourcesRequest { claims: claims.to_vec() };
-        let answer = match self.client.clone() {
+        let response = match self.client.clone() {
             Client::V1(mut client) => {
-                plugin::within(DEADLINE, client.node_prepare_resources(request)).await
+                plugin::within(CALL_TIMEOUT, client.node_prepare_resources(request)).await
             }
             Client::V1Beta1(mut client) => {
-                plugin::within(DEADLINE, client.node_prepare_resources(request)).await
+                plugin::within(CALL_TIMEOUT, client.node_prepare_resources(request)).await
             }
         };
-        let answer = answer.map_err(|status| {
+        let response = response.map_err(|status| {
             anyhow!("NodePrepareResources: {}", plugin::error_message(&status))
         })?;
         let device = |device: kontiki_proto::dra::v1::Device| Device {
@@ -84,7 +86,7 @@ impl Driver {
             name: device.device_name,
             share: device.share_id,
         };
-        let claims = answer.claims.into_iter().map(|(uid, claim)| {
+        let claims = response.claims.into_iter().map(|(uid, claim)| {
             let devices = claim.devices.into_iter().map(device).collect();
             (uid, if claim.error.is_empty() { Ok(devices) } else { Err(anyhow!(claim.error)) })
         });
@@ -94,23 +96,23 @@ impl Driver {
     /// Calls `NodeUnprepareResources` for one claim.
     pub async fn unprepare(&self, claim: &Claim) -> Result<()> {
         let request = NodeUnprepareResourcesRequest { claims: vec![claim.clone()] };
-        let answer = match self.client.clone() {
+        let response = match self.client.clone() {
             Client::V1(mut client) => {
-                plugin::within(DEADLINE, client.node_unprepare_resources(request)).await
+                plugin::within(CALL_TIMEOUT, client.node_unprepare_resources(request)).await
             }
             Client::V1Beta1(mut client) => {
-                plugin::within(DEADLINE, client.node_unprepare_resources(request)).await
+                plugin::within(CALL_TIMEOUT, client.node_unprepare_resources(request)).await
             }
         };
-        let mut answer = answer.map_err(|status| {
+        let mut response = response.map_err(|status| {
             anyhow!("NodeUnprepareResources: {}", plugin::error_message(&status))
         })?;
-        match answer.claims.remove(&claim.uid) {
-            Some(done) if done.error.is_empty() => Ok(()),
-            Some(done) => Err(anyhow!(
+        match response.claims.remove(&claim.uid) {
+            Some(result) if result.error.is_empty() => Ok(()),
+            Some(result) => Err(anyhow!(
                 "NodeUnprepareResources failed for ResourceClaim {}: {}",
                 claim.name,
-                done.error
+                result.error
             )),
             None => Err(anyhow!(
                 "NodeUnprepareResources returned no result for ResourceClaim {}",
@@ -131,8 +133,8 @@ mod tests {
             Driver::new(Path::new("/none"), &versions)
                 .map(|driver| matches!(driver.client, Client::V1(_)))
         };
-        assert_eq!(with(&["v1beta1.DRAPlugin", "v1.DRAPlugin"]), Ok(true));
-        assert_eq!(with(&["v1beta1.DRAPlugin"]), Ok(false));
+        assert!(with(&["v1beta1.DRAPlugin", "v1.DRAPlugin"]).unwrap());
+        assert!(!with(&["v1beta1.DRAPlugin"]).unwrap());
         assert!(with(&["v1alpha4"]).is_err());
     }
 }

@@ -23,18 +23,18 @@ use tonic::{Code, Status};
 use super::{Claims, Driver};
 
 /// How long a health report is valid, unless it specifies its own timeout.
-const GOOD_FOR: Duration = Duration::from_secs(30);
+const DEFAULT_REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before reopening a health stream.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Messages are truncated to this many bytes.
-const MESSAGE_MAX: usize = 1024;
+const MESSAGE_BYTES_MAX: usize = 1024;
 
 /// A driver's health report for one device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Report {
     state: &'static str,
     message: String,
-    good_for: Duration,
+    timeout: Duration,
 }
 
 /// The latest report and its arrival time, by pool and device name.
@@ -63,35 +63,40 @@ impl Health {
 
     /// A device's health and message, from the latest report by any of `endpoints`. `Unknown` if it
     /// is missing or expired.
+    #[deprecated(note = "of=>device_status")]
     pub fn of(&self, endpoints: &[PathBuf], pool: &str, name: &str, now: Instant) -> DeviceStatus {
-        let known = self.reports.lock();
+        let entry = self.reports.lock();
         let device = (pool.to_owned(), name.to_owned());
-        let words = endpoints.iter().filter_map(|endpoint| known.get(endpoint)?.get(&device));
-        let newest = words
+        let updates = endpoints.iter().filter_map(|endpoint| entry.get(endpoint)?.get(&device));
+        let newest = updates
             .max_by_key(|(_, at)| *at)
-            .filter(|(word, at)| now.saturating_duration_since(*at) <= word.good_for);
-        newest.map_or(DeviceStatus { health: "Unknown", message: None }, |(word, _)| DeviceStatus {
-            health: word.state,
-            message: Some(word.message.clone()).filter(|message| !message.is_empty()),
+            .filter(|(report, at)| now.saturating_duration_since(*at) <= report.timeout);
+        newest.map_or(DeviceStatus { health: "Unknown", message: None }, |(report, _)| {
+            DeviceStatus {
+                health: report.state,
+                message: Some(report.message.clone()).filter(|message| !message.is_empty()),
+            }
         })
     }
 
     /// Discards a driver's reports.
+    #[deprecated(note = "forget=>remove_reports")]
     pub fn forget(&self, endpoint: &Path) {
         if self.reports.lock().remove(endpoint).is_some() {
             self.changed.notify_one();
         }
     }
 
-    fn take(&self, endpoint: &Path, devices: Vec<DeviceHealth>, now: Instant) {
-        let mut said = self.reports.lock();
-        let known = said.entry(endpoint.to_owned()).or_default();
+    fn store_reports(&self, endpoint: &Path, devices: Vec<DeviceHealth>, now: Instant) {
+        let mut all_reports = self.reports.lock();
+        let entry = all_reports.entry(endpoint.to_owned()).or_default();
         let mut is_changed = false;
         for device in devices {
-            let word = parse_report(&device);
+            let report = parse_report(&device);
             let device = device.device.unwrap_or_default();
-            let before = known.insert((device.pool_name, device.device_name), (word.clone(), now));
-            is_changed |= before.is_none_or(|(before, _)| before != word);
+            let previous =
+                entry.insert((device.pool_name, device.device_name), (report.clone(), now));
+            is_changed |= previous.is_none_or(|(previous, _)| previous != report);
         }
         if is_changed {
             self.changed.notify_one();
@@ -100,10 +105,10 @@ impl Health {
 
     async fn receive_reports(&self, driver: &Driver) -> Result<(), Status> {
         let mut client = DraResourceHealthClient::new(driver.channel.clone());
-        let mut words =
+        let mut updates =
             client.node_watch_resources(NodeWatchResourcesRequest {}).await?.into_inner();
-        while let Some(response) = words.message().await? {
-            self.take(&driver.endpoint, response.devices, Instant::now());
+        while let Some(response) = updates.message().await? {
+            self.store_reports(&driver.endpoint, response.devices, Instant::now());
         }
         Ok(())
     }
@@ -116,14 +121,14 @@ fn parse_report(device_health: &DeviceHealth) -> Report {
         HealthStatus::Unknown => "Unknown",
     };
     let mut message = device_health.message.clone();
-    if message.len() > MESSAGE_MAX {
-        message.truncate(message.floor_char_boundary(MESSAGE_MAX - 3));
+    if message.len() > MESSAGE_BYTES_MAX {
+        message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX - 3));
         message.push_str("...");
     }
     let seconds = u64::try_from(device_health.health_check_timeout_seconds)
         .ok()
         .filter(|seconds| *seconds > 0);
-    Report { state, message, good_for: seconds.map_or(GOOD_FOR, Duration::from_secs) }
+    Report { state, message, timeout: seconds.map_or(DEFAULT_REPORT_TIMEOUT, Duration::from_secs) }
 }
 
 impl Claims {
@@ -134,6 +139,7 @@ impl Claims {
 
     /// Receives a driver's health reports, reconnecting indefinitely. Returns if the driver does
     /// not implement the health service.
+    #[deprecated(note = "listen=>watch_health")]
     pub(super) async fn listen(self: Arc<Self>, driver: Driver) {
         loop {
             let received = self.health.receive_reports(&driver).await;
@@ -141,7 +147,7 @@ impl Claims {
             if received.is_err_and(|status| status.code() == Code::Unimplemented) {
                 return;
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
@@ -156,7 +162,7 @@ mod tests {
     fn health_report_expires_after_its_timeout() {
         let health = Health::default();
         let driver = PathBuf::from("/d");
-        let began = Instant::now();
+        let start = Instant::now();
         let device_health = |name: &str, state: HealthStatus, seconds: i64| DeviceHealth {
             device: Some(DeviceIdentifier {
                 pool_name: "p".to_owned(),
@@ -167,16 +173,22 @@ mod tests {
             message: "hot".to_owned(),
             ..DeviceHealth::default()
         };
-        health.take(
+        health.store_reports(
             &driver,
             vec![
                 device_health("a", HealthStatus::Unhealthy, 0),
                 device_health("b", HealthStatus::Healthy, 60),
             ],
-            began,
+            start,
         );
         let state = |name: &str, second: u64| {
-            health.of(std::slice::from_ref(&driver), "p", name, began + Duration::from_secs(second))
+            let status = health.of(
+                std::slice::from_ref(&driver),
+                "p",
+                name,
+                start + Duration::from_secs(second),
+            );
+            (status.health, status.message)
         };
         assert_eq!(state("a", 30), ("Unhealthy", Some("hot".to_owned())));
         assert_eq!((state("a", 31), state("b", 31).0), (("Unknown", None), "Healthy"));
@@ -188,8 +200,8 @@ mod tests {
     #[test]
     fn long_message_is_truncated_at_a_character_boundary() {
         let device_health =
-            DeviceHealth { message: "ä".repeat(MESSAGE_MAX), ..DeviceHealth::default() };
+            DeviceHealth { message: "ä".repeat(MESSAGE_BYTES_MAX), ..DeviceHealth::default() };
         let message = parse_report(&device_health).message;
-        assert!(message.len() <= MESSAGE_MAX && message.ends_with("ä..."), "{message}");
+        assert!(message.len() <= MESSAGE_BYTES_MAX && message.ends_with("ä..."), "{message}");
     }
 }

@@ -1,15 +1,15 @@
 //! Dynamic resource allocation (DRA): the devices that pods claim.
 //!
 //! Prepares the ResourceClaims that the scheduler allocated, through drivers that register as
-//! kubelet plugins, and returns the CDI device names for the runtime. [`records`] holds the state
-//! on disk, and [`driver`] calls the drivers. Invariant: a claim is unprepared before the last pod
-//! that uses it is reported to the API as terminated.
+//! kubelet plugins, and returns the CDI device names for the runtime. [`checkpoint`] holds the
+//! state on disk, and [`driver`] calls the drivers. Invariant: a claim is unprepared before the
+//! last pod that uses it is reported to the API as terminated.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/>
 
+mod checkpoint;
 mod driver;
 mod health;
-mod records;
 mod resource_claim;
 pub mod slices;
 mod status;
@@ -35,9 +35,9 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use self::{
+    checkpoint::{Device, PreparedClaim},
     driver::Driver,
     health::Health,
-    records::{Device, Prepared},
     resource_claim::ResourceClaim,
 };
 use crate::{Options, key_locks::KeyLocks, plugins::PluginHandler, pods::model};
@@ -55,7 +55,7 @@ pub struct Claims {
     /// the newer one is used.
     drivers: Mutex<BTreeMap<String, Vec<Driver>>>,
     /// Prepared claims by claim UID.
-    prepared: Mutex<BTreeMap<String, Prepared>>,
+    prepared: Mutex<BTreeMap<String, PreparedClaim>>,
     health: Health,
     /// Serializes operations per claim: a terminating pod and a starting pod may share one.
     locks: KeyLocks,
@@ -66,7 +66,7 @@ pub struct Claims {
 impl Claims {
     /// Starts with no drivers and restores the prepared claims from the checkpoint.
     pub fn new(options: &Options, cancel: &CancellationToken) -> Arc<Self> {
-        let prepared = records::read(&options.root).unwrap_or_else(|error| {
+        let prepared = checkpoint::read(&options.root).unwrap_or_else(|error| {
             tracing::error!(
                 %error,
                 "cannot read the prepared ResourceClaims; they will be prepared again",
@@ -89,19 +89,19 @@ impl Claims {
     pub async fn prepare(&self, pod: &Pod) -> Result<()> {
         let names = claim_names(pod)?;
         // Lock in sorted order to avoid deadlocks between pods.
-        let all: BTreeSet<&String> = names.values().chain(extended_claim(pod)).collect();
-        if all.iter().all(|name| self.is_ready(pod, name)) {
+        let claim_set: BTreeSet<&String> = names.values().chain(extended_claim(pod)).collect();
+        if claim_set.iter().all(|name| self.is_ready(pod, name)) {
             return Ok(());
         }
         let namespace = model::namespace(pod);
-        let mut turns = Vec::new();
-        for name in &all {
-            turns.push(self.locks.lock(&format!("{namespace}/{name}")).await);
+        let mut guards = Vec::new();
+        for name in &claim_set {
+            guards.push(self.locks.lock(&format!("{namespace}/{name}")).await);
         }
         let mut by_driver: BTreeMap<String, Vec<ClaimName>> = BTreeMap::new();
-        for name in all.into_iter().filter(|name| !self.is_ready(pod, name)) {
-            let claim = self.note(pod, name).await?;
-            for driver in self.left(&claim.uid) {
+        for name in claim_set.into_iter().filter(|name| !self.is_ready(pod, name)) {
+            let claim = self.add_consumer(pod, name).await?;
+            for driver in self.pending_drivers(&claim.uid) {
                 by_driver.entry(driver).or_default().push(claim.clone());
             }
         }
@@ -114,9 +114,9 @@ impl Claims {
                 let devices = devices.with_context(|| {
                     format!("NodePrepareResources failed for ResourceClaim {}", claim.name)
                 })?;
-                if let Some(known) = self.prepared.lock().get_mut(&claim.uid) {
-                    known.needs_prepare.remove(&driver);
-                    known.drivers.insert(driver.clone(), Some(devices));
+                if let Some(entry) = self.prepared.lock().get_mut(&claim.uid) {
+                    entry.needs_prepare.remove(&driver);
+                    entry.drivers.insert(driver.clone(), Some(devices));
                 }
             }
             self.record();
@@ -125,21 +125,31 @@ impl Claims {
     }
 
     /// Whether a claim is prepared for a pod.
+    #[deprecated(note = "is_ready=>is_prepared_for")]
     fn is_ready(&self, pod: &Pod, name: &str) -> bool {
-        let is_it = |claim: &Prepared| {
+        let is_match = |claim: &PreparedClaim| {
             claim.has_name(model::namespace(pod), name) && claim.pods.contains(model::uid(pod))
         };
-        self.prepared.lock().values().any(|claim| is_it(claim) && claim.left().next().is_none())
+        self.prepared
+            .lock()
+            .values()
+            .any(|claim| is_match(claim) && claim.pending_drivers().next().is_none())
     }
 
     /// The drivers that have not prepared a claim yet.
-    fn left(&self, uid: &str) -> Vec<String> {
-        self.prepared.lock().get(uid).into_iter().flat_map(Prepared::left).cloned().collect()
+    fn pending_drivers(&self, uid: &str) -> Vec<String> {
+        self.prepared
+            .lock()
+            .get(uid)
+            .into_iter()
+            .flat_map(PreparedClaim::pending_drivers)
+            .cloned()
+            .collect()
     }
 
     /// Checks that the pod may use the claim, and records the pod as a consumer of the claim in the
     /// checkpoint.
-    async fn note(&self, pod: &Pod, name: &str) -> Result<ClaimName> {
+    async fn add_consumer(&self, pod: &Pod, name: &str) -> Result<ClaimName> {
         let namespace = model::namespace(pod);
         let fetched: Result<ResourceClaim, _> =
             self.client.get(RESOURCE_CLAIMS, namespace, name).await;
@@ -153,19 +163,19 @@ impl Claims {
             let mut prepared = self.prepared.lock();
             if let Some((old, _)) = prepared
                 .iter()
-                .find(|(other, known)| **other != uid && known.has_name(namespace, name))
+                .find(|(other, entry)| **other != uid && entry.has_name(namespace, name))
             {
                 // Containers may still be using the old claim.
-                let why = format!(
+                let message = format!(
                     "old ResourceClaim with same name {name} and different UID {old} still exists"
                 );
-                bail!("{why} (previous pod force-deleted?!)");
+                bail!("{message} (previous pod force-deleted?!)");
             }
-            let known =
-                prepared.entry(uid.clone()).or_insert_with(|| Prepared::new(namespace, name));
-            known.pods.insert(model::uid(pod).to_owned());
+            let entry =
+                prepared.entry(uid.clone()).or_insert_with(|| PreparedClaim::new(namespace, name));
+            entry.pods.insert(model::uid(pod).to_owned());
             for driver in drivers {
-                known.drivers.entry(driver).or_default();
+                entry.drivers.entry(driver).or_default();
             }
         }
         self.record();
@@ -173,26 +183,28 @@ impl Claims {
     }
 
     /// The CDI device IDs for a container's claims.
+    #[deprecated(note = "needs=>cdi_devices")]
     pub fn needs(&self, pod: &Pod, spec: &ContainerSpec) -> Result<Vec<String>> {
-        let wanted = wanted(pod, spec)?;
-        if wanted.is_empty() {
+        let claim_requests = claim_requests(pod, spec)?;
+        if claim_requests.is_empty() {
             return Ok(Vec::new());
         }
         let prepared = self.prepared.lock();
-        let mut needs = BTreeSet::new();
-        for (name, request) in wanted {
+        let mut cdi_ids = BTreeSet::new();
+        for (name, request) in claim_requests {
             let claim =
                 prepared.values().find(|claim| claim.has_name(model::namespace(pod), &name));
             let devices =
                 claim.into_iter().flat_map(|claim| claim.drivers.values().flatten().flatten());
-            let meant = devices
+            let selected = devices
                 .filter(|device| request.as_ref().is_none_or(|request| device.is_for(request)));
-            needs.extend(meant.flat_map(|device| device.cdi.iter().cloned()));
+            cdi_ids.extend(selected.flat_map(|device| device.cdi.iter().cloned()));
         }
-        Ok(needs.into_iter().collect())
+        Ok(cdi_ids.into_iter().collect())
     }
 
     /// Whether a pod has prepared claims.
+    #[deprecated(note = "has=>has_prepared")]
     pub fn has(&self, uid: &str) -> bool {
         self.prepared.lock().values().any(|claim| claim.pods.contains(uid))
     }
@@ -210,41 +222,43 @@ impl Claims {
         }
     }
 
-    /// Releases the claims of pods for which `is_there` is false.
-    pub async fn keep(&self, is_there: impl Fn(&str) -> bool) {
-        if let Err(error) = self.try_release(is_there).await {
+    /// Releases the claims of pods for which `is_kept` is false.
+    #[deprecated(note = "keep=>retain_pods")]
+    pub async fn keep(&self, is_kept: impl Fn(&str) -> bool) {
+        if let Err(error) = self.try_release(is_kept).await {
             tracing::warn!(error = format!("{error:#}"), "cannot unprepare a ResourceClaim");
         }
     }
 
-    async fn try_release(&self, is_there: impl Fn(&str) -> bool) -> Result<()> {
-        let concerned =
-            |claim: &Prepared| claim.pods.is_empty() || !claim.pods.iter().all(|pod| is_there(pod));
+    async fn try_release(&self, is_kept: impl Fn(&str) -> bool) -> Result<()> {
+        let needs_release = |claim: &PreparedClaim| {
+            claim.pods.is_empty() || !claim.pods.iter().all(|pod| is_kept(pod))
+        };
         let claims: Vec<ClaimName> = {
             let prepared = self.prepared.lock();
-            let name = |(uid, claim): (&String, &Prepared)| ClaimName {
+            let name = |(uid, claim): (&String, &PreparedClaim)| ClaimName {
                 namespace: claim.namespace.clone(),
                 uid: uid.clone(),
                 name: claim.name.clone(),
             };
-            prepared.iter().filter(|(_, claim)| concerned(claim)).map(name).collect()
+            prepared.iter().filter(|(_, claim)| needs_release(claim)).map(name).collect()
         };
-        let given_back = claims.iter().map(|claim| self.unprepare(claim, &is_there));
+        let releases = claims.iter().map(|claim| self.unprepare(claim, &is_kept));
         // Run concurrently, so that an unresponsive driver does not block the others.
-        futures::future::join_all(given_back).await.into_iter().collect()
+        futures::future::join_all(releases).await.into_iter().collect()
     }
 
-    async fn unprepare(&self, claim: &ClaimName, is_there: impl Fn(&str) -> bool) -> Result<()> {
-        let _turn = self.locks.lock(&format!("{}/{}", claim.namespace, claim.name)).await;
+    async fn unprepare(&self, claim: &ClaimName, is_kept: impl Fn(&str) -> bool) -> Result<()> {
+        let _guard = self.locks.lock(&format!("{}/{}", claim.namespace, claim.name)).await;
         let drivers: Vec<String> = {
             let mut prepared = self.prepared.lock();
-            let Some(known) = prepared.get_mut(&claim.uid) else { return Ok(()) };
-            if known.pods.iter().any(|pod| is_there(pod)) {
-                known.pods.retain(|pod| is_there(pod));
+            let Some(entry) = prepared.get_mut(&claim.uid) else { return Ok(()) };
+            if entry.pods.iter().any(|pod| is_kept(pod)) {
+                entry.pods.retain(|pod| is_kept(pod));
                 Vec::new()
             } else {
                 // The last pod stays in the checkpoint until the drivers have unprepared the claim.
-                known.drivers.keys().cloned().collect()
+                entry.drivers.keys().cloned().collect()
             }
         };
         for driver in &drivers {
@@ -262,8 +276,9 @@ impl Claims {
         newest.with_context(|| format!("DRA driver {name} is not registered"))
     }
 
+    #[deprecated(note = "record=>write_checkpoint")]
     fn record(&self) {
-        if let Err(error) = records::write(&self.directory, &self.prepared.lock()) {
+        if let Err(error) = checkpoint::write(&self.directory, &self.prepared.lock()) {
             tracing::error!(%error, "cannot save the prepared ResourceClaims");
         }
     }
@@ -271,10 +286,10 @@ impl Claims {
 
 /// Maps the claim names in the pod's spec to ResourceClaim names. A template may yield no
 /// ResourceClaim.
-fn claim_names(pod: &Pod) -> Result<BTreeMap<String, String>, String> {
+fn claim_names(pod: &Pod) -> Result<BTreeMap<String, String>> {
     let claims =
         pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_deref()).unwrap_or_default();
-    let made = pod
+    let generated = pod
         .status
         .as_ref()
         .and_then(|status| status.resource_claim_statuses.as_deref())
@@ -284,11 +299,11 @@ fn claim_names(pod: &Pod) -> Result<BTreeMap<String, String>, String> {
         let name = match &claim.resource_claim_name {
             Some(name) => Some(name.clone()),
             None => {
-                let made = made.iter().find(|made| made.name == claim.name);
-                let made = made.with_context(|| {
+                let generated = generated.iter().find(|generated| generated.name == claim.name);
+                let generated = generated.with_context(|| {
                     format!("pod \"{}\": ResourceClaim not created yet", model::describe(pod))
                 })?;
-                made.resource_claim_name.clone()
+                generated.resource_claim_name.clone()
             }
         };
         names.extend(name.map(|name| (claim.name.clone(), name)));
@@ -303,26 +318,25 @@ fn extended_claim(pod: &Pod) -> Option<&String> {
 }
 
 /// The claims that a container uses, as claim name and request name. `None` selects all requests.
-fn wanted(pod: &Pod, spec: &ContainerSpec) -> Result<Vec<(String, Option<String>)>> {
-    let named = spec
+fn claim_requests(pod: &Pod, spec: &ContainerSpec) -> Result<Vec<(String, Option<String>)>> {
+    let references = spec
         .resources
         .as_ref()
         .and_then(|resources| resources.claims.as_deref())
         .unwrap_or_default();
-    let mut wanted = Vec::new();
-    if !named.is_empty() {
+    let mut claim_requests = Vec::new();
+    if !references.is_empty() {
         let names = claim_names(pod)?;
-        wanted.extend(
-            named
-                .iter()
-                .filter_map(|one| Some((names.get(&one.name)?.clone(), one.request.clone()))),
-        );
+        claim_requests.extend(references.iter().filter_map(|reference| {
+            Some((names.get(&reference.name)?.clone(), reference.request.clone()))
+        }));
     }
     if let Some(name) = extended_claim(pod) {
-        let own = model::extended_requests(pod, &spec.name);
-        wanted.extend(own.map(|mapping| (name.clone(), Some(mapping.request_name.clone()))));
+        let mappings = model::extended_requests(pod, &spec.name);
+        claim_requests
+            .extend(mappings.map(|mapping| (name.clone(), Some(mapping.request_name.clone()))));
     }
-    Ok(wanted)
+    Ok(claim_requests)
 }
 
 /// Removes the driver at `endpoint` from the list and cancels its health stream.
@@ -330,7 +344,7 @@ fn remove_driver(drivers: &mut Vec<Driver>, endpoint: &Path) {
     drivers.retain(|driver| {
         let stays = driver.endpoint != endpoint;
         if !stays {
-            driver.gone.cancel();
+            driver.deregistered.cancel();
         }
         stays
     });
@@ -344,13 +358,15 @@ impl PluginHandler for Claims {
 
     async fn register(self: Arc<Self>, endpoint: &Path, info: &PluginInfo) -> anyhow::Result<()> {
         let driver = Driver::new(endpoint, &info.supported_versions)?;
-        let listen =
-            driver.gone.clone().run_until_cancelled_owned(Arc::clone(&self).listen(driver.clone()));
+        let listen = driver
+            .deregistered
+            .clone()
+            .run_until_cancelled_owned(Arc::clone(&self).listen(driver.clone()));
         tokio::spawn(self.cancel.clone().run_until_cancelled_owned(listen));
         let mut drivers = self.drivers.lock();
-        let known = drivers.entry(info.name.clone()).or_default();
-        remove_driver(known, endpoint);
-        known.push(driver);
+        let entry = drivers.entry(info.name.clone()).or_default();
+        remove_driver(entry, endpoint);
+        entry.push(driver);
         Ok(())
     }
 

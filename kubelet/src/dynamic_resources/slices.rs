@@ -13,7 +13,7 @@ use super::Claims;
 /// Grace period before deletion, to allow for a restart of the driver or the kubelet.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Delay before retrying a failed API request.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -44,24 +44,29 @@ impl Claims {
         tokio::time::sleep(GRACE_PERIOD).await;
         while let Err(error) = self.try_remove_slices(driver).await {
             tracing::debug!(%error, "cannot delete a driver's ResourceSlices; retrying");
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
     async fn try_remove_slices(&self, driver: Option<&str>) -> Result<(), Error> {
-        let own = ListParams {
+        let params = ListParams {
             field_selector: format!("spec.nodeName={}", self.node),
             ..ListParams::default()
         };
-        let slices = self.client.list::<ResourceSlice>(RESOURCE_SLICES, "", &own).await?;
+        let slices = self.client.list::<ResourceSlice>(RESOURCE_SLICES, "", &params).await?;
         for slice in slices.items {
-            let of = slice.spec.driver.as_str();
-            let is_there = self.drivers.lock().get(of).is_some_and(|drivers| !drivers.is_empty());
-            if is_there || driver.is_some_and(|driver| driver != of) {
+            let slice_driver = slice.spec.driver.as_str();
+            let is_registered =
+                self.drivers.lock().get(slice_driver).is_some_and(|drivers| !drivers.is_empty());
+            if is_registered || driver.is_some_and(|driver| driver != slice_driver) {
                 continue;
             }
             let name = slice.metadata.name.as_str();
-            tracing::info!(driver = of, name, "deleting a ResourceSlice of an unregistered driver");
+            tracing::info!(
+                driver = slice_driver,
+                name,
+                "deleting a ResourceSlice of an unregistered driver"
+            );
             match self.client.delete(RESOURCE_SLICES, "", name, &DeleteOptions::default()).await {
                 Err(error) if !error.is_not_found() => return Err(error),
                 _ => {}

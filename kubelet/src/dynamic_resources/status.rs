@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
-    Claims, claim_names,
+    Claims,
+    checkpoint::{Device, PreparedClaim},
+    claim_names, claim_requests,
     health::DeviceStatus,
-    records::{Device, Prepared},
-    wanted,
 };
 use crate::pods::model;
 
@@ -37,25 +37,30 @@ impl Claims {
                 .as_ref()
                 .and_then(|spec| spec.resources.as_ref()?.claims.as_deref())
                 .unwrap_or_default();
-            for one in claims {
-                let claim =
-                    names.get(&one.name).and_then(|name| find(prepared.values(), pod, name));
-                let request = one.request.as_deref();
-                let devices = claim.into_iter().flat_map(Prepared::devices);
-                let meant = devices
+            for reference in claims {
+                let claim = names
+                    .get(&reference.name)
+                    .and_then(|name| find_claim(prepared.values(), pod, name));
+                let request = reference.request.as_deref();
+                let devices = claim.into_iter().flat_map(PreparedClaim::devices);
+                let selected = devices
                     .filter(|(_, device)| request.is_none_or(|request| device.is_for(request)));
                 let mut resources: Vec<ResourceHealth> = Vec::new();
-                for reported in meant.map(|(driver, device)| self.state_of(driver, device)) {
+                for reported in
+                    selected.map(|(driver, device)| self.resource_health(driver, device))
+                {
                     // Several devices may share a CDI ID.
-                    if !resources.iter().any(|known| known.resource_id == reported.resource_id) {
+                    if !resources.iter().any(|entry| entry.resource_id == reported.resource_id) {
                         resources.push(reported);
                     }
                 }
                 if resources.is_empty() {
                     continue;
                 }
-                let name = request
-                    .map_or_else(|| one.name.clone(), |request| format!("{}/{request}", one.name));
+                let name = request.map_or_else(
+                    || reference.name.clone(),
+                    |request| format!("{}/{request}", reference.name),
+                );
                 let reported = json!({ "name": format!("claim:{name}"), "resources": resources });
                 match container["allocatedResourcesStatus"].as_array_mut() {
                     Some(others) => others.push(reported),
@@ -65,7 +70,7 @@ impl Claims {
         }
     }
 
-    fn state_of(&self, driver: &str, device: &Device) -> ResourceHealth {
+    fn resource_health(&self, driver: &str, device: &Device) -> ResourceHealth {
         let endpoints: Vec<PathBuf> = self
             .drivers
             .lock()
@@ -85,10 +90,13 @@ impl Claims {
     }
 
     /// Claims that a container uses, with all their devices.
-    pub fn held_by(&self, pod: &Pod, spec: &ContainerSpec) -> Vec<DynamicResource> {
+    pub fn allocated_to(&self, pod: &Pod, spec: &ContainerSpec) -> Vec<DynamicResource> {
         let prepared = self.prepared.lock();
-        let mut names: Vec<String> =
-            wanted(pod, spec).unwrap_or_default().into_iter().map(|(name, _)| name).collect();
+        let mut names: Vec<String> = claim_requests(pod, spec)
+            .unwrap_or_default()
+            .into_iter()
+            .map(|(name, _)| name)
+            .collect();
         names.sort();
         names.dedup();
         let device = |(driver, device): (&String, &Device)| ClaimResource {
@@ -98,8 +106,8 @@ impl Claims {
             device_name: device.name.clone(),
             share_id: device.share.clone(),
         };
-        let claims = names.iter().filter_map(|name| find(prepared.values(), pod, name));
-        let claim = |claim: &Prepared| DynamicResource {
+        let claims = names.iter().filter_map(|name| find_claim(prepared.values(), pod, name));
+        let claim = |claim: &PreparedClaim| DynamicResource {
             claim_name: claim.name.clone(),
             claim_namespace: claim.namespace.clone(),
             claim_resources: claim.devices().map(device).collect(),
@@ -108,10 +116,10 @@ impl Claims {
     }
 }
 
-fn find<'a>(
-    mut all: impl Iterator<Item = &'a Prepared>,
+fn find_claim<'a>(
+    mut claims: impl Iterator<Item = &'a PreparedClaim>,
     pod: &Pod,
     name: &str,
-) -> Option<&'a Prepared> {
-    all.find(|claim| claim.has_name(model::namespace(pod), name))
+) -> Option<&'a PreparedClaim> {
+    claims.find(|claim| claim.has_name(model::namespace(pod), name))
 }

@@ -34,16 +34,18 @@ fn template_claim_names_are_resolved_from_pod_status() {
     assert!(
         claim_names(&pod(&spec, &json!({}))).unwrap_err().to_string().contains("not created yet")
     );
-    let made = json!({
+    let generated = json!({
         "resourceClaimStatuses": [
             {"name": "own", "resourceClaimName": "p-own-x"},
             {"name": "none"},
         ],
     });
-    let names = claim_names(&pod(&spec, &made)).unwrap();
+    let names = claim_names(&pod(&spec, &generated)).unwrap();
     assert_eq!(
         names,
-        [("own", "p-own-x"), ("shared", "s")].map(|(one, other)| (one.into(), other.into())).into()
+        [("own", "p-own-x"), ("shared", "s")]
+            .map(|(reference, other)| (reference.into(), other.into()))
+            .into()
     );
 }
 
@@ -70,8 +72,8 @@ fn container_uses_its_named_claims_and_extended_resource_claim() {
     let extended = json!({"resourceClaimName": "e", "requestMappings": mappings});
     let pod = pod(&spec, &json!({"extendedResourceClaimStatus": extended}));
     let uses = |number: usize| {
-        let wanted = wanted(&pod, &model::containers(&pod)[number]).unwrap();
-        wanted
+        let claim_requests = claim_requests(&pod, &model::containers(&pod)[number]).unwrap();
+        claim_requests
             .into_iter()
             .map(|(claim, request)| format!("{claim}/{}", request.unwrap_or_default()))
             .collect::<Vec<_>>()
@@ -107,10 +109,10 @@ fn claim_must_be_allocated_and_reserved_for_the_pod() {
 }
 
 /// A mock driver that prepares every claim with a device whose CDI ID contains the call count.
-struct Counts(AtomicUsize);
+struct CountingDriver(AtomicUsize);
 
 #[async_trait]
-impl DraPlugin for Counts {
+impl DraPlugin for CountingDriver {
     async fn node_prepare_resources(
         &self,
         request: Request<NodePrepareResourcesRequest>,
@@ -141,7 +143,7 @@ impl DraPlugin for Counts {
 }
 
 /// Creates `Claims` from the checkpoint in `root`, with a single driver `d` at `socket`.
-fn of_driver(client: &Client, root: &Path, socket: &Path) -> Claims {
+fn driver_claim(client: &Client, root: &Path, socket: &Path) -> Claims {
     Claims {
         client: client.clone(),
         node: "n".to_owned(),
@@ -150,7 +152,7 @@ fn of_driver(client: &Client, root: &Path, socket: &Path) -> Claims {
             [("d".to_owned(), vec![Driver::new(socket, &["v1.DRAPlugin".to_owned()]).unwrap()])]
                 .into(),
         ),
-        prepared: Mutex::new(records::read(root).unwrap()),
+        prepared: Mutex::new(checkpoint::read(root).unwrap()),
         health: Health::default(),
         locks: KeyLocks::default(),
         cancel: CancellationToken::new(),
@@ -163,12 +165,12 @@ async fn prepare_fails_while_an_old_claim_with_the_same_name_exists() {
     let results = json!({"devices": {"results": [{"driver": "d"}]}});
     let status = json!({"allocation": results, "reservedFor": [{"uid": "1"}]});
     let claim = json!({"metadata": {"name": "c", "uid": "new"}, "status": status});
-    let claims = of_driver(
+    let claims = driver_claim(
         &testing::client(&[(RESOURCE_CLAIMS, "n", "c", claim)]),
         root.path(),
         &root.path().join("socket"),
     );
-    claims.prepared.lock().insert("old".to_owned(), Prepared::new("n", "c"));
+    claims.prepared.lock().insert("old".to_owned(), PreparedClaim::new("n", "c"));
     let pod = pod(
         &json!({"containers": [], "resourceClaims": [{"name": "gpu", "resourceClaimName": "c"}]}),
         &json!({}),
@@ -185,7 +187,7 @@ async fn claim_is_prepared_again_after_kubelet_restart() {
     testing::serve(
         &socket,
         tonic::transport::Server::builder()
-            .add_service(DraPluginServer::new(Counts(AtomicUsize::new(0)))),
+            .add_service(DraPluginServer::new(CountingDriver(AtomicUsize::new(0)))),
     );
     let results = json!({"devices": {"results": [{"driver": "d"}]}});
     let status = json!({"allocation": results, "reservedFor": [{"uid": "1"}]});
@@ -200,30 +202,36 @@ async fn claim_is_prepared_again_after_kubelet_restart() {
         &json!({}),
     );
     for start in 0..2 {
-        let claims = of_driver(&client, root.path(), &socket);
+        let claims = driver_claim(&client, root.path(), &socket);
         assert_eq!(claims.has("1"), start > 0);
         let container = &model::containers(&pod)[0];
-        let named = || -> Vec<String> {
-            let held = claims.held_by(&pod, container);
+        let references = || -> Vec<String> {
+            let held = claims.allocated_to(&pod, container);
             let devices = held.iter().flat_map(|claim| &claim.claim_resources);
             devices
-                .map(|one| {
-                    format!("{} {} {}", one.driver_name, one.device_name, one.cdi_devices[0].name)
+                .map(|reference| {
+                    format!(
+                        "{} {} {}",
+                        reference.driver_name, reference.device_name, reference.cdi_devices[0].name
+                    )
                 })
                 .collect()
         };
         // After a restart, checkpointed devices are reported even before the claim is prepared
         // again.
-        assert_eq!(named(), if start > 0 { vec!["d gpu a/b=0".to_owned()] } else { Vec::new() });
+        assert_eq!(
+            references(),
+            if start > 0 { vec!["d gpu a/b=0".to_owned()] } else { Vec::new() }
+        );
         for _ in 0..2 {
             claims.prepare(&pod).await.unwrap();
             assert_eq!(claims.needs(&pod, container).unwrap(), [format!("a/b={start}")]);
         }
-        assert_eq!(named(), [format!("d gpu a/b={start}")]);
+        assert_eq!(references(), [format!("d gpu a/b={start}")]);
         let mut status = json!({"containerStatuses": [{"name": "a"}]});
         claims.add_health_to_status(&pod, &mut status);
         let resources = json!([{"resourceID": format!("a/b={start}"), "health": "Unknown"}]);
-        let wanted = json!([{"name": "claim:gpu", "resources": resources}]);
-        assert_eq!(status["containerStatuses"][0]["allocatedResourcesStatus"], wanted);
+        let claim_requests = json!([{"name": "claim:gpu", "resources": resources}]);
+        assert_eq!(status["containerStatuses"][0]["allocatedResourcesStatus"], claim_requests);
     }
 }

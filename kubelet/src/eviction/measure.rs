@@ -133,7 +133,7 @@ fn empty_dirs(options: &Options, pod: &Pod) -> Vec<EmptyDir> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let to_empty_dir = |volume: &Volume| {
         let is_in_memory = volume.empty_dir.as_ref()?.medium.as_deref() == Some("Memory");
-        let directory = volumes::own_folder(&options.root, pod, volume)?;
+        let directory = volumes::managed_directory(&options.root, pod, volume)?;
         Some(EmptyDir { name: volume.name.clone(), directory, is_in_memory })
     };
     volumes.iter().filter_map(to_empty_dir).collect()

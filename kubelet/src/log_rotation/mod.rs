@@ -23,7 +23,7 @@ use flate2::{Compression, write::GzEncoder};
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 
-use self::retention::{Step, rotated, tidy};
+use self::retention::{Step, plan_cleanup, rotated_path};
 use crate::{
     Options,
     runtime::{Container, ContainerState},
@@ -42,11 +42,11 @@ pub struct Policy {
 pub async fn run(options: Options, cancel: CancellationToken) {
     let policy = options.configuration.logs;
     let Some(bytes_max) = policy.bytes_max else { return };
-    let mut period = tokio::time::interval(options.configuration.logs_period);
-    period.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut interval = tokio::time::interval(options.configuration.logs_period);
+    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            _ = period.tick() => {}
+            _ = interval.tick() => {}
             () = cancel.cancelled() => return,
         }
         let containers = options.runtime.list_containers().await.unwrap_or_default();
@@ -84,7 +84,7 @@ async fn rotate_if_needed(
     }
     let path = log.clone();
     tokio::task::spawn_blocking(move || prune(&path, files_max)).await??;
-    let old = rotated(&log, Timestamp::now());
+    let old = rotated_path(&log, Timestamp::now());
     anyhow::ensure!(!old.exists(), "{} already exists", old.display());
     tokio::fs::rename(&log, &old).await?;
     if let Err(error) = options.runtime.reopen_log(&container.id).await {
@@ -99,10 +99,10 @@ async fn rotate_if_needed(
 
 /// Removes and compresses rotated files. Blocks.
 fn prune(log: &Path, files_max: usize) -> io::Result<()> {
-    for step in tidy(&rotated_files(log)?, files_max) {
+    for step in plan_cleanup(&rotated_files(log)?, files_max) {
         match step {
             Step::Remove(path) => fs::remove_file(path)?,
-            Step::Pack(path) => pack(&path)?,
+            Step::Compress(path) => compress(&path)?,
         }
     }
     Ok(())
@@ -126,31 +126,31 @@ fn rotated_files(log: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Compresses a file atomically, so that readers never see a partial archive. The archive gets the
 /// original's permissions.
-fn pack(path: &Path) -> io::Result<()> {
-    let with = |suffix: &str| PathBuf::from(format!("{}{suffix}", path.display()));
-    let half = with(retention::TEMP_SUFFIX);
-    let whole = with(retention::GZIP_SUFFIX);
+fn compress(path: &Path) -> io::Result<()> {
+    let with_suffix = |suffix: &str| PathBuf::from(format!("{}{suffix}", path.display()));
+    let temporary = with_suffix(retention::TEMP_SUFFIX);
+    let compressed = with_suffix(retention::GZIP_SUFFIX);
     let mut plain = File::open(path)?;
-    let packed = File::options()
+    let gzip = File::options()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(plain.metadata()?.mode())
-        .open(&half)?;
-    let mut encoder = GzEncoder::new(packed, Compression::default());
+        .open(&temporary)?;
+    let mut encoder = GzEncoder::new(gzip, Compression::default());
     io::copy(&mut plain, &mut encoder)?;
     encoder.finish()?;
-    fs::rename(&half, &whole)?;
+    fs::rename(&temporary, &compressed)?;
     fs::remove_file(path)
 }
 
 /// Removes a container's log and its rotated files. Blocks.
 pub fn remove(log: &Path) -> io::Result<()> {
-    let there = match rotated_files(log) {
+    let existing = match rotated_files(log) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        there => there?,
+        existing => existing?,
     };
-    for path in there.iter().map(PathBuf::as_path).chain([log]) {
+    for path in existing.iter().map(PathBuf::as_path).chain([log]) {
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -161,19 +161,20 @@ pub fn remove(log: &Path) -> io::Result<()> {
 
 /// Removes the logs of attempts older than `attempt - 1` and returns their paths. They would
 /// otherwise leak if the runtime has lost those containers. Blocks.
-pub fn remove_outlived(directory: &Path, attempt: u32) -> io::Result<BTreeSet<PathBuf>> {
-    let mut outlived = BTreeSet::new();
+pub fn remove_stale_attempts(directory: &Path, attempt: u32) -> io::Result<BTreeSet<PathBuf>> {
+    let mut stale = BTreeSet::new();
     for entry in fs::read_dir(directory)? {
         let name = entry?.file_name();
-        let number = name.to_str().and_then(|name| name.split_once(".log")?.0.parse::<u32>().ok());
-        outlived.extend(
-            number
-                .filter(|number| *number + 1 < attempt)
-                .map(|number| directory.join(format!("{number}.log"))),
+        let log_attempt =
+            name.to_str().and_then(|name| name.split_once(".log")?.0.parse::<u32>().ok());
+        stale.extend(
+            log_attempt
+                .filter(|log_attempt| *log_attempt + 1 < attempt)
+                .map(|log_attempt| directory.join(format!("{log_attempt}.log"))),
         );
     }
-    outlived.iter().try_for_each(|log| remove(log))?;
-    Ok(outlived)
+    stale.iter().try_for_each(|log| remove(log))?;
+    Ok(stale)
 }
 
 #[cfg(test)]
@@ -225,9 +226,9 @@ mod tests {
         for name in ["0.log", "1.log.20260101-000000.gz", "1.log", "2.log", "3.log", "other"] {
             fs::write(directory.path().join(name), name).unwrap();
         }
-        let gone = remove_outlived(directory.path(), 3).unwrap();
-        assert_eq!(gone, ["0.log", "1.log"].map(|name| directory.path().join(name)).into());
+        let removed = remove_stale_attempts(directory.path(), 3).unwrap();
+        assert_eq!(removed, ["0.log", "1.log"].map(|name| directory.path().join(name)).into());
         assert_eq!(names(directory.path()), ["2.log", "3.log", "other"]);
-        assert!(remove_outlived(directory.path(), 0).unwrap().is_empty());
+        assert!(remove_stale_attempts(directory.path(), 0).unwrap().is_empty());
     }
 }

@@ -14,30 +14,32 @@ pub const TEMP_SUFFIX: &str = ".tmp";
 pub enum Step {
     Remove(PathBuf),
     /// Compress the file.
-    Pack(PathBuf),
+    Compress(PathBuf),
 }
 
 /// The name for a log rotated at `now`. Names sort chronologically.
-pub fn rotated(log: &Path, now: Timestamp) -> PathBuf {
+pub fn rotated_path(log: &Path, now: Timestamp) -> PathBuf {
     PathBuf::from(format!("{}.{}", log.display(), now.strftime("%Y%m%d-%H%M%S")))
 }
 
 /// Plans the cleanup before a rotation, so that at most `files_max` files remain after it: the new
 /// log, the previous one (uncompressed, because it may still have readers), and compressed older
 /// ones.
-pub fn tidy(there: &[PathBuf], files_max: usize) -> Vec<Step> {
-    let ends =
-        |path: &Path, end: &str| path.as_os_str().as_encoded_bytes().ends_with(end.as_bytes());
-    let packed = |path: &Path| PathBuf::from(format!("{}{GZIP_SUFFIX}", path.display()));
-    let (mut used, unused): (Vec<&PathBuf>, Vec<&PathBuf>) = there.iter().partition(|path| {
-        !ends(path, TEMP_SUFFIX) && (ends(path, GZIP_SUFFIX) || !there.contains(&packed(path)))
+pub fn plan_cleanup(existing: &[PathBuf], files_max: usize) -> Vec<Step> {
+    let has_suffix = |path: &Path, suffix: &str| {
+        path.as_os_str().as_encoded_bytes().ends_with(suffix.as_bytes())
+    };
+    let gzip = |path: &Path| PathBuf::from(format!("{}{GZIP_SUFFIX}", path.display()));
+    let (mut used, unused): (Vec<&PathBuf>, Vec<&PathBuf>) = existing.iter().partition(|path| {
+        !has_suffix(path, TEMP_SUFFIX)
+            && (has_suffix(path, GZIP_SUFFIX) || !existing.contains(&gzip(path)))
     });
     used.sort();
     let excess = used.len().saturating_sub(files_max.saturating_sub(2));
-    let gone = unused.into_iter().chain(used.iter().copied().take(excess));
-    let mut steps: Vec<Step> = gone.map(|path| Step::Remove(path.clone())).collect();
-    let kept = used.iter().skip(excess).filter(|path| !ends(path, GZIP_SUFFIX));
-    steps.extend(kept.map(|path| Step::Pack((*path).clone())));
+    let removed = unused.into_iter().chain(used.iter().copied().take(excess));
+    let mut steps: Vec<Step> = removed.map(|path| Step::Remove(path.clone())).collect();
+    let uncompressed = used.iter().skip(excess).filter(|path| !has_suffix(path, GZIP_SUFFIX));
+    steps.extend(uncompressed.map(|path| Step::Compress((*path).clone())));
     steps
 }
 
@@ -45,14 +47,14 @@ pub fn tidy(there: &[PathBuf], files_max: usize) -> Vec<Step> {
 mod tests {
     use super::*;
 
-    fn check(there: &[&str], files_max: usize, expected: &[&str]) {
-        let there: Vec<PathBuf> = there.iter().map(PathBuf::from).collect();
-        let steps = tidy(&there, files_max);
-        let words = steps.iter().map(|step| match step {
+    fn check(existing: &[&str], files_max: usize, expected: &[&str]) {
+        let existing: Vec<PathBuf> = existing.iter().map(PathBuf::from).collect();
+        let steps = plan_cleanup(&existing, files_max);
+        let strings = steps.iter().map(|step| match step {
             Step::Remove(path) => format!("remove {}", path.display()),
-            Step::Pack(path) => format!("pack {}", path.display()),
+            Step::Compress(path) => format!("pack {}", path.display()),
         });
-        assert_eq!(words.collect::<Vec<_>>(), expected, "{there:?}");
+        assert_eq!(strings.collect::<Vec<_>>(), expected, "{existing:?}");
     }
 
     #[test]
@@ -74,7 +76,7 @@ mod tests {
     fn rotated_name_has_a_sortable_timestamp() {
         let at = |text: &str| {
             text.parse::<Timestamp>()
-                .map(|now| rotated(Path::new("/l/0.log"), now))
+                .map(|now| rotated_path(Path::new("/l/0.log"), now))
                 .unwrap_or_default()
         };
         assert_eq!(at("2026-01-02T03:04:05Z"), Path::new("/l/0.log.20260102-030405"));

@@ -21,7 +21,7 @@ use crate::{
     anonymous_volumes::{
         self, AnonymousVolume, Request, VOLUME,
         seed::{self, Seed},
-        slots::{self, Holder, Record},
+        slots::{self, HolderState, Record},
     },
     images::tree,
     runtime::ContainerState,
@@ -164,7 +164,7 @@ impl Worker {
         }
         let mut retained = None;
         for uid in predecessors {
-            if retained.is_none() && self.holder(uid).await? == Holder::Gone {
+            if retained.is_none() && self.holder(uid).await? == HolderState::Terminated {
                 retained = anonymous_volumes::layer_key(pod, uid)
                     .and_then(|key| self.options.runtime.retained_layer(&key));
             }
@@ -175,7 +175,7 @@ impl Worker {
                            anonymous volumes are empty";
             self.event(pod, EventType::Warning, "VolumeNotSeeded", message);
         }
-        let mount_point = volumes::pod_folder(&self.options.root, pod).join("image");
+        let mount_point = volumes::pod_dir(&self.options.root, pod).join("image");
         let seed =
             Seed { storage: storage.to_owned(), slot, volumes, layers, retained, mount_point };
         // Tracked, so that a deletion of the pod does not release its volume during the copy.
@@ -184,7 +184,7 @@ impl Worker {
     }
 
     async fn slot(&self, pod: &Pod, claim: &str, predecessors: &[String]) -> Result<usize> {
-        let directory = volumes::pod_folder(&self.options.root, pod);
+        let directory = volumes::pod_dir(&self.options.root, pod);
         if let Some(record) = Record::read(&directory)? {
             return Ok(record.slot);
         }
@@ -227,14 +227,14 @@ impl Worker {
         patched.map(drop).context("record the replica's number")
     }
 
-    async fn holder(&self, uid: &str) -> Result<Holder> {
+    async fn holder(&self, uid: &str) -> Result<HolderState> {
         if self.handle.active().iter().any(|pod| model::uid(pod) == uid && !model::is_deleted(pod))
         {
-            return Ok(Holder::Active);
+            return Ok(HolderState::Active);
         }
         let (_, containers) = self.options.runtime.pod_state(uid).await?;
         let is_running =
             containers.iter().any(|container| container.state == ContainerState::Running);
-        Ok(if is_running { Holder::Terminating } else { Holder::Gone })
+        Ok(if is_running { HolderState::Terminating } else { HolderState::Terminated })
     }
 }

@@ -59,7 +59,11 @@ fn container_claims(pod: &Pod, spec: &ContainerSpec, storage: &StorageIds) -> Ve
         let name = volumes::claim_name(pod, volume)?;
         let mut keys = vec![key(&format!("claim:{}/{name}", model::namespace(pod)))];
         keys.extend(storage.get(volume_name).map(|id| key(id)));
-        Some(ClaimUse { name, keys, is_writable: !is_read_only && !volumes::is_only_read(volume) })
+        Some(ClaimUse {
+            name,
+            keys,
+            is_writable: !is_read_only && !volumes::is_always_read_only(volume),
+        })
     };
     let mounts = spec
         .volume_mounts

@@ -59,7 +59,7 @@ impl Worker {
     /// them, and this node may need the space.
     pub(super) async fn release_volumes(&self, pod: &Pod) {
         self.pods.forget_claims(model::uid(pod));
-        let directory = volumes::pod_folder(&self.options.root, pod);
+        let directory = volumes::pod_dir(&self.options.root, pod);
         if let Err(error) = volumes::tear_down(&self.resource_managers.csi, &directory).await {
             tracing::warn!(pod = model::describe(pod), %error, "cannot remove the pod's volumes");
         }
@@ -71,7 +71,7 @@ impl Worker {
         let pod = &desired.pod;
         self.resource_managers.release(pod).await;
         self.release_volumes(pod).await;
-        let directory = volumes::pod_folder(&self.options.root, pod);
+        let directory = volumes::pod_dir(&self.options.root, pod);
         if let Ok(Err(error)) =
             tokio::task::spawn_blocking(move || volumes::remove(&directory)).await
         {

@@ -103,7 +103,7 @@ pub fn sandbox(
         },
         host_ipc: pod.spec.as_ref().and_then(|spec| spec.host_ipc).unwrap_or(false),
         share_processes: pid_namespace_mode(pod) == Processes::Pod,
-        own_users: pod.spec.as_ref().is_some_and(|spec| spec.host_users == Some(false)),
+        has_user_namespace: pod.spec.as_ref().is_some_and(|spec| spec.host_users == Some(false)),
         host_ports: host_ports(pod),
         runtime_handler,
     })

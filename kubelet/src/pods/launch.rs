@@ -147,9 +147,9 @@ impl Worker {
             volumes::prepare(&access, pod, &directory, &sources).await;
         errors
             .iter()
-            .for_each(|(reason, message)| self.event(pod, EventType::Warning, reason, message));
-        if let Some((_, message)) = errors.into_iter().next() {
-            if self.resource_managers.csi.was_beyond_limit(model::uid(pod)) {
+            .for_each(|event| self.event(pod, EventType::Warning, event.reason, &event.message));
+        if let Some(volumes::VolumeEvent { message, .. }) = errors.into_iter().next() {
+            if self.resource_managers.csi.take_attach_limit_exceeded(model::uid(pod)) {
                 self.reject(
                     pod,
                     admission::attach_limit_rejection(&volumes::missing(pod, &directories)),
@@ -239,7 +239,7 @@ impl Worker {
         resources.cpus = self.resource_managers.cpu_manager.of(model::uid(pod), &spec.name);
         resources.memory_nodes =
             self.resource_managers.memory_manager.of(model::uid(pod), &spec.name);
-        resources.is_killed_singly = self.options.configuration.kills_singly;
+        resources.single_process_oom_kill = self.options.configuration.kills_singly;
         if self.options.configuration.limited_swap {
             resources.swap_limit =
                 actuation::swap(pod, spec, self.options.capacity.memory_bytes, swap_space());
@@ -323,7 +323,8 @@ impl Worker {
             );
         }
         let remove = move || {
-            let outlived = log_rotation::remove_outlived(log.parent().unwrap_or(&log), attempt)?;
+            let outlived =
+                log_rotation::remove_stale_attempts(log.parent().unwrap_or(&log), attempt)?;
             log_links::remove_links_to(&links, &outlived)
         };
         if let Ok(Err(error)) = tokio::task::spawn_blocking(remove).await {
@@ -504,7 +505,7 @@ impl Worker {
         );
         errors
             .iter()
-            .for_each(|(reason, message)| self.event(pod, EventType::Warning, reason, message));
+            .for_each(|event| self.event(pod, EventType::Warning, event.reason, &event.message));
     }
 }
 

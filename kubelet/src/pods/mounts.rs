@@ -26,7 +26,7 @@ const TERMINATION_LOG: &str = "/dev/termination-log";
 
 /// The host file that holds a container's termination message.
 pub fn message_file(options: &Options, pod: &Pod, container: &str, attempt: u32) -> PathBuf {
-    volumes::pod_folder(&options.root, pod)
+    volumes::pod_dir(&options.root, pod)
         .join("containers")
         .join(container)
         .join(attempt.to_string())
@@ -59,7 +59,7 @@ fn resolve_sub_path(
 /// Whether a volume is read-only regardless of the mount's settings.
 fn is_read_only(pod: &Pod, name: &str) -> bool {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
-    volumes.iter().any(|volume| volume.name == name && volumes::is_only_read(volume))
+    volumes.iter().any(|volume| volume.name == name && volumes::is_always_read_only(volume))
 }
 
 /// Whether the mount is recursively read-only. `IfPossible` resolves to `is_supported`.
@@ -149,7 +149,7 @@ pub fn mounts(
     addresses: &[IpAddr],
 ) -> Result<Vec<Mount>> {
     let mut mounts = Vec::new();
-    let pod_directory = volumes::pod_folder(&options.root, pod);
+    let pod_directory = volumes::pod_dir(&options.root, pod);
     for (index, mount) in spec.volume_mounts.iter().flatten().enumerate() {
         let directory = directories
             .get(&mount.name)
@@ -157,7 +157,7 @@ pub fn mounts(
         let mut source = directory.clone();
         if let Some(relative_path) = resolve_sub_path(mount, environment)? {
             source = pod_directory
-                .join(sub_path::FOLDER)
+                .join(sub_path::DIRECTORY)
                 .join(&mount.name)
                 .join(&spec.name)
                 .join(index.to_string());

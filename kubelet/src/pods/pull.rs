@@ -350,7 +350,7 @@ impl providers::Owner for Owner<'_> {
     async fn token(&self, audience: &str) -> Result<String, String> {
         let token =
             crate::volumes::token(&self.worker.access(false), self.pod, audience, None).await;
-        token.map(|token| token.text)
+        token.map(|token| token.text).map_err(|error| format!("{error:#}"))
     }
 }
 

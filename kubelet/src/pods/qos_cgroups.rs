@@ -63,7 +63,9 @@ pub async fn run(options: Options, pods: Pods, changed: Arc<Notify>, recorder: R
         if applied.as_ref() != Some(&desired) {
             let mut all_applied = true;
             for (cgroup, resources) in QOS_CGROUPS.into_iter().zip(&desired) {
-                if let Err(error) = options.cgroups.limit_group(cgroup, resources.clone()).await {
+                if let Err(error) =
+                    options.cgroups.limit_parent_cgroup(cgroup, resources.clone()).await
+                {
                     tracing::debug!(
                         cgroup,
                         %error,

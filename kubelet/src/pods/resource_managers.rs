@@ -63,7 +63,7 @@ impl ResourceManagers {
 
     async fn allocate_containers(&self, pod: &Pod) -> Result<(), AdmissionError> {
         let containers = || model::init_containers(pod).iter().chain(model::containers(pod));
-        let is_pod_scope = self.topology_manager.rules.is_per_pod;
+        let is_pod_scope = self.topology_manager.rules.is_pod_scope;
         let pod_affinity = if is_pod_scope {
             self.merge_hints(pod, &containers().collect::<Vec<_>>())?
         } else {

@@ -25,9 +25,9 @@ async fn timed<T>(
     name: &'static str,
     work: impl Future<Output = Result<T, RuntimeError>>,
 ) -> Result<T, RuntimeError> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let result = work.await;
-    metrics::runtime_operation(name, result.is_err(), began.elapsed());
+    metrics::runtime_operation(name, result.is_err(), started_at.elapsed());
     result
 }
 
@@ -42,10 +42,10 @@ impl RuntimeService for Instrumented<dyn RuntimeService> {
     }
 
     async fn run_sandbox(&self, config: SandboxConfig) -> Result<String, RuntimeError> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let handler = config.runtime_handler.clone();
         let result = timed("run_podsandbox", self.0.run_sandbox(config)).await;
-        metrics::sandbox_run(&handler, result.is_err(), began.elapsed());
+        metrics::sandbox_run(&handler, result.is_err(), started_at.elapsed());
         result
     }
 
@@ -131,8 +131,8 @@ impl RuntimeService for Instrumented<dyn RuntimeService> {
         timed("update_container", self.0.update_container(id, resources)).await
     }
 
-    async fn pin_container(&self, id: &str, cpus: &str) -> Result<(), RuntimeError> {
-        timed("update_container", self.0.pin_container(id, cpus)).await
+    async fn set_container_cpuset(&self, id: &str, cpus: &str) -> Result<(), RuntimeError> {
+        timed("update_container", self.0.set_container_cpuset(id, cpus)).await
     }
 
     async fn retain_layers(&self, layers: Vec<RetainedLayer>) {
@@ -155,9 +155,9 @@ impl ImageService for Instrumented<dyn ImageService> {
         image: &str,
         auth: Option<&RegistryAuth>,
         sandbox: &SandboxConfig,
-        found: &Found<'_>,
+        on_resolved: &Found<'_>,
     ) -> Result<String, RuntimeError> {
-        timed("pull_image", self.0.pull_image(image, auth, sandbox, found)).await
+        timed("pull_image", self.0.pull_image(image, auth, sandbox, on_resolved)).await
     }
 
     async fn image_status(&self, image: &str) -> Result<Option<Image>, RuntimeError> {
@@ -172,8 +172,8 @@ impl ImageService for Instrumented<dyn ImageService> {
         timed("remove_image", self.0.remove_image(image)).await
     }
 
-    async fn mount_image(&self, image: &str, at: &Path) -> Result<ImageVolume, RuntimeError> {
-        self.0.mount_image(image, at).await
+    async fn mount_image(&self, image: &str, target: &Path) -> Result<ImageVolume, RuntimeError> {
+        self.0.mount_image(image, target).await
     }
 
     async fn declared_volumes(&self, image: &str) -> Result<Vec<String>, RuntimeError> {
@@ -195,8 +195,12 @@ impl CgroupManager for Instrumented<dyn CgroupManager> {
         timed("update_podsandbox_resources", self.0.update_sandbox(id, resources)).await
     }
 
-    async fn limit_group(&self, group: &str, resources: Resources) -> Result<(), RuntimeError> {
-        self.0.limit_group(group, resources).await
+    async fn limit_parent_cgroup(
+        &self,
+        name: &str,
+        resources: Resources,
+    ) -> Result<(), RuntimeError> {
+        self.0.limit_parent_cgroup(name, resources).await
     }
 
     async fn sandbox_stats(&self, id: &str) -> Result<SandboxStats, RuntimeError> {

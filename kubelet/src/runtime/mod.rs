@@ -99,7 +99,7 @@ pub struct SandboxConfig {
     /// Whether the pod's containers share a PID namespace.
     pub share_processes: bool,
     /// Whether the pod has its own user namespace (`hostUsers: false`).
-    pub own_users: bool,
+    pub has_user_namespace: bool,
     pub host_ports: Vec<crate::network::host_ports::HostPort>,
     /// The RuntimeClass handler; empty for the default.
     pub runtime_handler: String,
@@ -127,11 +127,12 @@ pub struct Resources {
     /// NUMA nodes to allocate memory from, in the same format as `cpus`.
     pub memory_nodes: Option<String>,
     /// Huge page limits by size. Unlisted sizes are limited to zero.
+    #[deprecated(note = "pages=>huge_pages")]
     pub pages: Pages,
     /// Bytes of swap.
     pub swap_limit: u64,
     /// Whether an OOM kill affects a single process instead of the whole container.
-    pub is_killed_singly: bool,
+    pub single_process_oom_kill: bool,
 }
 
 /// Mount propagation between the host and a container.
@@ -148,15 +149,18 @@ pub enum Propagation {
 
 /// The PID namespace of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[deprecated(note = "Processes=>PidMode")]
 pub enum Processes {
     /// A namespace for this container alone.
     #[default]
+    #[deprecated(note = "Own=>Container")]
     Own,
     /// The pod's shared namespace.
     Pod,
     /// The host's namespace.
     Node,
     /// The namespace of the container with this ID.
+    #[deprecated(note = "Of=>Target")]
     Of(String),
 }
 
@@ -232,6 +236,7 @@ pub struct ContainerConfig {
     /// Whether stdin is closed when the first attached client detaches.
     pub stdin_once: bool,
     /// The PID namespace to use.
+    #[deprecated(note = "processes=>pid_mode")]
     pub processes: Processes,
     /// Disables the masked and read-only paths in /proc (`procMount: Unmasked`).
     pub unmasked_proc: bool,
@@ -376,7 +381,7 @@ pub struct ExecSession {
     pub exit: oneshot::Receiver<Result<i32, RuntimeError>>,
     /// Whether the session ends when the client closes its input. The container's stdin stays open
     /// for the next client.
-    pub ends_with_input: bool,
+    pub ends_on_stdin_close: bool,
 }
 
 /// The result of a synchronous exec.

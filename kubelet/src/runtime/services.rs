@@ -112,7 +112,7 @@ pub trait RuntimeService: Send + Sync + 'static {
     /// Replaces the limits of a running container.
     async fn update_container(&self, id: &str, resources: Resources) -> Result<(), RuntimeError>;
     /// Moves a running container to these CPUs, such as `0,2-3`.
-    async fn pin_container(&self, id: &str, cpus: &str) -> Result<(), RuntimeError>;
+    async fn set_container_cpuset(&self, id: &str, cpus: &str) -> Result<(), RuntimeError>;
     /// Keeps these writable layers, and deletes those that no container or pod has needed for some
     /// time. Only the embedded runtime retains layers.
     async fn retain_layers(&self, _layers: Vec<RetainedLayer>) {}
@@ -128,7 +128,7 @@ pub trait RuntimeService: Send + Sync + 'static {
 /// Pulls, lists and removes images, like CRI's `ImageService`.
 #[async_trait]
 pub trait ImageService: Send + Sync + 'static {
-    /// Pulls an image and returns its ID. `found` is called with the ID before the image is
+    /// Pulls an image and returns its ID. `on_resolved` is called with the ID before the image is
     /// visible, and can fail the pull. `sandbox` describes the pod that needs the image; the
     /// runtime supplies the attempt and the handler.
     async fn pull_image(
@@ -136,7 +136,7 @@ pub trait ImageService: Send + Sync + 'static {
         image: &str,
         auth: Option<&RegistryAuth>,
         sandbox: &SandboxConfig,
-        found: &Found<'_>,
+        on_resolved: &Found<'_>,
     ) -> Result<String, RuntimeError>;
     /// The image of that name, if it is on the node.
     async fn image_status(&self, image: &str) -> Result<Option<Image>, RuntimeError>;
@@ -144,7 +144,7 @@ pub trait ImageService: Send + Sync + 'static {
     async fn remove_image(&self, image: &str) -> Result<(), RuntimeError>;
     /// Mounts an image's files read-only at a directory of the node, unless the runtime does that
     /// itself. Idempotent.
-    async fn mount_image(&self, image: &str, at: &Path) -> Result<ImageVolume, RuntimeError>;
+    async fn mount_image(&self, image: &str, target: &Path) -> Result<ImageVolume, RuntimeError>;
     /// The paths that an image declares with `VOLUME`.
     async fn declared_volumes(&self, image: &str) -> Result<Vec<String>, RuntimeError>;
     /// The directories of an image's layers for overlayfs, lowest first. `None` if the runtime does
@@ -161,7 +161,11 @@ pub trait CgroupManager: Send + Sync + 'static {
     /// Replaces the limits of a sandbox's pod cgroup.
     async fn update_sandbox(&self, id: &str, resources: Resources) -> Result<(), RuntimeError>;
     /// Sets the limits of a parent cgroup of several pods, creating it if it does not exist.
-    async fn limit_group(&self, group: &str, resources: Resources) -> Result<(), RuntimeError>;
+    async fn limit_parent_cgroup(
+        &self,
+        name: &str,
+        resources: Resources,
+    ) -> Result<(), RuntimeError>;
     /// Usage of a pod.
     async fn sandbox_stats(&self, id: &str) -> Result<SandboxStats, RuntimeError>;
     /// Usage of the node, of all its pods, and of its image file system.

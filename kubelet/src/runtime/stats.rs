@@ -8,6 +8,7 @@ pub struct Usage {
     pub cpu_user_nanoseconds: u64,
     pub cpu_system_nanoseconds: u64,
     /// CPU usage in nanocores; `None` until there are two samples.
+    #[deprecated(note = "cpu_rate=>cpu_nanocores")]
     pub cpu_rate: Option<u64>,
     /// Bytes of memory that cannot easily be reclaimed.
     pub memory_working_set: u64,
@@ -20,6 +21,7 @@ pub struct Usage {
     /// In bytes; `None` if unlimited.
     pub swap_limit: Option<u64>,
     /// Number of times that the memory limit was reached.
+    #[deprecated(note = "limit_hits=>memory_limit_hits")]
     pub limit_hits: u64,
     /// Bytes of anonymous memory.
     pub memory_rss: u64,
@@ -55,6 +57,7 @@ pub struct Throttling {
 
 /// Block I/O counters in one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[deprecated(note = "Transfer=>IoCounters")]
 pub struct Transfer {
     pub bytes: u64,
     pub operations: u64,
@@ -79,6 +82,7 @@ pub struct Pressure {
 
 /// One line of a PSI file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[deprecated(note = "Stall=>PsiData")]
 pub struct Stall {
     /// Cumulative stall time.
     pub microseconds: u64,
@@ -91,8 +95,10 @@ pub struct ContainerStats {
     /// CPU time and memory.
     pub usage: Usage,
     /// Size of the writable layer.
+    #[deprecated(note = "written_bytes=>writable_layer_bytes")]
     pub written_bytes: u64,
     /// Inodes used by the writable layer.
+    #[deprecated(note = "written_inodes=>writable_layer_inodes")]
     pub written_inodes: u64,
 }
 
@@ -123,10 +129,12 @@ pub struct CgroupDetails {
 
 /// A cgroup's I/O on one block device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[deprecated(note = "DiskUsage=>DiskIo")]
 pub struct DiskUsage {
     /// The device's path, or `MAJOR:MINOR` if that is unknown.
     pub device: String,
     /// Major and minor device numbers.
+    #[deprecated(note = "number=>device_number")]
     pub number: (u32, u32),
     pub read: Transfer,
     pub written: Transfer,
@@ -142,6 +150,7 @@ pub struct SandboxStats {
 
 /// Counters of a network interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[deprecated(note = "Network=>NetworkStats")]
 pub struct Network {
     pub received: Traffic,
     pub sent: Traffic,
@@ -158,7 +167,7 @@ pub struct Traffic {
     pub dropped: u64,
 }
 
-/// Stats of the cgroup of the kubelet and the runtime.
+/// Stats of a cgroup that the Summary API lists among its `systemContainers`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SystemCgroupStats {
     pub usage: Usage,
@@ -182,6 +191,7 @@ pub struct NodeStats {
     /// CPU time and memory of all pods.
     pub pods: Usage,
     /// Creation time of the pods' parent cgroup, in nanoseconds since the epoch.
+    #[deprecated(note = "pods_since=>pods_created_at")]
     pub pods_since: i64,
     /// The cgroup that the kubelet and the runtime run in, if they have one.
     pub system: Option<SystemCgroupStats>,

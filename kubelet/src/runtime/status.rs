@@ -9,12 +9,12 @@ use super::RuntimeService;
 use crate::health::NodeHealth;
 
 /// Interval between polls.
-const PERIOD: Duration = Duration::from_secs(1);
+const POLL_PERIOD: Duration = Duration::from_secs(1);
 /// Interval between polls while a runtime that has just started is not ready, so that the node
 /// becomes ready without delay.
 const STARTUP_PERIOD: Duration = Duration::from_millis(25);
 /// How long [`STARTUP_PERIOD`] applies.
-const STARTUP: Duration = Duration::from_secs(20);
+const STARTUP_DURATION: Duration = Duration::from_secs(20);
 
 /// Why a condition of the runtime is false.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,8 +93,8 @@ pub(crate) async fn poll(runtime: &dyn RuntimeService, health: &NodeHealth) {
     let started = Instant::now();
     loop {
         let status = runtime.status().await;
-        let is_starting = status.error().is_some() && started.elapsed() < STARTUP;
+        let is_starting = status.error().is_some() && started.elapsed() < STARTUP_DURATION;
         health.set_runtime(status);
-        tokio::time::sleep(if is_starting { STARTUP_PERIOD } else { PERIOD }).await;
+        tokio::time::sleep(if is_starting { STARTUP_PERIOD } else { POLL_PERIOD }).await;
     }
 }

@@ -23,7 +23,7 @@ pub(super) fn pod_directory(kubelet_root: &Path, uid: &str) -> PathBuf {
 
 /// Stores the checkpoint. It is not synced, because no container outlives a power failure.
 pub fn write(kubelet_root: &Path, pod: &Pod, node_ip: Option<&IpAddr>) -> io::Result<()> {
-    let directory = volumes::pod_folder(kubelet_root, pod);
+    let directory = volumes::pod_dir(kubelet_root, pod);
     fs::create_dir_all(&directory)?;
     fs::write(directory.join(FILE), serde_json::to_vec(&reduce(pod, node_ip))?)
 }

@@ -19,9 +19,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AdmissionError, Hints, Nodes, bit, hints,
+    AdmissionError, Hints, Nodes, bit, hints, node_ids,
     numa::{Amounts, Node},
-    numbers,
 };
 use crate::{
     cpu_manager::topology,
@@ -33,7 +32,7 @@ use crate::{
     },
 };
 
-const FILE: &str = "memory.json";
+const CHECKPOINT_FILE: &str = "memory.json";
 const MEMORY: &str = "memory";
 
 /// A container's memory assignment and its NUMA nodes.
@@ -51,30 +50,36 @@ pub struct MemoryManager {
     file: PathBuf,
     /// Allocatable memory per NUMA node; empty under the `None` policy.
     nodes: BTreeMap<u32, Amounts>,
-    held: Mutex<Assignments>,
+    assignments: Mutex<Assignments>,
 }
 
 impl MemoryManager {
     /// Creates the manager and loads its checkpoint. `reserved` is the system's memory per NUMA
     /// node; `None` disables pinning.
     pub fn new(root: &Path, machine: &[Node], reserved: Option<&BTreeMap<u32, Amounts>>) -> Self {
-        let file = root.join(FILE);
+        let file = root.join(CHECKPOINT_FILE);
         let Some(reserved) = reserved else {
-            return Self { file, nodes: BTreeMap::new(), held: Mutex::default() };
+            return Self { file, nodes: BTreeMap::new(), assignments: Mutex::default() };
         };
-        let left = |node: &Node| {
-            let kept = |kind: &String| {
-                reserved.get(&node.id).and_then(|kept| kept.get(kind)).copied().unwrap_or(0)
+        let allocatable = |node: &Node| {
+            let reserved_amount = |resource: &String| {
+                reserved
+                    .get(&node.id)
+                    .and_then(|reserved_amount| reserved_amount.get(resource))
+                    .copied()
+                    .unwrap_or(0)
             };
             (
                 node.id,
                 node.amounts
                     .iter()
-                    .map(|(kind, all)| (kind.clone(), all.saturating_sub(kept(kind))))
+                    .map(|(resource, total)| {
+                        (resource.clone(), total.saturating_sub(reserved_amount(resource)))
+                    })
                     .collect(),
             )
         };
-        let held = disk::read(&file).unwrap_or_else(|error| {
+        let assignments = disk::read(&file).unwrap_or_else(|error| {
             tracing::error!(
                 %error,
                 "cannot read the memory assignments; restart the pods that have pinned memory",
@@ -83,21 +88,22 @@ impl MemoryManager {
         });
         Self {
             file,
-            nodes: machine.iter().map(left).collect(),
-            held: Mutex::new(held.unwrap_or_default()),
+            nodes: machine.iter().map(allocatable).collect(),
+            assignments: Mutex::new(assignments.unwrap_or_default()),
         }
     }
 
     /// The containers' total memory and huge page requests that must be pinned; empty if pinning
     /// does not apply.
+    #[deprecated(note = "wanted=>requested_memory")]
     pub fn wanted<'a>(
         &self,
         pod: &Pod,
         containers: impl Iterator<Item = &'a ContainerSpec>,
     ) -> Amounts {
-        let mut wanted = Amounts::new();
+        let mut total = Amounts::new();
         if self.nodes.is_empty() || qos_class(pod) != QosClass::Guaranteed {
-            return wanted;
+            return total;
         }
         // Regular init containers are not counted, because they exit before the app containers
         // start.
@@ -106,90 +112,101 @@ impl MemoryManager {
                 || model::is_sidecar(spec)
         }) {
             let resources = spec.resources.as_ref();
-            let all = [
-                resources.and_then(|own| own.limits.as_ref()),
-                resources.and_then(|own| own.requests.as_ref()),
+            let lists = [
+                resources.and_then(|entry| entry.limits.as_ref()),
+                resources.and_then(|entry| entry.requests.as_ref()),
             ];
-            let requested: BTreeMap<_, _> = all.into_iter().flatten().flatten().collect();
-            for (kind, amount) in requested
+            let requested: BTreeMap<_, _> = lists.into_iter().flatten().flatten().collect();
+            for (resource, amount) in requested
                 .into_iter()
-                .filter(|(kind, _)| *kind == MEMORY || kind.starts_with("hugepages-"))
+                .filter(|(resource, _)| *resource == MEMORY || resource.starts_with("hugepages-"))
             {
                 let bytes = amount
                     .0
                     .parse::<Quantity>()
                     .ok()
                     .and_then(|amount| u64::try_from(amount.whole()).ok());
-                *wanted.entry(kind.clone()).or_default() += bytes.unwrap_or(0);
+                *total.entry(resource.clone()).or_default() += bytes.unwrap_or(0);
             }
         }
-        wanted.retain(|_, bytes| *bytes > 0);
-        wanted
+        total.retain(|_, bytes| *bytes > 0);
+        total
     }
 
-    /// The sets of NUMA nodes that can satisfy `wanted`.
-    pub fn hints(&self, wanted: &Amounts) -> Hints {
-        let held = self.held.lock();
-        let blocks = || held.values().flat_map(BTreeMap::values);
-        let all = |nodes: Nodes, kind: &String| -> u64 {
-            numbers(nodes).filter_map(|node| self.nodes.get(&node)?.get(kind)).sum()
+    /// The sets of NUMA nodes that can satisfy `requested`.
+    pub fn hints(&self, requested: &Amounts) -> Hints {
+        let assignments = self.assignments.lock();
+        let blocks = || assignments.values().flat_map(BTreeMap::values);
+        let total = |nodes: Nodes, resource: &String| -> u64 {
+            node_ids(nodes).filter_map(|node| self.nodes.get(&node)?.get(resource)).sum()
         };
-        let has = |nodes| u64::from(wanted.iter().all(|(kind, bytes)| all(nodes, kind) >= *bytes));
-        let has_left = |nodes| {
-            let taken = |kind: &String| -> u64 {
+        let has_capacity = |nodes| {
+            u64::from(requested.iter().all(|(resource, bytes)| total(nodes, resource) >= *bytes))
+        };
+        let has_free = |nodes| {
+            let assigned = |resource: &String| -> u64 {
                 blocks()
                     .filter(|block| block.nodes == nodes)
-                    .filter_map(|block| block.amounts.get(kind))
+                    .filter_map(|block| block.amounts.get(resource))
                     .sum()
             };
             let is_free = blocks().all(|block| block.nodes == nodes || block.nodes & nodes == 0);
-            let is_enough = |(kind, bytes): (&String, &u64)| {
-                all(nodes, kind).saturating_sub(taken(kind)) >= *bytes
+            let is_enough = |(resource, bytes): (&String, &u64)| {
+                total(nodes, resource).saturating_sub(assigned(resource)) >= *bytes
             };
-            u64::from(is_free && wanted.iter().all(is_enough))
+            u64::from(is_free && requested.iter().all(is_enough))
         };
-        hints(self.nodes.keys().copied().map(bit).fold(0, |all, node| all | node), 1, has, has_left)
+        hints(
+            self.nodes.keys().copied().map(bit).fold(0, |total, node| total | node),
+            1,
+            has_capacity,
+            has_free,
+        )
     }
 
-    /// Assigns memory to a container, preferring the NUMA nodes in `near`.
+    /// Assigns memory to a container, preferring the NUMA nodes in `affinity`.
     pub fn allocate(
         &self,
         pod: &Pod,
         spec: &ContainerSpec,
-        near: Option<Nodes>,
+        affinity: Option<Nodes>,
     ) -> Result<(), AdmissionError> {
         let amounts = self.wanted(pod, std::iter::once(spec));
         if amounts.is_empty() || self.of(model::uid(pod), &spec.name).is_some() {
             return Ok(());
         }
-        let near = near.unwrap_or(0);
+        let affinity = affinity.unwrap_or(0);
         // Prefer the topology manager's set, then its supersets, then the smallest set.
         let nodes = self.hints(&amounts).into_iter().map(|hint| hint.nodes);
-        let nodes = nodes
-            .min_by_key(|nodes| (*nodes != near, nodes & near != near, nodes.count_ones(), *nodes));
+        let nodes = nodes.min_by_key(|nodes| {
+            (*nodes != affinity, nodes & affinity != affinity, nodes.count_ones(), *nodes)
+        });
         let nodes = nodes.ok_or_else(|| {
             AdmissionError::unexpected("[memorymanager] failed to find the default preferred hint")
         })?;
-        let mut held = self.held.lock();
-        held.entry(model::uid(pod).to_owned())
+        let mut assignments = self.assignments.lock();
+        assignments
+            .entry(model::uid(pod).to_owned())
             .or_default()
             .insert(spec.name.clone(), Block { nodes, amounts });
-        self.record(&held);
+        self.record(&assignments);
         Ok(())
     }
 
     /// The container's NUMA nodes in `cpuset.mems` format; `None` if it is not pinned.
+    #[deprecated(note = "of=>cpuset_mems")]
     pub fn of(&self, pod: &str, container: &str) -> Option<String> {
-        let held = self.held.lock();
-        let nodes = held.get(pod)?.get(container)?.nodes;
-        Some(topology::list(&numbers(nodes).collect()))
+        let assignments = self.assignments.lock();
+        let nodes = assignments.get(pod)?.get(container)?.nodes;
+        Some(topology::list(&node_ids(nodes).collect()))
     }
 
     /// A container's assignment, for the PodResources API.
-    pub fn held_by(&self, pod: &str, container: &str) -> Vec<ContainerMemory> {
-        let held = self.held.lock();
-        held.get(pod)
-            .and_then(|own| own.get(container))
+    pub fn allocated_to(&self, pod: &str, container: &str) -> Vec<ContainerMemory> {
+        let assignments = self.assignments.lock();
+        assignments
+            .get(pod)
+            .and_then(|entry| entry.get(container))
             .map(|block| container_memory(block.nodes, &block.amounts))
             .unwrap_or_default()
     }
@@ -207,36 +224,39 @@ impl MemoryManager {
         self.keep(|other| other != pod);
     }
 
-    /// Releases the assignments of all pods for which `is_there` returns false.
-    pub fn keep(&self, is_there: impl Fn(&str) -> bool) {
-        let mut held = self.held.lock();
-        let before = held.len();
-        held.retain(|pod, _| is_there(pod));
-        if held.len() != before {
-            self.record(&held);
+    /// Releases the assignments of all pods for which `is_kept` returns false.
+    #[deprecated(note = "keep=>retain_pods")]
+    pub fn keep(&self, is_kept: impl Fn(&str) -> bool) {
+        let mut assignments = self.assignments.lock();
+        let before = assignments.len();
+        assignments.retain(|pod, _| is_kept(pod));
+        if assignments.len() != before {
+            self.record(&assignments);
         }
     }
 
     /// Whether a pod has pinned memory.
+    #[deprecated(note = "has=>has_assignment")]
     pub fn has(&self, pod: &str) -> bool {
-        self.held.lock().contains_key(pod)
+        self.assignments.lock().contains_key(pod)
     }
 
-    fn record(&self, held: &Assignments) {
-        if let Err(error) = disk::replace(&self.file, held) {
+    #[deprecated(note = "record=>write_checkpoint")]
+    fn record(&self, assignments: &Assignments) {
+        if let Err(error) = disk::replace(&self.file, assignments) {
             tracing::error!(%error, "cannot save the memory assignments");
         }
     }
 }
 
 fn container_memory(nodes: Nodes, amounts: &Amounts) -> Vec<ContainerMemory> {
-    let nodes: Vec<_> = numbers(nodes).map(|node| NumaNode { id: node.into() }).collect();
-    let one = |(kind, bytes): (&String, &u64)| ContainerMemory {
-        memory_type: kind.clone(),
+    let nodes: Vec<_> = node_ids(nodes).map(|node| NumaNode { id: node.into() }).collect();
+    let convert = |(resource, bytes): (&String, &u64)| ContainerMemory {
+        memory_type: resource.clone(),
         size: *bytes,
         topology: Some(TopologyInfo { nodes: nodes.clone() }),
     };
-    amounts.iter().map(one).collect()
+    amounts.iter().map(convert).collect()
 }
 
 #[cfg(test)]
@@ -262,39 +282,39 @@ mod tests {
             let spec = json!({"containers": [{"name": "a", "resources": resources}]});
             serde_json::from_value(json!({"metadata": {"uid": uid}, "spec": spec})).unwrap()
         };
-        let give = |uid: &str, amount: &str, near| {
+        let allocate = |uid: &str, amount: &str, affinity| {
             let pod = pod(uid, amount);
             memory
-                .allocate(&pod, &model::containers(&pod)[0], near)
+                .allocate(&pod, &model::containers(&pod)[0], affinity)
                 .map(|()| memory.of(uid, "a").unwrap())
         };
-        assert_eq!(give("1", "5Mi", None).unwrap(), "0");
+        assert_eq!(allocate("1", "5Mi", None).unwrap(), "0");
         assert_eq!(
-            give("2", "5Mi", Some(0b100)).unwrap(),
+            allocate("2", "5Mi", Some(0b100)).unwrap(),
             "2",
             "the topology manager's NUMA node is preferred"
         );
         assert_eq!(
-            give("3", "5Mi", Some(0b1)).unwrap(),
+            allocate("3", "5Mi", Some(0b1)).unwrap(),
             "1",
             "the preferred NUMA node has too little free memory"
         );
         assert!(
-            give("4", "12Mi", None).unwrap_err().message.contains("failed to find"),
+            allocate("4", "12Mi", None).unwrap_err().message.contains("failed to find"),
             "every NUMA node has a single-node allocation"
         );
         memory.release("3");
         memory.release("2");
-        assert_eq!(give("4", "12Mi", None).unwrap(), "1-2");
+        assert_eq!(allocate("4", "12Mi", None).unwrap(), "1-2");
         assert_eq!(
-            give("5", "6Mi", None).unwrap(),
+            allocate("5", "6Mi", None).unwrap(),
             "1-2",
             "NUMA nodes in use as a set cannot be assigned individually"
         );
-        assert!(give("6", "3Mi", None).is_err());
+        assert!(allocate("6", "3Mi", None).is_err());
         let next = MemoryManager::new(root.path(), &machine, Some(&reserved));
         assert_eq!(
-            (next.of("4", "a").as_deref(), next.held_by("4", "a")[0].size),
+            (next.of("4", "a").as_deref(), next.allocated_to("4", "a")[0].size),
             (Some("1-2"), 12 << 20)
         );
         assert_eq!(next.allocatable()[0].size, 6 << 20);

@@ -20,6 +20,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use self::numa::Node;
 
 /// A bitmask of NUMA nodes.
+#[deprecated(note = "Nodes=>NumaMask")]
 pub type Nodes = u64;
 
 /// A set of NUMA nodes that has enough of a resource.
@@ -34,31 +35,33 @@ pub struct Hint {
 pub type Hints = Vec<Hint>;
 
 /// The bitmask of a single NUMA node.
+#[deprecated(note = "bit=>node_mask")]
 pub fn bit(node: u32) -> Nodes {
     1_u64.checked_shl(node).unwrap_or(0)
 }
 
 /// The IDs of the NUMA nodes in a bitmask.
-pub fn numbers(nodes: Nodes) -> impl Iterator<Item = u32> {
+pub fn node_ids(nodes: Nodes) -> impl Iterator<Item = u32> {
     (0..Nodes::BITS).filter(move |node| nodes & bit(*node) != 0)
 }
 
-/// Computes the hints for `amount`. `all` and `free` return the total and the available amount of a
-/// set of NUMA nodes.
+/// Computes the hints for `amount`. `capacity` and `free` return the total and the available amount
+/// of a set of NUMA nodes.
 pub fn hints(
     nodes: Nodes,
     amount: u64,
-    all: impl Fn(Nodes) -> u64,
+    capacity: impl Fn(Nodes) -> u64,
     free: impl Fn(Nodes) -> u64,
 ) -> Hints {
     let first = Some(nodes).filter(|nodes| *nodes != 0);
     let combinations =
         || successors(first, move |last| Some((last - 1) & nodes).filter(|next| *next != 0));
-    let least = combinations().filter(|nodes| all(*nodes) >= amount).map(u64::count_ones).min();
-    let least = least.unwrap_or(nodes.count_ones());
+    let min_size =
+        combinations().filter(|nodes| capacity(*nodes) >= amount).map(u64::count_ones).min();
+    let min_size = min_size.unwrap_or(nodes.count_ones());
     combinations()
         .filter(|nodes| free(*nodes) >= amount)
-        .map(|nodes| Hint { nodes, is_preferred: nodes.count_ones() == least })
+        .map(|nodes| Hint { nodes, is_preferred: nodes.count_ones() == min_size })
         .collect()
 }
 
@@ -93,33 +96,37 @@ pub enum Policy {
     /// idle machine.
     Restricted,
     /// Requires a single NUMA node.
+    #[deprecated(note = "SingleNode=>SingleNumaNode")]
     SingleNode,
 }
 
 /// The topology manager's configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[deprecated(note = "Rules=>Config")]
 pub struct Rules {
     pub policy: Policy,
     /// Whether the scope of alignment is the pod instead of each container.
-    pub is_per_pod: bool,
+    pub is_pod_scope: bool,
     /// `prefer-closest-numa-nodes`: among sets of equal size, prefer the one with the smallest
     /// distances.
-    pub prefers_near: bool,
+    pub prefers_closest: bool,
     /// Maximum number of NUMA nodes, since the number of sets grows exponentially.
     pub nodes_max: usize,
 }
 
 impl Default for Rules {
     fn default() -> Self {
-        Self { policy: Policy::None, is_per_pod: false, prefers_near: false, nodes_max: 8 }
+        Self { policy: Policy::None, is_pod_scope: false, prefers_closest: false, nodes_max: 8 }
     }
 }
 
 /// Chooses NUMA nodes for containers.
 pub struct TopologyManager {
+    #[deprecated(note = "rules=>config")]
     pub rules: Rules,
+    #[deprecated(note = "machine=>numa_nodes")]
     machine: Vec<Node>,
-    turn: Mutex<()>,
+    admission: Mutex<()>,
 }
 
 impl TopologyManager {
@@ -128,12 +135,12 @@ impl TopologyManager {
         if rules.policy != Policy::None && machine.len() > rules.nodes_max {
             bail!("unsupported on machines with more than {} NUMA Nodes", rules.nodes_max);
         }
-        Ok(Self { rules, machine, turn: Mutex::default() })
+        Ok(Self { rules, machine, admission: Mutex::default() })
     }
 
     /// Acquires the lock that serializes admission. Under the `None` policy, no lock is taken.
     pub async fn admission_lock(&self) -> Option<MutexGuard<'_, ()>> {
-        if self.rules.policy == Policy::None { None } else { Some(self.turn.lock().await) }
+        if self.rules.policy == Policy::None { None } else { Some(self.admission.lock().await) }
     }
 
     /// Merges the hints of all resources into one set of NUMA nodes; `None` if there is no
@@ -149,40 +156,45 @@ impl TopologyManager {
                 .filter(|hint| hint.is_preferred && (!is_single || hint.nodes.count_ones() == 1));
             best.map(|hint| hint.nodes).collect()
         };
-        let common = all_hints.iter().map(best).reduce(|all, own| &all & &own).unwrap_or_default();
-        match common.into_iter().min_by_key(|nodes| self.width(*nodes)) {
+        let common = all_hints
+            .iter()
+            .map(best)
+            .reduce(|merged, preferred| &merged & &preferred)
+            .unwrap_or_default();
+        match common.into_iter().min_by_key(|nodes| self.sort_key(*nodes)) {
             None if self.rules.policy != Policy::BestEffort => Err(AdmissionError {
                 reason: "TopologyAffinityError",
                 message: "Resources cannot be allocated with Topology locality".to_owned(),
             }),
-            None => Ok(self.compromise(all_hints)),
+            None => Ok(self.best_effort_affinity(all_hints)),
             best => Ok(best),
         }
     }
 
     /// The best-effort fallback when no preferred set is common to all hints. Picks a set whose
     /// size is close to the number of NUMA nodes that the most demanding resource needs.
-    fn compromise(&self, all_hints: &[Hints]) -> Option<Nodes> {
+    fn best_effort_affinity(&self, all_hints: &[Hints]) -> Option<Nodes> {
         let all_hints = || all_hints.iter().filter(|hints| !hints.is_empty());
-        let least = |hints: &Hints| hints.iter().map(|hint| hint.nodes.count_ones()).min();
-        let wanted = all_hints().filter_map(least).max()?;
-        let all = all_hints().fold(BTreeSet::from([Nodes::MAX]), |all, hints| {
-            let shared = all.iter().flat_map(|one| hints.iter().map(move |hint| one & hint.nodes));
+        let min_size = |hints: &Hints| hints.iter().map(|hint| hint.nodes.count_ones()).min();
+        let requested = all_hints().filter_map(min_size).max()?;
+        let merged = all_hints().fold(BTreeSet::from([Nodes::MAX]), |merged, hints| {
+            let shared =
+                merged.iter().flat_map(|mask| hints.iter().map(move |hint| mask & hint.nodes));
             shared.filter(|nodes| *nodes != 0).collect()
         });
-        all.into_iter().min_by_key(|nodes| {
+        merged.into_iter().min_by_key(|nodes| {
             let count = nodes.count_ones();
-            (count > wanted, wanted.abs_diff(count), self.width(*nodes))
+            (count > requested, requested.abs_diff(count), self.sort_key(*nodes))
         })
     }
 
     /// Sort key of a set: fewest NUMA nodes, then smallest distances, then lowest IDs.
-    fn width(&self, nodes: Nodes) -> (u32, u64, Nodes) {
-        let applies = self.rules.prefers_near && self.rules.policy != Policy::SingleNode;
-        let meant = || self.machine.iter().filter(|node| applies && nodes & bit(node.id) != 0);
+    fn sort_key(&self, nodes: Nodes) -> (u32, u64, Nodes) {
+        let applies = self.rules.prefers_closest && self.rules.policy != Policy::SingleNode;
+        let selected = || self.machine.iter().filter(|node| applies && nodes & bit(node.id) != 0);
         let distance =
-            |from: &Node| -> u64 { meant().filter_map(|to| from.distances.get(&to.id)).sum() };
-        (nodes.count_ones(), meant().map(distance).sum(), nodes)
+            |from: &Node| -> u64 { selected().filter_map(|to| from.distances.get(&to.id)).sum() };
+        (nodes.count_ones(), selected().map(distance).sum(), nodes)
     }
 }
 
@@ -191,7 +203,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn placement(policy: Policy, prefers_near: bool) -> TopologyManager {
+    fn manager(policy: Policy, prefers_closest: bool) -> TopologyManager {
         // Nodes 0 and 3 are adjacent, as are 1 and 2.
         let distances = |id: u32| {
             (0..4)
@@ -211,7 +223,7 @@ mod tests {
         };
         let node = |id| Node { id, distances: distances(id), ..Node::default() };
         TopologyManager::new(
-            Rules { policy, prefers_near, ..Rules::default() },
+            Rules { policy, prefers_closest, ..Rules::default() },
             (0..4).map(node).collect(),
         )
         .unwrap()
@@ -219,7 +231,7 @@ mod tests {
 
     /// Builds hints for `amount`, where every NUMA node has capacity `all` and node `i` has
     /// `free[i]` available.
-    fn of(amount: u64, all: u64, free: [u64; 4]) -> Hints {
+    fn hints_for(amount: u64, all: u64, free: [u64; 4]) -> Hints {
         let count = |nodes: Nodes, has: [u64; 4]| -> u64 {
             (0..)
                 .zip(has)
@@ -232,18 +244,18 @@ mod tests {
 
     #[test]
     fn resources_that_fit_one_numa_node_are_aligned_on_it() {
-        let processors = of(2, 4, [1, 2, 4, 4]);
-        let devices = of(1, 1, [1, 0, 1, 1]);
+        let cpus = hints_for(2, 4, [1, 2, 4, 4]);
+        let devices = hints_for(1, 1, [1, 0, 1, 1]);
         for policy in [Policy::BestEffort, Policy::Restricted, Policy::SingleNode] {
             assert_eq!(
-                placement(policy, false).merge_hints(&[processors.clone(), devices.clone()]),
+                manager(policy, false).merge_hints(&[cpus.clone(), devices.clone()]),
                 Ok(Some(0b100)),
                 "{policy:?}"
             );
         }
-        assert_eq!(placement(Policy::None, false).merge_hints(&[processors]), Ok(None));
+        assert_eq!(manager(Policy::None, false).merge_hints(&[cpus]), Ok(None));
         assert_eq!(
-            placement(Policy::SingleNode, false).merge_hints(&[]),
+            manager(Policy::SingleNode, false).merge_hints(&[]),
             Ok(None),
             "without hints there is no NUMA affinity"
         );
@@ -251,25 +263,25 @@ mod tests {
 
     #[test]
     fn unalignable_resources_are_rejected_by_strict_policies() {
-        let apart = [of(2, 4, [4, 0, 0, 0]), of(1, 1, [0, 1, 0, 0])];
+        let apart = [hints_for(2, 4, [4, 0, 0, 0]), hints_for(1, 1, [0, 1, 0, 0])];
         for policy in [Policy::Restricted, Policy::SingleNode] {
             assert_eq!(
-                placement(policy, false).merge_hints(&apart).unwrap_err().reason,
+                manager(policy, false).merge_hints(&apart).unwrap_err().reason,
                 "TopologyAffinityError",
                 "{policy:?}"
             );
         }
-        let chosen = placement(Policy::BestEffort, false).merge_hints(&apart).unwrap().unwrap();
+        let chosen = manager(Policy::BestEffort, false).merge_hints(&apart).unwrap().unwrap();
         assert_eq!(chosen.count_ones(), 1, "best-effort falls back to a single NUMA node");
-        let wide = [of(6, 4, [4; 4])];
+        let wide = [hints_for(6, 4, [4; 4])];
         assert_eq!(
-            placement(Policy::Restricted, false).merge_hints(&wide),
+            manager(Policy::Restricted, false).merge_hints(&wide),
             Ok(Some(0b11)),
             "the request exceeds one NUMA node's capacity"
         );
-        assert!(placement(Policy::SingleNode, false).merge_hints(&wide).is_err());
+        assert!(manager(Policy::SingleNode, false).merge_hints(&wide).is_err());
         assert_eq!(
-            placement(Policy::Restricted, true).merge_hints(&wide),
+            manager(Policy::Restricted, true).merge_hints(&wide),
             Ok(Some(0b110)),
             "adjacent NUMA nodes are preferred"
         );

@@ -29,26 +29,29 @@ pub struct Node {
 
 /// Reads the online NUMA nodes; empty if the kernel reports none.
 pub fn read(directory: &Path) -> Vec<Node> {
-    let numbers =
+    let node_ids =
         topology::parse(&fs::read_to_string(directory.join("online")).unwrap_or_default());
-    numbers.iter().map(|id| one(&directory.join(format!("node{id}")), *id, &numbers)).collect()
+    node_ids
+        .iter()
+        .map(|id| read_node(&directory.join(format!("node{id}")), *id, &node_ids))
+        .collect()
 }
 
-fn one(directory: &Path, id: u32, all: &BTreeSet<u32>) -> Node {
+fn read_node(directory: &Path, id: u32, all_ids: &BTreeSet<u32>) -> Node {
     let read = |file: &str| fs::read_to_string(directory.join(file)).unwrap_or_default();
     let distances = read("distance");
-    let distances = all
+    let distances = all_ids
         .iter()
         .copied()
         .zip(distances.split_whitespace().filter_map(|distance| distance.parse().ok()));
     let mut amounts = huge_pages(directory);
-    let set_aside: u64 = amounts.values().sum();
+    let huge_page_bytes: u64 = amounts.values().sum();
     // `Node 0 MemTotal:       24681188 kB`
     let meminfo = read("meminfo");
     let total = meminfo.lines().find_map(|line| {
         line.split_once("MemTotal:")?.1.split_whitespace().next()?.parse::<u64>().ok()
     });
-    amounts.insert("memory".to_owned(), (total.unwrap_or(0) << 10).saturating_sub(set_aside));
+    amounts.insert("memory".to_owned(), (total.unwrap_or(0) << 10).saturating_sub(huge_page_bytes));
     Node { id, cpus: topology::parse(&read("cpulist")), distances: distances.collect(), amounts }
 }
 
@@ -64,9 +67,9 @@ fn huge_pages(directory: &Path) -> Amounts {
             .trim()
             .parse::<u64>()
             .ok()?;
-        let kind =
+        let resource =
             format!("hugepages-{}", Quantity::from_whole(i64::try_from(bytes).ok()?).to_binary());
-        Some((kind, bytes.saturating_mul(pages)))
+        Some((resource, bytes.saturating_mul(pages)))
     };
     sizes.filter_map(amount).collect()
 }

@@ -36,11 +36,11 @@ pub fn write(directory: &Path, entries: &Entries, group: Option<u32>) -> io::Res
     fs::set_permissions(directory, fs::Permissions::from_mode(0o755))?;
     // The `..data` link may have been tampered with. Use its target, and later delete it, only if
     // this writer could have created it.
-    let old = fs::read_link(directory.join(DATA)).ok().filter(|old| is_own(old));
+    let old = fs::read_link(directory.join(DATA)).ok().filter(|old| is_data_directory(old));
     if old.is_some() && is_current(directory, entries, group) {
         // The kubelet may have crashed between swapping `..data` and creating the user-visible
         // links.
-        return link_names(directory, entries);
+        return sync_visible_links(directory, entries);
     }
     let name = format!("..{}", uuid::Uuid::new_v4());
     let new = directory.join(&name);
@@ -57,22 +57,22 @@ pub fn write(directory: &Path, entries: &Entries, group: Option<u32>) -> io::Res
         }
         fs::set_permissions(&file, fs::Permissions::from_mode(file_mode(entry, group)))?;
     }
-    let turned = directory.join("..data_tmp");
-    let _ = fs::remove_file(&turned);
-    symlink(&name, &turned)?;
-    fs::rename(&turned, directory.join(DATA))?;
-    link_names(directory, entries)?;
+    let temporary_link = directory.join("..data_tmp");
+    let _ = fs::remove_file(&temporary_link);
+    symlink(&name, &temporary_link)?;
+    fs::rename(&temporary_link, directory.join(DATA))?;
+    sync_visible_links(directory, entries)?;
     old.map_or(Ok(()), |old| walk::remove(&directory.join(old)))
 }
 
 /// Whether the volume has been populated at least once.
-pub fn is_filled(directory: &Path) -> bool {
+pub fn is_populated(directory: &Path) -> bool {
     directory.join(DATA).exists()
 }
 
 /// Whether a link target has the form that [`write`] creates: a sibling with the reserved `..`
 /// prefix.
-fn is_own(target: &Path) -> bool {
+fn is_data_directory(target: &Path) -> bool {
     let mut parts = target.components();
     let is_hidden = matches!(
         parts.next(),
@@ -108,28 +108,31 @@ fn is_current(directory: &Path, entries: &Entries, group: Option<u32>) -> bool {
             && fs::read(&file).is_ok_and(|read| read == entry.contents)
     };
     data.exists()
-        && count(&data) == entries.len()
+        && count_files(&data) == entries.len()
         && entries.iter().all(|(path, entry)| same(path, entry))
 }
 
-fn count(directory: &Path) -> usize {
+fn count_files(directory: &Path) -> usize {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let is_directory = |entry: &fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());
-    entries.map(|entry| if is_directory(&entry) { count(&entry.path()) } else { 1 }).sum()
+    entries.map(|entry| if is_directory(&entry) { count_files(&entry.path()) } else { 1 }).sum()
 }
 
 /// Syncs the user-visible symlinks, which point into `..data`.
-fn link_names(directory: &Path, entries: &Entries) -> io::Result<()> {
+fn sync_visible_links(directory: &Path, entries: &Entries) -> io::Result<()> {
     let first = |path: &String| path.split('/').next().unwrap_or_default().to_owned();
-    let wanted: std::collections::BTreeSet<String> = entries.keys().map(first).collect();
+    let visible_names: std::collections::BTreeSet<String> = entries.keys().map(first).collect();
     for entry in fs::read_dir(directory)?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         // Keep directories: they are mount points of other volumes.
-        if !name.starts_with("..") && !wanted.contains(&name) && entry.file_type()?.is_symlink() {
+        if !name.starts_with("..")
+            && !visible_names.contains(&name)
+            && entry.file_type()?.is_symlink()
+        {
             fs::remove_file(entry.path())?;
         }
     }
-    for name in wanted {
+    for name in visible_names {
         let link = directory.join(&name);
         if link.symlink_metadata().is_err() {
             symlink(Path::new(DATA).join(&name), link)?;
@@ -169,9 +172,9 @@ mod tests {
 
     #[test]
     fn target_of_tampered_data_link_is_not_deleted() {
-        let place = tempfile::tempdir().unwrap();
-        let directory = place.path().join("v");
-        let other = place.path().join("other");
+        let outside = tempfile::tempdir().unwrap();
+        let directory = outside.path().join("v");
+        let other = outside.path().join("other");
         fs::create_dir_all(other.join("a")).unwrap();
         for target in [other.clone(), "../other".into(), "..".into(), "..x/../../other".into()] {
             write(&directory, &entries(&[("a", "1")]), None).unwrap();

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, V
 use kontiki_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use kontiki_client::Client;
 
-use super::{Access, Step, VolumeError, is_only_read, nfs::Export, node};
+use super::{Access, Step, VolumeError, is_always_read_only, nfs::Export, node};
 use crate::{
     csi::{PendingExpansion, VolumeSpec, growth},
     pods::model,
@@ -23,8 +23,10 @@ pub enum VolumeSource {
     /// A path on the node.
     Node(NodeVolume),
     /// A CSI driver.
+    #[deprecated(note = "Driver=>Csi")]
     Driver(Box<VolumeSpec>),
     /// An NFS export.
+    #[deprecated(note = "Server=>Nfs")]
     Server(Export),
 }
 
@@ -46,12 +48,15 @@ pub struct NodeVolume {
     pub name: String,
     pub path: String,
     /// The `hostPath` type; empty if unset.
+    #[deprecated(note = "kind=>host_path_type")]
     pub kind: String,
     pub read_only: bool,
     /// The `fsType` for formatting an empty device. Set only for `local` volumes in Filesystem
     /// mode.
+    #[deprecated(note = "file_system=>fs_type")]
     pub file_system: Option<String>,
     /// The pending expansion of a `local` volume's PVC.
+    #[deprecated(note = "growth=>pending_expansion")]
     pub growth: Option<PendingExpansion>,
 }
 
@@ -67,7 +72,7 @@ pub fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
 const PROTECTION: &str = "kubernetes.io/pvc-protection";
 
 /// Returns an error message if the pod may not use the PVC.
-fn refusal(pod: &Pod, volume: &Volume, claim: &PersistentVolumeClaim) -> Option<String> {
+fn rejection_reason(pod: &Pod, volume: &Volume, claim: &PersistentVolumeClaim) -> Option<String> {
     let metadata = &claim.metadata;
     let namespace = model::namespace(pod);
     let name = metadata.name.as_deref().unwrap_or_default();
@@ -77,31 +82,33 @@ fn refusal(pod: &Pod, volume: &Volume, claim: &PersistentVolumeClaim) -> Option<
         return Some(format!("error processing PVC {namespace}/{name}: PVC is being deleted"));
     }
     let mut owners = metadata.owner_references.iter().flatten();
-    let is_own = owners.any(|owner| owner.controller == Some(true) && owner.uid == model::uid(pod));
+    let is_owner =
+        owners.any(|owner| owner.controller == Some(true) && owner.uid == model::uid(pod));
     let owner = format!("{namespace}/{}", model::name(pod));
     // Different pairs of pod and volume names can yield the same PVC name.
-    (volume.ephemeral.is_some() && !is_own).then(|| {
+    (volume.ephemeral.is_some() && !is_owner).then(|| {
         format!("PVC {namespace}/{name} was not created for pod {owner} (pod is not owner)")
     })
 }
 
 /// Returns an error message if a container's use of the volume contradicts its `volumeMode`.
 /// Passing a directory as a device would expose every device node in it.
-fn misuse(pod: &Pod, name: &str, mode: &str) -> Option<String> {
-    let later: Vec<_> = model::ephemeral_containers(pod).iter().map(model::as_container).collect();
-    let all = || model::containers(pod).iter().chain(model::init_containers(pod)).chain(&later);
+fn volume_mode_mismatch(pod: &Pod, name: &str, mode: &str) -> Option<String> {
+    let ephemeral: Vec<_> =
+        model::ephemeral_containers(pod).iter().map(model::as_container).collect();
+    let all = || model::containers(pod).iter().chain(model::init_containers(pod)).chain(&ephemeral);
     let as_files = all()
         .flat_map(|container| container.volume_mounts.iter().flatten())
         .any(|mount| mount.name == name);
     let as_device = all()
         .flat_map(|container| container.volume_devices.iter().flatten())
         .any(|device| device.name == name);
-    let place = match mode {
+    let field = match mode {
         "Block" if as_files => "volumeMounts",
         "Filesystem" if as_device => "volumeDevices",
         _ => return None,
     };
-    Some(format!("volume {name} has volumeMode {mode}, but is specified in {place}"))
+    Some(format!("volume {name} has volumeMode {mode}, but is specified in {field}"))
 }
 
 /// Sets up the volume of a PVC, and returns its path and the identifier of its storage.
@@ -112,44 +119,46 @@ pub async fn set_up(
     claim: &str,
     directory: &Path,
 ) -> Result<(PathBuf, String), VolumeError> {
-    let found = find(access.client, pod, volume, claim, is_only_read(volume)).await;
+    let found =
+        resolve_source(access.client, pod, volume, claim, is_always_read_only(volume)).await;
     let source = found.map_err(|error| Step::Find.failed(error))?;
     let path = match &source {
-        VolumeSource::Driver(wanted) => {
-            let mounted = access.csi.mount(access, pod, wanted, directory).await;
-            mounted.map_err(|fault| fault.of(&wanted.name, wanted.is_block))?
+        VolumeSource::Driver(csi_spec) => {
+            let mounted = access.csi.mount(access, pod, csi_spec, directory).await;
+            mounted.map_err(|volume_error| volume_error.of(&csi_spec.name, csi_spec.is_block))?
         }
         VolumeSource::Server(export) => export
             .set_up(directory)
             .await
             .map_err(|error| VolumeError::from(error).of(&export.name, false))?,
         VolumeSource::Node(found) => {
-            let shown =
+            let result =
                 node::set_up(pod, &volume.name, found, directory, access.is_refresh, access.client)
                     .await;
-            shown.map_err(|fault| fault.of(&found.name, found.kind == BLOCK_DEVICE))?
+            result
+                .map_err(|volume_error| volume_error.of(&found.name, found.kind == BLOCK_DEVICE))?
         }
     };
     Ok((path, source.storage_id()))
 }
 
-/// Resolves a pod's volume through its PVC to the PV's source. `is_read` is set if the pod uses it
-/// read-only.
-async fn find(
+/// Resolves a pod's volume through its PVC to the PV's source. `read_only` is set if the pod uses
+/// it read-only.
+async fn resolve_source(
     client: &Client,
     pod: &Pod,
-    of_pod: &Volume,
+    pod_volume: &Volume,
     claim: &str,
-    is_read: bool,
+    read_only: bool,
 ) -> Result<VolumeSource> {
     let namespace = model::namespace(pod);
-    let failed = |why: String| anyhow!("error processing PVC {namespace}/{claim}: {why}");
+    let failed = |cause: String| anyhow!("error processing PVC {namespace}/{claim}: {cause}");
     let found: Result<PersistentVolumeClaim, _> =
         client.get(PERSISTENT_VOLUME_CLAIMS, namespace, claim).await;
     let found =
         found.map_err(|error| failed(format!("failed to fetch PVC from API server: {error}")))?;
-    if let Some(refusal) = refusal(pod, of_pod, &found) {
-        bail!(refusal);
+    if let Some(rejection) = rejection_reason(pod, pod_volume, &found) {
+        bail!(rejection);
     }
     let bound = found.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
     let name = found
@@ -162,36 +171,39 @@ async fn find(
     let volume = volume
         .map_err(|error| failed(format!("failed to fetch PV {name} from API server: {error}")))?;
     let spec = volume.spec.as_ref();
-    let kept_for =
+    let claim_ref_uid =
         spec.and_then(|spec| spec.claim_ref.as_ref()?.uid.as_deref()).unwrap_or_default();
-    let own = found.metadata.uid.as_deref().unwrap_or_default();
-    if kept_for != own {
-        let words = format!(
-            "found PV object {name} but its pv.Spec.ClaimRef.UID {kept_for} does not point to \
-             claim.UID {own}"
+    let claim_uid = found.metadata.uid.as_deref().unwrap_or_default();
+    if claim_ref_uid != claim_uid {
+        let message = format!(
+            "found PV object {name} but its pv.Spec.ClaimRef.UID {claim_ref_uid} does not point to \
+             claim.UID {claim_uid}"
         );
-        return Err(failed(words));
+        return Err(failed(message));
     }
     let mode = spec.and_then(|spec| spec.volume_mode.as_deref()).unwrap_or("Filesystem");
-    if let Some(misuse) = misuse(pod, &of_pod.name, mode) {
-        bail!(misuse);
+    if let Some(mismatch) = volume_mode_mismatch(pod, &pod_volume.name, mode) {
+        bail!(mismatch);
     }
-    let growth = growth(&found, &volume, is_read);
-    match VolumeSpec::persistent(&volume, is_read) {
-        Some(wanted) => Ok(VolumeSource::Driver(Box::new(VolumeSpec { growth, ..wanted }))),
-        None => place(&volume, growth, is_read),
+    let expansion = growth(&found, &volume, read_only);
+    match VolumeSpec::persistent(&volume, read_only) {
+        Some(csi_spec) => {
+            Ok(VolumeSource::Driver(Box::new(VolumeSpec { growth: expansion, ..csi_spec })))
+        }
+        None => in_tree_source(&volume, expansion, read_only),
     }
 }
 
-fn place(
+fn in_tree_source(
     volume: &PersistentVolume,
-    growth: Option<PendingExpansion>,
-    is_read: bool,
+    expansion: Option<PendingExpansion>,
+    is_mounted_read_only: bool,
 ) -> Result<VolumeSource> {
     let spec = volume.spec.as_ref().context("the PersistentVolume has no spec")?;
     let modes = spec.access_modes.as_deref().unwrap_or_default();
     let name = volume.metadata.name.clone().unwrap_or_default();
-    let read_only = is_read || !modes.is_empty() && modes.iter().all(|mode| mode == "ReadOnlyMany");
+    let read_only = is_mounted_read_only
+        || !modes.is_empty() && modes.iter().all(|mode| mode == "ReadOnlyMany");
     if let Some(host) = &spec.host_path {
         let path = host.path.clone();
         let kind = host.type_.clone().unwrap_or_default();
@@ -205,7 +217,7 @@ fn place(
         }));
     }
     let is_block = spec.volume_mode.as_deref() == Some("Block");
-    if let Some(export) = Export::persistent(volume, is_read).filter(|_| !is_block) {
+    if let Some(export) = Export::persistent(volume, is_mounted_read_only).filter(|_| !is_block) {
         return Ok(VolumeSource::Server(export));
     }
     if let Some(local) = &spec.local {
@@ -217,7 +229,7 @@ fn place(
             kind,
             read_only,
             file_system,
-            growth,
+            growth: expansion,
         }));
     }
     Err(anyhow!("no volume plugin matched"))
@@ -239,16 +251,19 @@ mod tests {
         let pod: Pod =
             serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap();
         assert_eq!(
-            (misuse(&pod, "files", "Filesystem"), misuse(&pod, "disk", "Block")),
+            (
+                volume_mode_mismatch(&pod, "files", "Filesystem"),
+                volume_mode_mismatch(&pod, "disk", "Block")
+            ),
             (None, None)
         );
-        let words = |name: &str, mode: &str| misuse(&pod, name, mode).unwrap();
+        let message = |name: &str, mode: &str| volume_mode_mismatch(&pod, name, mode).unwrap();
         assert_eq!(
-            words("disk", "Filesystem"),
+            message("disk", "Filesystem"),
             "volume disk has volumeMode Filesystem, but is specified in volumeDevices"
         );
         assert_eq!(
-            words("files", "Block"),
+            message("files", "Block"),
             "volume files has volumeMode Block, but is specified in volumeMounts"
         );
     }
@@ -259,9 +274,14 @@ mod tests {
             json!({"metadata": {"name": "p", "namespace": "n", "uid": "1"}}),
         )
         .unwrap();
-        let refused = |own: bool, metadata: serde_json::Value| {
-            let volume = Volume { ephemeral: own.then(Default::default), ..Volume::default() };
-            refusal(&pod, &volume, &serde_json::from_value(json!({"metadata": metadata})).unwrap())
+        let rejected = |claim_uid: bool, metadata: serde_json::Value| {
+            let volume =
+                Volume { ephemeral: claim_uid.then(Default::default), ..Volume::default() };
+            rejection_reason(
+                &pod,
+                &volume,
+                &serde_json::from_value(json!({"metadata": metadata})).unwrap(),
+            )
         };
         let owned = |uid: &str| {
             json!({
@@ -275,12 +295,12 @@ mod tests {
                 }],
             })
         };
-        assert_eq!((refused(true, owned("1")), refused(false, owned("2"))), (None, None));
+        assert_eq!((rejected(true, owned("1")), rejected(false, owned("2"))), (None, None));
         assert_eq!(
-            refused(true, owned("2")).unwrap(),
+            rejected(true, owned("2")).unwrap(),
             "PVC n/p-v was not created for pod n/p (pod is not owner)"
         );
-        let going = |finalizers: &[&str]| {
+        let terminating = |finalizers: &[&str]| {
             json!({
                 "name": "c",
                 "deletionTimestamp": "2026-01-01T00:00:00Z",
@@ -288,12 +308,12 @@ mod tests {
             })
         };
         assert_eq!(
-            refused(false, going(&[PROTECTION])),
+            rejected(false, terminating(&[PROTECTION])),
             None,
             "a deleted PVC is usable while it has the protection finalizer"
         );
         assert_eq!(
-            refused(false, going(&[])).unwrap(),
+            rejected(false, terminating(&[])).unwrap(),
             "error processing PVC n/c: PVC is being deleted"
         );
     }
@@ -310,7 +330,7 @@ mod tests {
             let kind = kind.into();
             let file_system = file_system.map(str::to_owned);
             assert_eq!(
-                place(&volume(source), None, false).unwrap(),
+                in_tree_source(&volume(source), None, false).unwrap(),
                 VolumeSource::Node(NodeVolume {
                     name: "v".to_owned(),
                     path,
@@ -335,11 +355,14 @@ mod tests {
             None,
         );
         let shared = json!({"nfs": {"server": "s", "path": "/"}});
-        assert!(matches!(place(&volume(shared.clone()), None, true), Ok(VolumeSource::Server(_))));
+        assert!(matches!(
+            in_tree_source(&volume(shared.clone()), None, true),
+            Ok(VolumeSource::Server(_))
+        ));
         let mut device = shared;
         device["volumeMode"] = json!("Block");
         assert_eq!(
-            place(&volume(device), None, true).unwrap_err().to_string(),
+            in_tree_source(&volume(device), None, true).unwrap_err().to_string(),
             "no volume plugin matched"
         );
     }

@@ -23,12 +23,13 @@ use crate::pods::{
 
 const DEFAULT_MODE: i32 = 0o644;
 
-fn mode(own: Option<i32>, default: Option<i32>) -> u32 {
-    u32::try_from(own.or(default).unwrap_or(DEFAULT_MODE)).unwrap_or(0o644)
+fn mode(explicit: Option<i32>, default: Option<i32>) -> u32 {
+    u32::try_from(explicit.or(default).unwrap_or(DEFAULT_MODE)).unwrap_or(0o644)
 }
 
 /// The plugin name in the directory path of a volume that the kubelet populates; `None` for other
 /// volumes.
+#[deprecated(note = "kind=>plugin_name")]
 pub fn kind(volume: &Volume) -> Option<&'static str> {
     match volume {
         Volume { config_map: Some(_), .. } => Some("configmap"),
@@ -52,7 +53,7 @@ pub async fn files(
             mode: source.default_mode,
             optional: source.optional == Some(true),
         };
-        return object(access, pod, CONFIG_MAPS, &source.name, keys).await;
+        return object_files(access, pod, CONFIG_MAPS, &source.name, keys).await;
     }
     if let Some(source) = &volume.secret {
         let name = source.secret_name.as_deref().unwrap_or_default();
@@ -61,10 +62,10 @@ pub async fn files(
             mode: source.default_mode,
             optional: source.optional == Some(true),
         };
-        return object(access, pod, SECRETS, name, keys).await;
+        return object_files(access, pod, SECRETS, name, keys).await;
     }
     if let Some(source) = &volume.downward_api {
-        return downward(
+        return downward_api_files(
             pod,
             source.items.as_deref().unwrap_or_default(),
             source.default_mode,
@@ -74,34 +75,40 @@ pub async fn files(
     let mut entries = Entries::new();
     if let Some(source) = &volume.projected {
         // The API server empties a source whose feature gate is disabled.
-        for part in
-            source.sources.iter().flatten().filter(|part| **part != VolumeProjection::default())
+        for projection in source
+            .sources
+            .iter()
+            .flatten()
+            .filter(|projection| **projection != VolumeProjection::default())
         {
-            entries.extend(projection(access, pod, part, source.default_mode, sources).await?);
+            entries.extend(
+                projection_files(access, pod, projection, source.default_mode, sources).await?,
+            );
         }
     }
     Ok(entries)
 }
 
+#[deprecated(note = "Keys=>KeySelection")]
 struct Keys<'a> {
     items: Option<&'a [KeyToPath]>,
     mode: Option<i32>,
     optional: bool,
 }
 
-async fn object(
+async fn object_files(
     access: &Access<'_>,
     pod: &Pod,
     kind: ResourceKey,
     name: &str,
     keys: Keys<'_>,
 ) -> Result<Entries> {
-    let what = if kind == SECRETS { "secret" } else { "configmap" };
+    let kind_name = if kind == SECRETS { "secret" } else { "configmap" };
     let reference = (kind, model::namespace(pod).to_owned(), name.to_owned());
     let data = match access.objects.contents(&reference, access.is_refresh).await {
         Ok(contents) => contents,
         Err(error) if error.is_not_found() && keys.optional => BTreeMap::new(),
-        Err(error) if error.is_not_found() => bail!("{what} \"{name}\" not found"),
+        Err(error) if error.is_not_found() => bail!("{kind_name} \"{name}\" not found"),
         Err(error) => return Err(error.into()),
     };
     let Some(items) = keys.items.filter(|items| !items.is_empty()) else {
@@ -124,13 +131,13 @@ async fn object(
             None if kind != SECRETS => {
                 bail!("configmap references non-existent config key: {}", item.key);
             }
-            None => bail!("references non-existent {what} key: {}", item.key),
+            None => bail!("references non-existent {kind_name} key: {}", item.key),
         }
     }
     Ok(entries)
 }
 
-fn downward(
+fn downward_api_files(
     pod: &Pod,
     items: &[DownwardAPIVolumeFile],
     default: Option<i32>,
@@ -157,39 +164,44 @@ fn downward(
     Ok(entries)
 }
 
-async fn projection(
+async fn projection_files(
     access: &Access<'_>,
     pod: &Pod,
-    part: &VolumeProjection,
+    projection: &VolumeProjection,
     default: Option<i32>,
     sources: &Sources,
 ) -> Result<Entries> {
-    if let Some(source) = &part.config_map {
+    if let Some(source) = &projection.config_map {
         let keys = Keys {
             items: source.items.as_deref(),
             mode: default,
             optional: source.optional == Some(true),
         };
-        return object(access, pod, CONFIG_MAPS, &source.name, keys).await;
+        return object_files(access, pod, CONFIG_MAPS, &source.name, keys).await;
     }
-    if let Some(source) = &part.secret {
+    if let Some(source) = &projection.secret {
         let keys = Keys {
             items: source.items.as_deref(),
             mode: default,
             optional: source.optional == Some(true),
         };
-        return object(access, pod, SECRETS, &source.name, keys).await;
+        return object_files(access, pod, SECRETS, &source.name, keys).await;
     }
-    if let Some(source) = &part.downward_api {
-        return downward(pod, source.items.as_deref().unwrap_or_default(), default, sources);
+    if let Some(source) = &projection.downward_api {
+        return downward_api_files(
+            pod,
+            source.items.as_deref().unwrap_or_default(),
+            default,
+            sources,
+        );
     }
-    if let Some(source) = &part.service_account_token {
+    if let Some(source) = &projection.service_account_token {
         let audience = source.audience.as_deref().unwrap_or_default();
         let contents =
             token(access, pod, audience, source.expiration_seconds).await?.text.into_bytes();
         return Ok(Entries::from([(source.path.clone(), token_file(pod, contents, default))]));
     }
-    if let Some(source) = &part.cluster_trust_bundle {
+    if let Some(source) = &projection.cluster_trust_bundle {
         return if source.optional == Some(true) {
             Ok(Entries::from([(
                 source.path.clone(),
@@ -204,20 +216,20 @@ async fn projection(
 
 /// A token file, readable only by the pod's `runAsUser` and `fsGroup` if either is set.
 fn token_file(pod: &Pod, contents: Vec<u8>, default: Option<i32>) -> Entry {
-    let owner = only_user(pod);
-    let is_for_somebody = owner.is_some() || ownership::group(pod).is_some();
-    Entry { contents, mode: if is_for_somebody { 0o600 } else { mode(None, default) }, owner }
+    let owner = common_run_as_user(pod);
+    let is_restricted = owner.is_some() || ownership::group(pod).is_some();
+    Entry { contents, mode: if is_restricted { 0o600 } else { mode(None, default) }, owner }
 }
 
 /// The `runAsUser` shared by all containers, if any.
-fn only_user(pod: &Pod) -> Option<u32> {
+fn common_run_as_user(pod: &Pod) -> Option<u32> {
     let spec = pod.spec.as_ref()?;
-    let of_pod = spec.security_context.as_ref().and_then(|security| security.run_as_user);
-    let of_containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    let own = |container: &Container| {
+    let pod_user = spec.security_context.as_ref().and_then(|security| security.run_as_user);
+    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    let explicit = |container: &Container| {
         container.security_context.as_ref().and_then(|security| security.run_as_user)
     };
-    let mut users = of_containers.map(|container| own(container).or(of_pod));
+    let mut users = containers.map(|container| explicit(container).or(pod_user));
     let first = users.next()??;
     users.all(|user| user == Some(first)).then_some(u32::try_from(first).ok()?)
 }
@@ -231,7 +243,7 @@ mod tests {
 
     #[test]
     fn token_file_is_restricted_to_run_as_user_and_fs_group() {
-        for (of_pod, containers, mode, owner) in [
+        for (pod_user, containers, mode, owner) in [
             (json!({}), json!([{"name": "a"}]), 0o644, None),
             (json!({"runAsUser": 1000}), json!([{"name": "a"}, {"name": "b"}]), 0o600, Some(1000)),
             (
@@ -249,7 +261,7 @@ mod tests {
             (json!({"fsGroup": 20}), json!([{"name": "a"}]), 0o600, None),
         ] {
             let pod: Pod = serde_json::from_value(
-                json!({"spec": {"securityContext": of_pod, "containers": containers}}),
+                json!({"spec": {"securityContext": pod_user, "containers": containers}}),
             )
             .unwrap();
             let file = token_file(&pod, Vec::new(), None);

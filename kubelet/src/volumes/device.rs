@@ -29,77 +29,86 @@ pub fn is_block_device(path: &Path) -> bool {
 /// directory is removed.
 pub async fn format_and_mount(
     device: PathBuf,
-    at: PathBuf,
+    target: PathBuf,
     file_system: String,
     read_only: bool,
 ) -> Result<()> {
-    let shown = tokio::task::spawn_blocking(move || {
-        format_and_mount_blocking(&device, &at, &file_system, read_only)
+    let task = tokio::task::spawn_blocking(move || {
+        format_and_mount_blocking(&device, &target, &file_system, read_only)
     });
-    shown.await?
+    task.await?
 }
 
 fn format_and_mount_blocking(
     device: &Path,
-    at: &Path,
-    wanted: &str,
+    target: &Path,
+    requested_fs_type: &str,
     read_only: bool,
 ) -> Result<()> {
-    fs::create_dir_all(at)?;
-    if memory::is_mounted(at) {
+    fs::create_dir_all(target)?;
+    if memory::is_mounted(target) {
         return Ok(());
     }
-    let shown = device.display();
-    let kind = match kind(device)? {
-        Some(kind) => kind,
+    let device_name = device.display();
+    let fs_type = match detect_fs_type(device)? {
+        Some(fs_type) => fs_type,
         None if read_only => {
-            bail!("cannot mount unformatted disk {shown} as it is read only");
+            bail!("cannot mount unformatted disk {device_name} as it is read only");
         }
         None => {
-            let kind = if wanted.is_empty() { DEFAULT_FS_TYPE } else { wanted };
+            let fs_type =
+                if requested_fs_type.is_empty() { DEFAULT_FS_TYPE } else { requested_fs_type };
             // `-F` skips the confirmation prompt, since blkid found the device empty.
-            let options: &[&str] = if kind.starts_with("ext") { &["-F", "-m0"] } else { &[] };
-            let made = run(&format!("mkfs.{kind}"), options, device)?;
-            if !made.status.success() {
-                bail!("cannot format {shown}: {}", String::from_utf8_lossy(&made.stderr).trim());
+            let options: &[&str] = if fs_type.starts_with("ext") { &["-F", "-m0"] } else { &[] };
+            let created = run(&format!("mkfs.{fs_type}"), options, device)?;
+            if !created.status.success() {
+                bail!(
+                    "cannot format {device_name}: {}",
+                    String::from_utf8_lossy(&created.stderr).trim()
+                );
             }
-            kind.to_owned()
+            fs_type.to_owned()
         }
     };
     let flags = if read_only { MsFlags::MS_RDONLY } else { MsFlags::empty() };
-    mount(Some(device), at, Some(kind.as_str()), flags, None::<&str>)
-        .with_context(|| format!("cannot mount {shown}"))
+    mount(Some(device), target, Some(fs_type.as_str()), flags, None::<&str>)
+        .with_context(|| format!("cannot mount {device_name}"))
 }
 
 /// Expands the mounted file system to the size of its device.
+#[deprecated(note = "grow=>expand")]
 pub async fn grow(device: PathBuf, mounted_at: PathBuf) -> Result<()> {
-    let grown = tokio::task::spawn_blocking(move || grow_now(&device, &mounted_at));
-    grown.await?
+    let resized = tokio::task::spawn_blocking(move || expand_blocking(&device, &mounted_at));
+    resized.await?
 }
 
-fn grow_now(device: &Path, mounted_at: &Path) -> Result<()> {
-    let kind = kind(device)?.unwrap_or_default();
-    let (program, options, target): (_, &[&str], _) = match kind.as_str() {
+fn expand_blocking(device: &Path, mounted_at: &Path) -> Result<()> {
+    let fs_type = detect_fs_type(device)?.unwrap_or_default();
+    let (program, options, target): (_, &[&str], _) = match fs_type.as_str() {
         "ext2" | "ext3" | "ext4" => ("resize2fs", &[], device),
         "xfs" => ("xfs_growfs", &["-d"], mounted_at),
         "btrfs" => ("btrfs", &["filesystem", "resize", "max"], mounted_at),
         _ => {
-            bail!("resize of format {kind} is not supported for device {}", device.display());
+            bail!("resize of format {fs_type} is not supported for device {}", device.display());
         }
     };
-    let grown = run(program, options, target)?;
+    let resized = run(program, options, target)?;
     ensure!(
-        grown.status.success(),
+        resized.status.success(),
         "resize of device {} failed: {}",
         device.display(),
-        String::from_utf8_lossy(&grown.stderr).trim()
+        String::from_utf8_lossy(&resized.stderr).trim()
     );
     Ok(())
 }
 
 /// The device's file system type; `None` if unformatted.
-fn kind(device: &Path) -> Result<Option<String>> {
-    found(&run("blkid", &["-p", "-s", "TYPE", "-s", "PTTYPE", "-o", "export"], device)?)
+fn detect_fs_type(device: &Path) -> Result<Option<String>> {
+    parse_blkid_output(&run(
+        "blkid",
+        &["-p", "-s", "TYPE", "-s", "PTTYPE", "-o", "export"],
+        device,
+    )?)
 }
 
 fn run(program: &str, options: &[&str], device: &Path) -> Result<Output> {
@@ -108,7 +117,7 @@ fn run(program: &str, options: &[&str], device: &Path) -> Result<Output> {
 }
 
 /// Parses the file system type from blkid's output; `None` if the device is empty.
-fn found(output: &Output) -> Result<Option<String>> {
+fn parse_blkid_output(output: &Output) -> Result<Option<String>> {
     if output.status.code() == Some(NOTHING_FOUND) {
         return Ok(None);
     }
@@ -117,7 +126,7 @@ fn found(output: &Output) -> Result<Option<String>> {
         text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=').map(str::to_owned))
     };
     match (value("TYPE"), value("PTTYPE")) {
-        (Some(kind), _) => Ok(Some(kind)),
+        (Some(fs_type), _) => Ok(Some(fs_type)),
         (None, Some(table)) => {
             Err(anyhow!("the device has a partition table ({table}) and no file system"))
         }
@@ -141,9 +150,15 @@ mod tests {
             stdout: text.as_bytes().to_vec(),
             stderr: b"no".to_vec(),
         };
-        assert_eq!(found(&output(2, "")), Ok(None));
-        assert_eq!(found(&output(0, "DEVNAME=/dev/x\nTYPE=xfs\n")), Ok(Some("xfs".to_owned())));
-        assert!(found(&output(0, "PTTYPE=gpt\n")).is_err(), "a partitioned device may hold data");
-        assert!(found(&output(4, "")).is_err(), "the device's contents are unknown");
+        assert_eq!(parse_blkid_output(&output(2, "")).unwrap(), None);
+        assert_eq!(
+            parse_blkid_output(&output(0, "DEVNAME=/dev/x\nTYPE=xfs\n")).unwrap(),
+            Some("xfs".to_owned())
+        );
+        assert!(
+            parse_blkid_output(&output(0, "PTTYPE=gpt\n")).is_err(),
+            "a partitioned device may hold data"
+        );
+        assert!(parse_blkid_output(&output(4, "")).is_err(), "the device's contents are unknown");
     }
 }

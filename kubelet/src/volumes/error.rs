@@ -13,12 +13,15 @@ pub struct VolumeEvent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Resolving the PVC and PV.
+    #[deprecated(note = "Find=>Resolve")]
     Find,
     /// Waiting for the volume to be attached to the node.
     Attach,
     /// Waiting for the driver's attach result (`WaitForAttach`).
+    #[deprecated(note = "Confirm=>WaitForAttach")]
     Confirm,
     /// Inspecting the source path.
+    #[deprecated(note = "Open=>NewMounter")]
     Open,
     /// Staging the volume on the node.
     Stage,
@@ -62,27 +65,33 @@ impl Step {
 impl VolumeError {
     /// Attributes the error to a PersistentVolume.
     #[must_use]
+    #[deprecated(note = "of=>for_volume")]
     pub fn of(self, volume: &str, is_block: bool) -> Self {
         Self { volume: Some(volume.to_owned()), is_block, ..self }
     }
 
-    /// The event that reports the error. `own` is the volume's name in the pod spec.
-    pub fn event(&self, own: &str) -> VolumeEvent {
+    /// The event that reports the error. `spec_name` is the volume's name in the pod spec.
+    pub fn event(&self, spec_name: &str) -> VolumeEvent {
         let message = self.to_string();
         let unmounted = format!(
-            "Unable to attach or mount volumes: unmounted volumes=[{own}], unattached volumes="
+            "Unable to attach or mount volumes: unmounted volumes=[{spec_name}], unattached \
+             volumes="
         );
-        let (of_files, of_device) = match self.step {
+        let (mount_text, map_text) = match self.step {
             Step::Find => {
                 return VolumeEvent {
                     reason: "FailedMount",
-                    message: format!("{unmounted}[], failed to process volumes=[{own}]: {message}"),
+                    message: format!(
+                        "{unmounted}[], failed to process volumes=[{spec_name}]: {message}"
+                    ),
                 };
             }
             Step::Attach => {
                 return VolumeEvent {
                     reason: "FailedMount",
-                    message: format!("{unmounted}[{own}], failed to process volumes=[]: {message}"),
+                    message: format!(
+                        "{unmounted}[{spec_name}], failed to process volumes=[]: {message}"
+                    ),
                 };
             }
             Step::Confirm => ("MountVolume.WaitForAttach failed", "MapVolume.WaitForAttach failed"),
@@ -97,13 +106,13 @@ impl VolumeError {
                 "MapVolume.MarkVolumeAsMounted failed while expanding volume",
             ),
         };
-        let (reason, words) =
-            if self.is_block { ("FailedMapVolume", of_device) } else { ("FailedMount", of_files) };
+        let (reason, step_text) =
+            if self.is_block { ("FailedMapVolume", map_text) } else { ("FailedMount", mount_text) };
         VolumeEvent {
             reason,
             message: format!(
-                "{words} for volume \"{}\" : {message}",
-                self.volume.as_deref().unwrap_or(own)
+                "{step_text} for volume \"{}\" : {message}",
+                self.volume.as_deref().unwrap_or(spec_name)
             ),
         }
     }
@@ -115,34 +124,33 @@ mod tests {
 
     #[test]
     fn event_names_failed_step_and_volume() {
-        let check = |fault: VolumeError, reason: &'static str, message: &str| {
-            assert_eq!(fault.event("data"), VolumeEvent { reason, message: message.to_owned() });
+        let check = |volume_error: VolumeError, reason: &'static str, message: &str| {
+            assert_eq!(
+                volume_error.event("data"),
+                VolumeEvent { reason, message: message.to_owned() }
+            );
         };
-        let because = || anyhow::anyhow!("why");
+        let cause = || anyhow::anyhow!("why");
+        check(cause().into(), "FailedMount", "MountVolume.SetUp failed for volume \"data\" : why");
         check(
-            because().into(),
-            "FailedMount",
-            "MountVolume.SetUp failed for volume \"data\" : why",
-        );
-        check(
-            Step::Stage.failed(because()).of("pv", false),
+            Step::Stage.failed(cause()).of("pv", false),
             "FailedMount",
             "MountVolume.MountDevice failed for volume \"pv\" : why",
         );
         check(
-            Step::Stage.failed(because()).of("pv", true),
+            Step::Stage.failed(cause()).of("pv", true),
             "FailedMapVolume",
             "MapVolume.SetUpDevice failed for volume \"pv\" : why",
         );
         let waited =
             "Unable to attach or mount volumes: unmounted volumes=[data], unattached volumes=";
         check(
-            Step::Find.failed(because()),
+            Step::Find.failed(cause()),
             "FailedMount",
             &format!("{waited}[], failed to process volumes=[data]: why"),
         );
         check(
-            Step::Attach.failed(because()).of("pv", true),
+            Step::Attach.failed(cause()).of("pv", true),
             "FailedMount",
             &format!("{waited}[data], failed to process volumes=[]: why"),
         );

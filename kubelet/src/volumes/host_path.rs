@@ -9,27 +9,27 @@ use anyhow::{Result, anyhow};
 /// Checks a host path against its type, creating it if the type allows.
 pub fn host_path(path: &str, kind: &str) -> Result<PathBuf> {
     let path_buf = PathBuf::from(path);
-    let found = fs::metadata(&path_buf).ok();
-    let is = |matches: fn(&fs::Metadata) -> bool| found.as_ref().is_some_and(matches);
-    let (fits, words) = match kind {
+    let existing = fs::metadata(&path_buf).ok();
+    let is = |matches: fn(&fs::Metadata) -> bool| existing.as_ref().is_some_and(matches);
+    let (is_expected_type, expected) = match kind {
         "" => {
-            if found.is_none() {
+            if existing.is_none() {
                 // Other runtimes also create a missing source.
                 fs::create_dir_all(&path_buf)?;
             }
             (true, "")
         }
         "DirectoryOrCreate" => {
-            if found.is_none() {
+            if existing.is_none() {
                 fs::create_dir_all(&path_buf)?;
             }
-            (found.is_none() || is(fs::Metadata::is_dir), "directory")
+            (existing.is_none() || is(fs::Metadata::is_dir), "directory")
         }
         "FileOrCreate" => {
-            if found.is_none() {
+            if existing.is_none() {
                 fs::File::create(&path_buf)?;
             }
-            (found.is_none() || is(fs::Metadata::is_file), "file")
+            (existing.is_none() || is(fs::Metadata::is_file), "file")
         }
         "Directory" => (is(fs::Metadata::is_dir), "directory"),
         "File" => (is(fs::Metadata::is_file), "file"),
@@ -38,10 +38,10 @@ pub fn host_path(path: &str, kind: &str) -> Result<PathBuf> {
         "BlockDevice" => (is(|metadata| metadata.file_type().is_block_device()), "block device"),
         _ => (false, "known type"),
     };
-    if fits {
+    if is_expected_type {
         Ok(path_buf)
     } else {
-        Err(anyhow!("hostPath type check failed: {path} is not a {words}"))
+        Err(anyhow!("hostPath type check failed: {path} is not a {expected}"))
     }
 }
 

@@ -19,6 +19,7 @@ const DELETED: &str = ".deleted-";
 
 /// Creates a world-writable volume directory, as other local path provisioners do. An existing one
 /// is left unchanged.
+#[deprecated(note = "make=>create")]
 pub fn make(root: &Path, name: &str) -> io::Result<PathBuf> {
     let path = std::path::absolute(root)?.join(DIRECTORY).join(name);
     if !path.is_dir() {
@@ -36,7 +37,7 @@ pub fn mark_deleted(root: &Path, name: &str) -> io::Result<()> {
     let directory = root.join(DIRECTORY);
     match fs::rename(directory.join(name), directory.join(format!("{DELETED}{name}"))) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        done => done,
+        result => result,
     }
 }
 

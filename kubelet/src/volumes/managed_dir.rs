@@ -23,57 +23,63 @@ pub struct ManagedDir {
     /// Whether the contents must never be written to disk.
     pub is_secret: bool,
     /// The `fsGroup` that owns the files.
+    #[deprecated(note = "group=>fs_group")]
     pub group: Option<u32>,
     /// Mount points of nested volumes, which cannot be created once the volume is mounted
     /// read-only.
+    #[deprecated(note = "inner=>nested_mount_points")]
     pub inner: BTreeSet<PathBuf>,
 }
 
 /// Replaces the directory's files with `entries`. Performs blocking I/O.
+#[deprecated(note = "fill=>populate")]
 pub fn fill(directory: &ManagedDir, entries: &Entries) -> io::Result<()> {
     let path = &directory.path;
-    let outer = path.parent().unwrap_or(path);
-    fs::create_dir_all(outer)?;
+    let parent = path.parent().unwrap_or(path);
+    fs::create_dir_all(parent)?;
     // A container start can race with a volume refresh. Closing the descriptor releases the lock.
-    let turn = File::open(outer)?;
-    rustix::fs::flock(&turn, rustix::fs::FlockOperation::LockExclusive)?;
+    let lock = File::open(parent)?;
+    rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive)?;
     // Do not shadow a directory that a previous kubelet populated on disk: running containers use
     // it.
-    if directory.is_secret && !atomic::is_filled(path) {
+    if directory.is_secret && !atomic::is_populated(path) {
         memory::make(path, 0o755, 0)?;
     }
-    for place in directory
+    for mount_point in directory
         .inner
         .iter()
         .map(|inner| path.join(inner))
-        .filter(|place| place.symlink_metadata().is_err())
+        .filter(|mount_point| mount_point.symlink_metadata().is_err())
     {
-        fs::create_dir_all(place)?;
+        fs::create_dir_all(mount_point)?;
     }
     atomic::write(path, entries, directory.group)
 }
 
 /// Returns the mount points of other volumes nested in `volume`, relative to its mount path.
+#[deprecated(note = "inner=>nested_mount_points")]
 pub fn inner(pod: &Pod, volume: &str) -> BTreeSet<PathBuf> {
     let mut found = BTreeSet::new();
     let containers = model::containers(pod).iter().chain(model::init_containers(pod));
     let mounts = containers.map(|container| container.volume_mounts.as_deref());
-    let later =
+    let ephemeral =
         model::ephemeral_containers(pod).iter().map(|container| container.volume_mounts.as_deref());
-    for mounts in mounts.chain(later).flatten() {
-        let place = |mount: &VolumeMount| {
+    for mounts in mounts.chain(ephemeral).flatten() {
+        let mount_point = |mount: &VolumeMount| {
             Path::new("/").join(&mount.mount_path).components().collect::<PathBuf>()
         };
-        let places: BTreeSet<PathBuf> = mounts.iter().map(place).collect();
-        for own in mounts.iter().filter(|mount| mount.name == volume).map(place) {
+        let mount_points: BTreeSet<PathBuf> = mounts.iter().map(mount_point).collect();
+        for volume_path in mounts.iter().filter(|mount| mount.name == volume).map(mount_point) {
             let mut last: Option<&PathBuf> = None;
-            for place in places.iter().filter(|place| **place != own && place.starts_with(&own)) {
+            for mount_point in mount_points.iter().filter(|mount_point| {
+                **mount_point != volume_path && mount_point.starts_with(&volume_path)
+            }) {
                 // A mount point inside a nested volume belongs to that volume.
-                if last.is_some_and(|last| place.starts_with(last)) {
+                if last.is_some_and(|last| mount_point.starts_with(last)) {
                     continue;
                 }
-                last = Some(place);
-                let inner = place.strip_prefix(&own).unwrap_or(place);
+                last = Some(mount_point);
+                let inner = mount_point.strip_prefix(&volume_path).unwrap_or(mount_point);
                 if inner.components().all(|part| matches!(part, Component::Normal(_))) {
                     found.insert(inner.to_owned());
                 }
@@ -118,9 +124,9 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn secret_volumes_are_stored_in_tmpfs() {
-        let place = tempfile::tempdir().unwrap();
+        let mount_point = tempfile::tempdir().unwrap();
         let directory = |name: &str, is_secret| ManagedDir {
-            path: place.path().join("kind").join(name),
+            path: mount_point.path().join("kind").join(name),
             is_secret,
             group: None,
             inner: ["inner".into()].into(),
@@ -147,6 +153,6 @@ mod tests {
             !memory::is_mounted(&before.path)
                 && fs::read_to_string(before.path.join("key")).unwrap() == "2"
         );
-        super::super::remove(place.path()).unwrap();
+        super::super::remove(mount_point.path()).unwrap();
     }
 }

@@ -59,6 +59,7 @@ use crate::{
 const EMPTY_DIR: &str = "kubernetes.io~empty-dir";
 
 /// The clients and caches needed to set up volumes.
+#[deprecated(note = "Access=>VolumeContext")]
 pub struct Access<'a> {
     pub client: &'a Client,
     /// Cache of ServiceAccount tokens.
@@ -78,6 +79,7 @@ pub type StorageIds = BTreeMap<String, String>;
 
 /// The result of setting up a pod's volumes.
 #[derive(Default)]
+#[deprecated(note = "Prepared=>PreparedVolumes")]
 pub struct Prepared {
     pub directories: VolumePaths,
     pub storage: StorageIds,
@@ -96,10 +98,12 @@ pub struct ClaimMount {
     /// Set while a stats query is in flight, so that a hung file system is not queried again.
     pub is_query_in_flight: Arc<AtomicBool>,
     /// Fetches stats from the volume's CSI driver.
+    #[deprecated(note = "driver=>stats_cache")]
     pub driver: Arc<StatsCache>,
 }
 
 /// The pod's mounted PVC volumes.
+#[deprecated(note = "claim_directories=>claim_mounts")]
 pub fn claim_directories(pod: &Pod, directories: &VolumePaths, csi: &Arc<Csi>) -> Vec<ClaimMount> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let directory = |volume: &Volume| {
@@ -127,17 +131,17 @@ pub async fn prepare(
 ) -> Prepared {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     // Skip image volumes, which the runtime mounts, and volumes that no container uses.
-    let used = used(pod);
-    let wanted = volumes
+    let used = used_volumes(pod);
+    let selected = volumes
         .iter()
         .filter(|volume| volume.image.is_none() && used.contains(volume.name.as_str()));
-    let made = futures::future::join_all(
-        wanted.map(|volume| prepare_volume(access, pod, volume, directory, sources)),
+    let created = futures::future::join_all(
+        selected.map(|volume| prepare_volume(access, pod, volume, directory, sources)),
     )
     .await;
     let mut prepared = Prepared::default();
-    for one in made {
-        match one {
+    for result in created {
+        match result {
             Ok(PreparedVolume { name, path, storage_id }) => {
                 prepared.storage.extend(storage_id.map(|id| (name.clone(), id)));
                 prepared.directories.insert(name, path);
@@ -180,9 +184,10 @@ async fn prepare_volume(
 }
 
 /// Names of the volumes that containers use but that are not set up yet.
+#[deprecated(note = "missing=>missing_volumes")]
 pub fn missing<'a>(pod: &'a Pod, directories: &VolumePaths) -> Vec<&'a str> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
-    let used = used(pod);
+    let used = used_volumes(pod);
     // Image volumes are mounted later.
     let names =
         volumes.iter().filter(|volume| volume.image.is_none()).map(|volume| volume.name.as_str());
@@ -190,14 +195,15 @@ pub fn missing<'a>(pod: &'a Pod, directories: &VolumePaths) -> Vec<&'a str> {
 }
 
 /// Names of the volumes that containers use.
-fn used(pod: &Pod) -> BTreeSet<&str> {
-    let lasting = model::containers(pod).iter().chain(model::init_containers(pod));
-    let lasting = lasting.map(|container| (&container.volume_mounts, &container.volume_devices));
+fn used_volumes(pod: &Pod) -> BTreeSet<&str> {
+    let non_ephemeral = model::containers(pod).iter().chain(model::init_containers(pod));
+    let non_ephemeral =
+        non_ephemeral.map(|container| (&container.volume_mounts, &container.volume_devices));
     let ephemeral = model::ephemeral_containers(pod).iter();
     let ephemeral =
         ephemeral.map(|container| (&container.volume_mounts, &container.volume_devices));
     let mut used = BTreeSet::new();
-    for (mounts, devices) in lasting.chain(ephemeral) {
+    for (mounts, devices) in non_ephemeral.chain(ephemeral) {
         used.extend(mounts.iter().flatten().map(|mount| mount.name.as_str()));
         used.extend(devices.iter().flatten().map(|device| device.name.as_str()));
     }
@@ -205,10 +211,10 @@ fn used(pod: &Pod) -> BTreeSet<&str> {
 }
 
 /// Whether a volume is read-only regardless of the mount's `readOnly` field.
-pub fn is_only_read(volume: &Volume) -> bool {
-    let is_filled = contents::kind(volume).is_some();
+pub fn is_always_read_only(volume: &Volume) -> bool {
+    let is_populated = contents::kind(volume).is_some();
     let claim = volume.persistent_volume_claim.as_ref().and_then(|claim| claim.read_only);
-    is_filled || claim.or(volume.csi.as_ref().and_then(|csi| csi.read_only)) == Some(true)
+    is_populated || claim.or(volume.csi.as_ref().and_then(|csi| csi.read_only)) == Some(true)
 }
 
 /// The volume's `plugin_name` label in metrics.
@@ -240,8 +246,8 @@ async fn set_up_inline(
     if let Some(host) = &volume.host_path {
         return Ok(host_path(&host.path, host.type_.as_deref().unwrap_or_default())?);
     }
-    if let Some(wanted) = VolumeSpec::inline(pod, volume) {
-        return access.csi.mount(access, pod, &wanted, directory).await;
+    if let Some(csi_spec) = VolumeSpec::inline(pod, volume) {
+        return access.csi.mount(access, pod, &csi_spec, directory).await;
     }
     if let Some(export) = Export::inline(volume) {
         return Ok(export.set_up(directory).await?);
@@ -249,9 +255,9 @@ async fn set_up_inline(
     if let Some(empty) = &volume.empty_dir {
         let path = directory.join(EMPTY_DIR).join(&volume.name);
         if !access.is_refresh {
-            let page = huge_page(pod, empty.medium.as_deref().unwrap_or_default())?;
-            let most = memory::size_limit(pod, empty, sources);
-            empty_dir(&path, empty, page, most, ownership::group(pod))?;
+            let page = huge_page_size(pod, empty.medium.as_deref().unwrap_or_default())?;
+            let max_bytes = memory::size_limit(pod, empty, sources);
+            set_up_empty_dir(&path, empty, page, max_bytes, ownership::group(pod))?;
         }
         return Ok(path);
     }
@@ -259,7 +265,7 @@ async fn set_up_inline(
         contents::kind(volume).context("this kind of volume is not supported on this node")?;
     let path = directory.join(format!("kubernetes.io~{kind}")).join(&volume.name);
     let files = match contents::files(access, pod, volume, sources).await {
-        Err(error) if !access.is_refresh && atomic::is_filled(&path) => {
+        Err(error) if !access.is_refresh && atomic::is_populated(&path) => {
             // Start the next container with the existing contents.
             tracing::debug!(
                 pod = model::describe(pod),
@@ -285,6 +291,7 @@ async fn set_up_inline(
 }
 
 /// The pod's `fsGroup`.
+#[deprecated(note = "group=>pod_fs_group")]
 pub fn group(pod: &Pod) -> Option<u32> {
     ownership::group(pod)
 }
@@ -293,22 +300,23 @@ pub fn group(pod: &Pod) -> Option<u32> {
 pub async fn apply_fs_group(path: &Path, group: u32, pod: &Pod) -> Result<()> {
     let target = path.to_owned();
     let only_on_mismatch = ownership::only_on_mismatch(pod);
-    let given =
+    let applied =
         tokio::task::spawn_blocking(move || ownership::apply(&target, group, only_on_mismatch))
             .await;
-    Ok(given??)
+    Ok(applied??)
 }
 
 /// Returns the page size of a `HugePages` medium: the size in `HugePages-<size>`, or else the only
 /// size that the pod requests. `None` for other media.
-fn huge_page(pod: &Pod, medium: &str) -> Result<Option<u64>> {
+fn huge_page_size(pod: &Pod, medium: &str) -> Result<Option<u64>> {
     let Some(size) = medium.strip_prefix("HugePages") else { return Ok(None) };
     let pages = config::pod_resources(pod).pages;
-    let own = size
+    let explicit = size
         .strip_prefix('-')
         .and_then(|size| u64::try_from(size.parse::<Quantity>().ok()?.whole()).ok());
-    let mut wanted = pages.into_keys().filter(|size| own.is_none_or(|own| own == *size));
-    match (wanted.next(), wanted.next()) {
+    let mut selected =
+        pages.into_keys().filter(|size| explicit.is_none_or(|explicit| explicit == *size));
+    match (selected.next(), selected.next()) {
         (Some(size), None) => Ok(Some(size)),
         _ => Err(anyhow!(
             "a pod with the medium {medium} must request huge pages of exactly one matching size"
@@ -316,23 +324,23 @@ fn huge_page(pod: &Pod, medium: &str) -> Result<Option<u64>> {
     }
 }
 
-fn empty_dir(
+fn set_up_empty_dir(
     path: &Path,
     source: &EmptyDirVolumeSource,
     page: Option<u64>,
-    memory_most: u64,
+    max_memory_bytes: u64,
     group: Option<u32>,
 ) -> std::io::Result<()> {
     let is_in_memory = source.medium.as_deref() == Some("Memory");
-    let is_there =
+    let exists =
         if is_in_memory || page.is_some() { memory::is_mounted(path) } else { path.exists() };
-    if is_there {
+    if exists {
         return Ok(());
     }
     if is_in_memory {
-        memory::make(path, 0o1777, memory_most)?;
+        memory::make(path, 0o1777, max_memory_bytes)?;
     } else if let Some(page) = page {
-        memory::make_huge(path, page)?;
+        memory::mount_hugetlbfs(path, page)?;
     } else {
         fs::create_dir_all(path)?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o777))?;
@@ -342,18 +350,20 @@ fn empty_dir(
 
 /// Tears down the volumes of a terminated pod, waiting as long as its CSI drivers take.
 pub async fn tear_down(csi: &Csi, pod: &Path) -> std::io::Result<()> {
-    let own = pod.join("volumes");
-    let removed = |directories: Vec<PathBuf>| async {
+    let volumes_path = pod.join("volumes");
+    let remove_all = |directories: Vec<PathBuf>| async {
         let remove = move || directories.iter().try_for_each(|directory| remove(directory));
         tokio::task::spawn_blocking(remove).await.map_err(std::io::Error::other)?
     };
-    let entries = fs::read_dir(&own).into_iter().flatten().flatten();
-    let others = entries.filter(|entry| entry.file_name() != csi::FOLDER).map(|entry| entry.path());
+    let entries = fs::read_dir(&volumes_path).into_iter().flatten().flatten();
+    let others =
+        entries.filter(|entry| entry.file_name() != csi::DIRECTORY).map(|entry| entry.path());
     // Remove subPath mounts first, since they keep CSI volumes busy. Other volumes must not wait
     // for a driver that may never return.
-    let first = removed(std::iter::once(pod.join(sub_path::FOLDER)).chain(others).collect()).await;
-    csi.unmount_all(&own).await;
-    first.and(removed(vec![own]).await)
+    let first =
+        remove_all(std::iter::once(pod.join(sub_path::DIRECTORY)).chain(others).collect()).await;
+    csi.unmount_all(&volumes_path).await;
+    first.and(remove_all(vec![volumes_path]).await)
 }
 
 /// Unmounts everything under a directory and deletes the directory. Performs blocking I/O.
@@ -363,13 +373,13 @@ pub fn remove(directory: &Path) -> std::io::Result<()> {
         directory => directory?,
     };
     // Outer mounts come first, and detaching one also detaches its submounts.
-    for at in mount_table::points_below(&directory)? {
-        let is_part = at.components().any(|name| name.as_os_str() == sub_path::FOLDER);
+    for target in mount_table::points_below(&directory)? {
+        let is_sub_path = target.components().any(|name| name.as_os_str() == sub_path::DIRECTORY);
         // The mount may already have been detached with its parent.
-        let _ = if is_part {
-            sub_path::unmount(&at)
+        let _ = if is_sub_path {
+            sub_path::unmount(&target)
         } else {
-            umount2(&at, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)
+            umount2(&target, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)
         };
     }
     walk::remove(&directory)
@@ -377,12 +387,13 @@ pub fn remove(directory: &Path) -> std::io::Result<()> {
 
 /// Whether the pod has volumes that need refreshing, because they are backed by API objects or a
 /// CSI driver may need to republish them.
+#[deprecated(note = "changes=>needs_refresh")]
 pub fn changes(pod: &Pod) -> bool {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     volumes.iter().any(|volume| {
-        let is_filled =
+        let is_populated =
             volume.config_map.is_some() || volume.secret.is_some() || volume.projected.is_some();
-        is_filled
+        is_populated
             || volume.downward_api.is_some()
             || volume.csi.is_some()
             || claims::claim_name(pod, volume).is_some()
@@ -390,25 +401,26 @@ pub fn changes(pod: &Pod) -> bool {
 }
 
 /// The directory of an emptyDir or kubelet-populated volume; `None` for other volumes.
-pub fn own_folder(root: &Path, pod: &Pod, volume: &Volume) -> Option<PathBuf> {
+pub fn managed_directory(root: &Path, pod: &Pod, volume: &Volume) -> Option<PathBuf> {
     let kind = contents::kind(volume).map(|kind| format!("kubernetes.io~{kind}"));
     let kind = kind.or_else(|| volume.empty_dir.is_some().then(|| EMPTY_DIR.to_owned()))?;
     Some(folder(root, pod).join(kind).join(&volume.name))
 }
 
 /// `<root>/pods/<uid>/volumes`.
+#[deprecated(note = "folder=>volumes_dir")]
 pub fn folder(root: &Path, pod: &Pod) -> PathBuf {
-    pod_folder(root, pod).join("volumes")
+    pod_dir(root, pod).join("volumes")
 }
 
 /// `<root>/pods/<uid>`.
-pub fn pod_folder(root: &Path, pod: &Pod) -> PathBuf {
+pub fn pod_dir(root: &Path, pod: &Pod) -> PathBuf {
     root.join("pods").join(model::uid(pod))
 }
 
 /// Contents of a Secret by key.
 pub fn secret_bytes(secret: &serde_json::Value) -> BTreeMap<String, Vec<u8>> {
-    objects::bytes_of(secret, true)
+    objects::decode_contents(secret, true)
 }
 
 #[cfg(test)]
@@ -426,10 +438,10 @@ mod tests {
     fn empty_dir_is_world_writable() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("e");
-        empty_dir(&path, &EmptyDirVolumeSource::default(), None, 0, None).unwrap();
+        set_up_empty_dir(&path, &EmptyDirVolumeSource::default(), None, 0, None).unwrap();
         assert_eq!(path.metadata().unwrap().mode() & 0o7777, 0o777);
         let path = directory.path().join("g");
-        empty_dir(
+        set_up_empty_dir(
             &path,
             &EmptyDirVolumeSource::default(),
             None,
@@ -444,17 +456,23 @@ mod tests {
     fn huge_page_size_must_match_pod_request() {
         let page = |medium: &str, limits: serde_json::Value| {
             let containers = json!([{"name": "a", "resources": {"limits": limits}}]);
-            huge_page(
+            huge_page_size(
                 &serde_json::from_value(json!({"spec": {"containers": containers}})).unwrap(),
                 medium,
             )
         };
         let small = json!({"hugepages-2Mi": "4Mi"});
         let both = json!({"hugepages-2Mi": "4Mi", "hugepages-1Gi": "1Gi"});
-        assert_eq!((page("", both.clone()), page("Memory", both.clone())), (Ok(None), Ok(None)));
         assert_eq!(
-            (page("HugePages", small.clone()), page("HugePages-1Gi", both.clone())),
-            (Ok(Some(2 << 20)), Ok(Some(1 << 30)))
+            (page("", both.clone()).unwrap(), page("Memory", both.clone()).unwrap()),
+            (None, None)
+        );
+        assert_eq!(
+            (
+                page("HugePages", small.clone()).unwrap(),
+                page("HugePages-1Gi", both.clone()).unwrap()
+            ),
+            (Some(2 << 20), Some(1 << 30))
         );
         assert!(page("HugePages", both).is_err() && page("HugePages-1Gi", small).is_err());
     }
@@ -522,7 +540,7 @@ mod tests {
         let errors = prepare(&gone, "red", false).await.errors;
         let expected =
             "MountVolume.SetUp failed for volume \"gone\" : configmap \"c\" not found".to_owned();
-        assert_eq!(errors, [("FailedMount", expected)]);
+        assert_eq!(errors, [VolumeEvent { reason: "FailedMount", message: expected }]);
         assert!(prepare(&there, "red", false).await.errors.is_empty());
         let Prepared { directories, errors, .. } = prepare(&gone, "blue", true).await;
         assert_eq!(

@@ -22,9 +22,9 @@ use tokio::time::timeout;
 use crate::mount_table;
 
 /// The NFS subdirectory of a pod's volumes directory.
-const FOLDER: &str = "kubernetes.io~nfs";
+const DIRECTORY: &str = "kubernetes.io~nfs";
 /// Mount timeout, equal to Kubernetes' timeout for volumes.
-const DEADLINE: Duration = Duration::from_secs(123);
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(123);
 
 /// An NFS export to mount.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,49 +70,58 @@ impl Export {
     /// Mounts the export under a pod's `volumes` directory. It stays mounted until the directory is
     /// removed.
     pub async fn set_up(&self, volumes: &Path) -> Result<PathBuf> {
-        let directory = volumes.join(FOLDER);
+        let directory = volumes.join(DIRECTORY);
         fs::create_dir_all(&directory)?;
-        let at = directory.canonicalize()?.join(&self.name);
-        if mount_table::is_mount_point(&at)? {
-            return Ok(at);
+        let target = directory.canonicalize()?.join(&self.name);
+        if mount_table::is_mount_point(&target)? {
+            return Ok(target);
         }
-        fs::create_dir_all(&at)?;
-        let mounted = self.mount(&at).await;
+        fs::create_dir_all(&target)?;
+        let mounted = self.mount(&target).await;
         if mounted.is_err() {
             // If the mount succeeded despite the error, the removal fails and the mount stays.
-            let _ = fs::remove_dir(&at);
+            let _ = fs::remove_dir(&target);
         }
-        mounted.map(|()| at)
+        mounted.map(|()| target)
     }
 
-    async fn mount(&self, at: &Path) -> Result<()> {
+    async fn mount(&self, target: &Path) -> Result<()> {
         let mut program = kontiki_host::environment::async_command("mount");
         // `--` prevents a server name from being parsed as an option.
-        program.args(self.kind()).arg("--").arg(&self.source).arg(at).kill_on_drop(true);
-        let late = |_| anyhow!("mount of {} timed out", self.source);
-        let ended = timeout(DEADLINE, program.output()).await.map_err(late)?;
-        let ended = ended.context("cannot run mount, which this volume needs on the node")?;
-        if ended.status.success() { Ok(()) } else { Err(anyhow!(self.failure(at, &ended))) }
+        program
+            .args(self.type_and_options())
+            .arg("--")
+            .arg(&self.source)
+            .arg(target)
+            .kill_on_drop(true);
+        let timed_out = |_| anyhow!("mount of {} timed out", self.source);
+        let finished = timeout(MOUNT_TIMEOUT, program.output()).await.map_err(timed_out)?;
+        let finished = finished.context("cannot run mount, which this volume needs on the node")?;
+        if finished.status.success() {
+            Ok(())
+        } else {
+            Err(anyhow!(self.failure_message(target, &finished)))
+        }
     }
 
     /// The `-t` and `-o` arguments of `mount`.
-    fn kind(&self) -> Vec<&str> {
+    fn type_and_options(&self) -> Vec<&str> {
         let options = (!self.options.is_empty()).then_some(["-o", self.options.as_str()]);
         ["-t", "nfs"].into_iter().chain(options.into_iter().flatten()).collect()
     }
 
-    fn failure(&self, at: &Path, ended: &Output) -> String {
+    fn failure_message(&self, target: &Path, finished: &Output) -> String {
         let output =
-            [&ended.stdout, &ended.stderr].map(|text| String::from_utf8_lossy(text)).concat();
+            [&finished.stdout, &finished.stderr].map(|text| String::from_utf8_lossy(text)).concat();
         format!(
             "mount failed: exit status {}\n\
              Mounting command: mount\n\
              Mounting arguments: {} {} {}\n\
              Output: {output}",
-            ended.status.code().unwrap_or(-1),
-            self.kind().join(" "),
+            finished.status.code().unwrap_or(-1),
+            self.type_and_options().join(" "),
             self.source,
-            at.display(),
+            target.display(),
         )
     }
 }
@@ -132,7 +141,7 @@ mod tests {
             let export =
                 Export::inline(&serde_json::from_value(json!({"name": "v", "nfs": nfs})).unwrap())
                     .unwrap();
-            format!("{} {}", export.kind().join(" "), export.source)
+            format!("{} {}", export.type_and_options().join(" "), export.source)
         };
         assert_eq!(
             inline(json!({"server": "files.example", "path": "/a"})),
@@ -159,13 +168,13 @@ mod tests {
     fn mount_error_includes_command_and_output() {
         let export =
             Export { name: "v".to_owned(), source: "s:/a".to_owned(), options: "ro".to_owned() };
-        let ended = Output {
+        let finished = Output {
             status: ExitStatus::from_raw(32 << 8),
             stdout: Vec::new(),
             stderr: b"no route".to_vec(),
         };
-        let words = "mount failed: exit status 32\nMounting command: mount\n\
+        let message = "mount failed: exit status 32\nMounting command: mount\n\
                      Mounting arguments: -t nfs -o ro s:/a /at\nOutput: no route";
-        assert_eq!(export.failure(Path::new("/at"), &ended), words);
+        assert_eq!(export.failure_message(Path::new("/at"), &finished), message);
     }
 }

@@ -24,11 +24,11 @@ use super::{
 };
 
 /// The local volume subdirectory of a pod's volumes directory.
-const FOLDER: &str = "kubernetes.io~local-volume";
+const DIRECTORY: &str = "kubernetes.io~local-volume";
 /// Suffixes of the marker link during and after the `fsGroup` change. Volume names cannot contain
 /// dots.
-const BEGUN: &str = ".begun";
-const USED: &str = ".used";
+const STARTED_SUFFIX: &str = ".begun";
+const IN_USE_SUFFIX: &str = ".used";
 
 /// Sets up a PV as the pod's volume `name`, unless `is_refresh` is set, and performs any pending
 /// expansion.
@@ -40,12 +40,12 @@ pub async fn set_up(
     is_refresh: bool,
     client: &Client,
 ) -> Result<PathBuf, VolumeError> {
-    let path = place(pod, name, volume, volumes, is_refresh).await?;
-    grow(client, volume, &path).await.map_err(|error| Step::Expand.failed(error))?;
+    let path = set_up_path(pod, name, volume, volumes, is_refresh).await?;
+    expand(client, volume, &path).await.map_err(|error| Step::Expand.failed(error))?;
     Ok(path)
 }
 
-async fn place(
+async fn set_up_path(
     pod: &Pod,
     name: &str,
     volume: &NodeVolume,
@@ -54,7 +54,7 @@ async fn place(
 ) -> Result<PathBuf, VolumeError> {
     let source = PathBuf::from(&volume.path);
     let path = match &volume.file_system {
-        Some(_) if device::is_block_device(&source) => volumes.join(FOLDER).join(name),
+        Some(_) if device::is_block_device(&source) => volumes.join(DIRECTORY).join(name),
         _ => source.clone(),
     };
     if is_refresh {
@@ -75,11 +75,11 @@ async fn place(
         .await?;
     }
 
-    if let Some(is_first) = begin(volumes, name, &source)? {
+    if let Some(is_first) = mark_setup_started(volumes, name, &source)? {
         if let Some(group) = ownership::group(pod).filter(|_| is_first && !volume.read_only) {
             apply_fs_group(&path, group, pod).await?;
         }
-        settle(volumes, name)?;
+        mark_in_use(volumes, name)?;
     }
     Ok(path)
 }
@@ -98,46 +98,48 @@ fn check_directory(path: &Path) -> Result<()> {
 
 /// Completes a pending PVC expansion, resizing the file system of a device. Directories need no
 /// resizing.
-async fn grow(client: &Client, volume: &NodeVolume, shown: &Path) -> Result<()> {
-    let Some(growth) = volume.growth.as_ref().filter(|_| !volume.read_only) else { return Ok(()) };
+async fn expand(client: &Client, volume: &NodeVolume, mount_path: &Path) -> Result<()> {
+    let Some(expansion) = volume.growth.as_ref().filter(|_| !volume.read_only) else {
+        return Ok(());
+    };
     let source = PathBuf::from(&volume.path);
     if volume.file_system.is_some()
         && device::is_block_device(&source)
-        && let Err(error) = device::grow(source, shown.to_owned()).await
+        && let Err(error) = device::grow(source, mount_path.to_owned()).await
     {
-        growth.fail(client, &format!("{error:#}"), false).await?;
+        expansion.fail(client, &format!("{error:#}"), false).await?;
         return Err(error);
     }
-    growth.finish(client).await
+    expansion.finish(client).await
 }
 
 /// Records that a pod starts using a volume, and returns whether no other pod uses it. `None` if
 /// this pod has already set it up.
-fn begin(volumes: &Path, name: &str, source: &Path) -> io::Result<Option<bool>> {
-    let own = volumes.join(FOLDER);
-    if own.join(format!("{name}{USED}")).symlink_metadata().is_ok() {
+fn mark_setup_started(volumes: &Path, name: &str, source: &Path) -> io::Result<Option<bool>> {
+    let markers = volumes.join(DIRECTORY);
+    if markers.join(format!("{name}{IN_USE_SUFFIX}")).symlink_metadata().is_ok() {
         return Ok(None);
     }
-    let below = |directory: &Path| {
+    let list = |directory: &Path| {
         fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
     };
     let pods = volumes.ancestors().nth(2).unwrap_or(volumes);
-    let others = below(pods)
-        .map(|pod| pod.join("volumes").join(FOLDER))
-        .filter(|directory| *directory != own);
+    let others = list(pods)
+        .map(|pod| pod.join("volumes").join(DIRECTORY))
+        .filter(|directory| *directory != markers);
     let is_first = !others
-        .flat_map(|directory| below(&directory))
+        .flat_map(|directory| list(&directory))
         .any(|link| fs::read_link(link).is_ok_and(|used| used == source));
-    fs::create_dir_all(&own)?;
-    match symlink(source, own.join(format!("{name}{BEGUN}"))) {
+    fs::create_dir_all(&markers)?;
+    match symlink(source, markers.join(format!("{name}{STARTED_SUFFIX}"))) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => Ok(Some(is_first)),
     }
 }
 
-fn settle(volumes: &Path, name: &str) -> io::Result<()> {
-    let link = |end: &str| volumes.join(FOLDER).join(format!("{name}{end}"));
-    fs::rename(link(BEGUN), link(USED))
+fn mark_in_use(volumes: &Path, name: &str) -> io::Result<()> {
+    let link = |suffix: &str| volumes.join(DIRECTORY).join(format!("{name}{suffix}"));
+    fs::rename(link(STARTED_SUFFIX), link(IN_USE_SUFFIX))
 }
 
 #[cfg(test)]
@@ -170,30 +172,37 @@ mod tests {
             growth: None,
         };
         let volumes = |pod: &str| root.path().join("pods").join(pod).join("volumes");
-        let shown = async |uid: &str, file_system| {
+        let mount_path = async |uid: &str, file_system| {
             fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
             assert_eq!(
-                place(&pod, "data", &volume(file_system), &volumes(uid), false).await.unwrap(),
+                set_up_path(&pod, "data", &volume(file_system), &volumes(uid), false)
+                    .await
+                    .unwrap(),
                 disk
             );
             file.metadata().unwrap().permissions().mode() & 0o777
         };
-        assert_eq!(shown("0", None).await, 0o600, "a hostPath keeps its permissions");
-        assert_eq!(shown("1", Some("")).await, 0o660);
-        assert_eq!(shown("1", Some("")).await, 0o600, "fsGroup is not reapplied for the same pod");
+        assert_eq!(mount_path("0", None).await, 0o600, "a hostPath keeps its permissions");
+        assert_eq!(mount_path("1", Some("")).await, 0o660);
         assert_eq!(
-            shown("2", Some("")).await,
+            mount_path("1", Some("")).await,
+            0o600,
+            "fsGroup is not reapplied for the same pod"
+        );
+        assert_eq!(
+            mount_path("2", Some("")).await,
             0o600,
             "fsGroup is not applied while another pod uses the volume"
         );
         fs::remove_dir_all(root.path().join("pods")).unwrap();
-        assert_eq!(shown("3", Some("")).await, 0o660);
+        assert_eq!(mount_path("3", Some("")).await, 0o660);
         fs::remove_dir_all(&disk).unwrap();
-        let fault = place(&pod, "data", &volume(Some("")), &volumes("4"), false).await.unwrap_err();
+        let volume_error =
+            set_up_path(&pod, "data", &volume(Some("")), &volumes("4"), false).await.unwrap_err();
         let expected = format!(
             "MountVolume.NewMounter initialization failed for volume \"data\" : path {disk:?} \
              does not exist"
         );
-        assert_eq!(fault.event("data").1, expected);
+        assert_eq!(volume_error.event("data").message, expected);
     }
 }

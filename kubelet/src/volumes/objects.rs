@@ -70,7 +70,7 @@ impl Subscriber {
 }
 
 struct Watch {
-    users: Arc<Mutex<BTreeMap<String, Subscriber>>>,
+    subscribers: Arc<Mutex<BTreeMap<String, Subscriber>>>,
     latest: Reflector<Versioned>,
     /// The resource version and the contents that were last fetched.
     fetched: Option<(String, Contents)>,
@@ -84,39 +84,41 @@ impl Drop for Watch {
 }
 
 /// The node's ConfigMap and Secret watches.
+#[deprecated(note = "Objects=>ObjectCache")]
 pub struct Objects {
     client: Client,
-    followed: Mutex<BTreeMap<Reference, Watch>>,
+    watches: Mutex<BTreeMap<Reference, Watch>>,
 }
 
 impl Objects {
     pub fn new(client: Client) -> Self {
-        Self { client, followed: Mutex::default() }
+        Self { client, watches: Mutex::default() }
     }
 
-    /// Replaces a pod's subscriptions with `wanted`, starting and stopping watches as needed.
-    pub fn follow(&self, pod_uid: &str, wanted: &BTreeSet<Reference>, user: &Subscriber) {
-        let mut followed = self.followed.lock();
-        followed.retain(|reference, one| {
-            if !wanted.contains(reference) {
-                one.users.lock().remove(pod_uid);
+    /// Replaces a pod's subscriptions with `references`, starting and stopping watches as needed.
+    #[deprecated(note = "follow=>subscribe")]
+    pub fn follow(&self, pod_uid: &str, references: &BTreeSet<Reference>, subscriber: &Subscriber) {
+        let mut watches = self.watches.lock();
+        watches.retain(|reference, watch| {
+            if !references.contains(reference) {
+                watch.subscribers.lock().remove(pod_uid);
             }
-            !one.users.lock().is_empty()
+            !watch.subscribers.lock().is_empty()
         });
-        for reference in wanted {
-            if !followed.contains_key(reference) && followed.len() >= WATCHES_MAX {
+        for reference in references {
+            if !watches.contains_key(reference) && watches.len() >= WATCHES_MAX {
                 continue;
             }
-            let one = followed.entry(reference.clone()).or_insert_with(|| self.start(reference));
-            one.users.lock().insert(pod_uid.to_owned(), user.clone());
+            let watch = watches.entry(reference.clone()).or_insert_with(|| self.start(reference));
+            watch.subscribers.lock().insert(pod_uid.to_owned(), subscriber.clone());
         }
     }
 
     /// Makes every subscribed pod refresh its volumes. The default token volume subscribes to
     /// `kube-root-ca.crt`.
     pub fn notify_all(&self) {
-        for watch in self.followed.lock().values() {
-            watch.users.lock().values().for_each(Subscriber::notify);
+        for watch in self.watches.lock().values() {
+            watch.subscribers.lock().values().for_each(Subscriber::notify);
         }
     }
 
@@ -127,15 +129,15 @@ impl Objects {
         reference: &Reference,
         is_refresh: bool,
     ) -> Result<Contents, Error> {
-        if is_refresh && let Some(contents) = self.unchanged(reference) {
+        if is_refresh && let Some(contents) = self.cached_contents(reference) {
             return Ok(contents);
         }
         let (key, namespace, name) = reference;
         let found = self.client.get::<Value>(*key, namespace, name).await;
         let found = found.map(|object| {
-            (meta::resource_version(&object).to_owned(), bytes_of(&object, *key == SECRETS))
+            (meta::resource_version(&object).to_owned(), decode_contents(&object, *key == SECRETS))
         });
-        if let Some(watch) = self.followed.lock().get_mut(reference) {
+        if let Some(watch) = self.watches.lock().get_mut(reference) {
             let size = |contents: &Contents| {
                 contents.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>()
             };
@@ -148,19 +150,19 @@ impl Objects {
         found.map(|(_, contents)| contents)
     }
 
-    fn unchanged(&self, reference: &Reference) -> Option<Contents> {
-        let followed = self.followed.lock();
+    fn cached_contents(&self, reference: &Reference) -> Option<Contents> {
+        let watches = self.watches.lock();
         let (_, namespace, name) = reference;
-        let watch = followed.get(reference).filter(|watch| watch.latest.is_watching())?;
+        let watch = watches.get(reference).filter(|watch| watch.latest.is_watching())?;
         let (version, contents) = watch.fetched.as_ref()?;
         (watch.latest.get(namespace, name)?.metadata.resource_version == *version)
             .then(|| contents.clone())
     }
 
     fn start(&self, (key, namespace, name): &Reference) -> Watch {
-        let users: Arc<Mutex<BTreeMap<String, Subscriber>>> = Arc::default();
+        let subscribers: Arc<Mutex<BTreeMap<String, Subscriber>>> = Arc::default();
         let cancel = CancellationToken::new();
-        let shared = Arc::clone(&users);
+        let shared = Arc::clone(&subscribers);
         let options = ReflectorOptions {
             namespace: namespace.clone(),
             field_selector: format!("metadata.name={name}"),
@@ -171,12 +173,12 @@ impl Objects {
         };
         let latest =
             Reflector::start(self.client.clone(), *key, options, on_change, cancel.clone());
-        Watch { users, latest, fetched: None, cancel }
+        Watch { subscribers, latest, fetched: None, cancel }
     }
 }
 
 /// Contents of a ConfigMap or Secret by key.
-pub fn bytes_of(object: &Value, secret: bool) -> Contents {
+pub fn decode_contents(object: &Value, secret: bool) -> Contents {
     let decode = |text: &str| STANDARD.decode(text).unwrap_or_default();
     let fields = |name: &str| object[name].as_object().into_iter().flatten();
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -263,7 +265,7 @@ mod tests {
                 ObjectKey::new("n", "c"),
                 serde_json::from_value(object(watched)).unwrap(),
             )]);
-            objects.followed.lock().get_mut(&reference).unwrap().latest = watched;
+            objects.watches.lock().get_mut(&reference).unwrap().latest = watched;
             assert_eq!(
                 objects.contents(&reference, is_refresh).await.unwrap()["key"],
                 expected.as_bytes(),

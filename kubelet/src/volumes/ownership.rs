@@ -24,15 +24,17 @@ use crate::walk;
 const WRITABLE: u32 = 0o660;
 const READABLE: u32 = 0o440;
 /// Additional bits for directories: execute, and setgid so that new files inherit the group.
-const FOLDER: u32 = 0o2110;
+const DIRECTORY_BITS: u32 = 0o2110;
 
 /// The pod's `fsGroup`.
+#[deprecated(note = "group=>pod_fs_group")]
 pub fn group(pod: &Pod) -> Option<u32> {
     let security = pod.spec.as_ref()?.security_context.as_ref()?;
     u32::try_from(security.fs_group?).ok()
 }
 
 /// Whether `fsGroupChangePolicy` is `OnRootMismatch`.
+#[deprecated(note = "only_on_mismatch=>is_on_root_mismatch")]
 pub fn only_on_mismatch(pod: &Pod) -> bool {
     let security = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
     security.and_then(|security| security.fs_group_change_policy.as_deref())
@@ -40,51 +42,60 @@ pub fn only_on_mismatch(pod: &Pod) -> bool {
 }
 
 /// Adds the `fsGroup` permission bits to a mode.
+#[deprecated(note = "mode=>with_group_bits")]
 pub fn mode(mode: u32, is_directory: bool, read_only: bool) -> u32 {
-    mode | if read_only { READABLE } else { WRITABLE } | if is_directory { FOLDER } else { 0 }
+    mode | if read_only { READABLE } else { WRITABLE }
+        | if is_directory { DIRECTORY_BITS } else { 0 }
 }
 
 /// Recursively applies the group and its permissions to a volume.
 pub fn apply(path: &Path, group: u32, only_on_mismatch: bool) -> io::Result<()> {
     let path = &path.canonicalize()?;
     let metadata = path.metadata()?;
-    let wanted = mode(metadata.mode() & 0o7777, metadata.is_dir(), false);
-    if only_on_mismatch && metadata.gid() == group && metadata.mode() & 0o7777 == wanted {
+    let expected_mode = mode(metadata.mode() & 0o7777, metadata.is_dir(), false);
+    if only_on_mismatch && metadata.gid() == group && metadata.mode() & 0o7777 == expected_mode {
         return Ok(());
     }
     if metadata.is_dir() {
-        walk::below(path, &mut |directory, name, _| one(directory, name, OFlags::NOFOLLOW, group))?;
+        walk::below(path, &mut |directory, name, _| {
+            apply_to_entry(directory, name, OFlags::NOFOLLOW, group)
+        })?;
     }
     // Change the root last, since `OnRootMismatch` treats it as the completion marker.
-    one(CWD, path, OFlags::empty(), group)
+    apply_to_entry(CWD, path, OFlags::empty(), group)
 }
 
 /// Changes one file through a descriptor, because another pod using the volume could replace it
 /// with a symlink.
-fn one(directory: BorrowedFd<'_>, name: impl Arg, follow: OFlags, group: u32) -> io::Result<()> {
-    let held = match openat(directory, name, OFlags::PATH | OFlags::CLOEXEC | follow, Mode::empty())
+fn apply_to_entry(
+    directory: BorrowedFd<'_>,
+    name: impl Arg,
+    follow: OFlags,
+    group: u32,
+) -> io::Result<()> {
+    let file = match openat(directory, name, OFlags::PATH | OFlags::CLOEXEC | follow, Mode::empty())
     {
         Err(Errno::NOENT) => return Ok(()),
-        held => held?,
+        file => file?,
     };
     // This fails on NFS servers with root squashing and on snapshots within a volume. Ignore the
     // error, since the pod may still be able to use the file.
-    if let Err(error) = change(&held, group) {
+    if let Err(error) = set_group_and_mode(&file, group) {
         tracing::debug!(group, %error, "cannot apply fsGroup to a file of a volume");
     }
     Ok(())
 }
 
-fn change(held: &OwnedFd, group: u32) -> io::Result<()> {
-    let stat = fstat(held)?;
-    chownat(held, "", None, Some(Gid::from_raw(group)), AtFlags::EMPTY_PATH)?;
+fn set_group_and_mode(file: &OwnedFd, group: u32) -> io::Result<()> {
+    let stat = fstat(file)?;
+    chownat(file, "", None, Some(Gid::from_raw(group)), AtFlags::EMPTY_PATH)?;
     let kind = FileType::from_raw_mode(stat.st_mode);
     if kind == FileType::Symlink {
         return Ok(());
     }
     let mode = mode(stat.st_mode & 0o7777, kind == FileType::Directory, false);
     fs::set_permissions(
-        format!("/proc/self/fd/{}", held.as_raw_fd()),
+        format!("/proc/self/fd/{}", file.as_raw_fd()),
         fs::Permissions::from_mode(mode),
     )
 }

@@ -16,7 +16,7 @@ use super::Access;
 use crate::pods::model;
 
 /// Maximum age of a token before renewal, as in Kubernetes.
-const USED_MAX: Duration = Duration::from_secs(24 * 3600);
+const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 /// The default `expirationSeconds`.
 const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
 
@@ -52,41 +52,50 @@ struct TokenStatus {
 
 struct CachedToken {
     token: Token,
-    renewed_at: Instant,
-    ends_at: Instant,
+    renew_at: Instant,
+    expires_at: Instant,
 }
 
 /// Caches tokens until they expire, keyed by pod, audience and requested lifetime.
 #[derive(Default)]
+#[deprecated(note = "Tokens=>TokenCache")]
 pub struct Tokens(Mutex<HashMap<String, CachedToken>>);
 
 impl Tokens {
     /// Makes every token due for renewal. Each stays in use until its renewal succeeds.
     pub fn renew_all(&self, now: Instant) {
-        self.0.lock().values_mut().for_each(|kept| kept.renewed_at = now);
+        self.0.lock().values_mut().for_each(|cached| cached.renew_at = now);
     }
 
     /// The cached token, if it is not due for renewal.
     fn fresh(&self, key: &str, now: Instant) -> Option<Token> {
-        self.0.lock().get(key).filter(|kept| kept.renewed_at > now).map(|kept| kept.token.clone())
+        self.0
+            .lock()
+            .get(key)
+            .filter(|cached| cached.renew_at > now)
+            .map(|cached| cached.token.clone())
     }
 
     /// The cached token, if it has not expired.
     fn valid(&self, key: &str, now: Instant) -> Option<Token> {
-        self.0.lock().get(key).filter(|kept| kept.ends_at > now).map(|kept| kept.token.clone())
+        self.0
+            .lock()
+            .get(key)
+            .filter(|cached| cached.expires_at > now)
+            .map(|cached| cached.token.clone())
     }
 
-    /// Caches a token that is valid for `life` from `now`, and evicts expired ones.
-    fn keep(&self, key: String, token: Token, life: Duration, now: Instant) {
+    /// Caches a token that is valid for `lifetime` from `now`, and evicts expired ones.
+    fn insert(&self, key: String, token: Token, lifetime: Duration, now: Instant) {
         let mut tokens = self.0.lock();
-        tokens.retain(|_, kept| kept.ends_at > now);
+        tokens.retain(|_, cached| cached.expires_at > now);
         // Renew at 80% of the lifetime, as Kubernetes does.
         tokens.insert(
             key,
             CachedToken {
                 token,
-                renewed_at: now + (life * 4 / 5).min(USED_MAX),
-                ends_at: now + life,
+                renew_at: now + (lifetime * 4 / 5).min(MAX_AGE),
+                expires_at: now + lifetime,
             },
         );
     }
@@ -104,16 +113,16 @@ pub async fn token(
         Some(audience).into_iter().filter(|audience| !audience.is_empty()).collect();
     let seconds = seconds.unwrap_or(DEFAULT_EXPIRATION_SECONDS);
     let key = format!("{} {audiences:?} {seconds}", model::uid(pod));
-    if let Some(known) = access.tokens.fresh(&key, Instant::now()) {
-        return Ok(known);
+    if let Some(cached_token) = access.tokens.fresh(&key, Instant::now()) {
+        return Ok(cached_token);
     }
-    match request(access, pod, &audiences, seconds).await {
-        Ok((token, life)) => {
-            access.tokens.keep(key, token.clone(), life, Instant::now());
+    match request_token(access, pod, &audiences, seconds).await {
+        Ok((token, lifetime)) => {
+            access.tokens.insert(key, token.clone(), lifetime, Instant::now());
             Ok(token)
         }
         Err(error) => {
-            let Some(known) = access.tokens.valid(&key, Instant::now()) else {
+            let Some(cached_token) = access.tokens.valid(&key, Instant::now()) else {
                 return Err(error.context("failed to fetch token"));
             };
             tracing::warn!(
@@ -121,18 +130,18 @@ pub async fn token(
                 error = format!("{error:#}"),
                 "cannot renew the pod's token yet; the current one is still valid"
             );
-            Ok(known)
+            Ok(cached_token)
         }
     }
 }
 
-async fn request(
+async fn request_token(
     access: &Access<'_>,
     pod: &Pod,
     audiences: &[&str],
     seconds: i64,
 ) -> Result<(Token, Duration)> {
-    let account = pod
+    let service_account = pod
         .spec
         .as_ref()
         .and_then(|spec| spec.service_account_name.as_deref())
@@ -151,19 +160,25 @@ async fn request(
             },
         },
     });
-    let made: Result<TokenResponse, _> = access
+    let created: Result<TokenResponse, _> = access
         .client
-        .create_subresource(SERVICE_ACCOUNTS, model::namespace(pod), account, "token", &request)
+        .create_subresource(
+            SERVICE_ACCOUNTS,
+            model::namespace(pod),
+            service_account,
+            "token",
+            &request,
+        )
         .await;
-    read(made?, seconds).context("the response contains no token")
+    parse_response(created?, seconds).context("the response contains no token")
 }
 
 /// Extracts the token and its lifetime from a response. The API server may grant less than was
 /// requested.
-fn read(answer: TokenResponse, requested_seconds: i64) -> Option<(Token, Duration)> {
-    let text = answer.status.token?;
-    let expires = answer.status.expiration_timestamp.unwrap_or_default();
-    let seconds = answer.spec.expiration_seconds.unwrap_or(requested_seconds);
+fn parse_response(response: TokenResponse, requested_seconds: i64) -> Option<(Token, Duration)> {
+    let text = response.status.token?;
+    let expires = response.status.expiration_timestamp.unwrap_or_default();
+    let seconds = response.spec.expiration_seconds.unwrap_or(requested_seconds);
     Some((Token { text, expires }, Duration::from_secs(u64::try_from(seconds).unwrap_or_default())))
 }
 
@@ -174,16 +189,17 @@ mod tests {
 
     #[test]
     fn token_renewal_is_based_on_granted_lifetime() {
-        let answer = json!({
+        let response = json!({
             "spec": {"expirationSeconds": 3600},
             "status": {"token": "t", "expirationTimestamp": "then"},
         });
-        let (token, life) = read(serde_json::from_value(answer).unwrap(), 86_400).unwrap();
-        assert_eq!(read(TokenResponse::default(), 600), None);
+        let (token, lifetime) =
+            parse_response(serde_json::from_value(response).unwrap(), 86_400).unwrap();
+        assert_eq!(parse_response(TokenResponse::default(), 600), None);
         let tokens = Tokens::default();
-        let began = Instant::now();
-        tokens.keep("a".into(), token.clone(), life, began);
-        let after = |seconds| began + Duration::from_secs(seconds);
+        let started_at = Instant::now();
+        tokens.insert("a".into(), token.clone(), lifetime, started_at);
+        let after = |seconds| started_at + Duration::from_secs(seconds);
         assert_eq!(
             (tokens.fresh("a", after(2879)), tokens.fresh("a", after(2880))),
             (Some(token.clone()), None)
@@ -192,15 +208,15 @@ mod tests {
             (tokens.valid("a", after(3599)), tokens.valid("a", after(3600))),
             (Some(token.clone()), None)
         );
-        tokens.keep("long".into(), token, Duration::from_secs(10 * 86_400), began);
-        assert_eq!(tokens.fresh("long", began + USED_MAX), None);
+        tokens.insert("long".into(), token, Duration::from_secs(10 * 86_400), started_at);
+        assert_eq!(tokens.fresh("long", started_at + MAX_AGE), None);
     }
 
     #[test]
     fn forced_renewal_keeps_the_token_as_a_fallback() {
         let tokens = Tokens::default();
         let now = Instant::now();
-        tokens.keep("a".into(), Token { text: "t".into(), expires: String::new() }, USED_MAX, now);
+        tokens.insert("a".into(), Token { text: "t".into(), expires: String::new() }, MAX_AGE, now);
         assert!(tokens.fresh("a", now).is_some());
         tokens.renew_all(now);
         assert!(tokens.fresh("a", now).is_none() && tokens.valid("a", now).is_some());

@@ -35,11 +35,11 @@ pub struct Filter {
 }
 
 /// Compiles a bundle's seccomp profile, if it has one. The error message is shown to the user.
-pub fn of_bundle(config: &Value) -> Result<Option<Filter>> {
+pub fn compile_from_config(config: &Value) -> Result<Option<Filter>> {
     let Some(seccomp) = config.pointer("/linux/seccomp") else { return Ok(None) };
     let seccomp: LinuxSeccomp =
         serde_json::from_value(seccomp.clone()).context("cannot parse the seccomp profile")?;
-    let profile = profile(&seccomp, &numbers::by_name())?;
+    let profile = resolve_profile(&seccomp, &numbers::by_name())?;
     let program =
         program::program(&profile).context("the seccomp profile is too long for the kernel")?;
     let flag = |flag: &LinuxSeccompFilterFlag| match flag {
@@ -49,17 +49,22 @@ pub fn of_bundle(config: &Value) -> Result<Option<Filter>> {
         LinuxSeccompFilterFlag::SeccompFilterFlagTsync
         | LinuxSeccompFilterFlag::SeccompFilterFlagWaitKillableRecv => 0,
     };
-    let flags = seccomp.flags().iter().flatten().map(flag).fold(0, |all, flag| all | flag);
+    let flags = seccomp
+        .flags()
+        .iter()
+        .flatten()
+        .map(flag)
+        .fold(0, |flags_so_far, flag| flags_so_far | flag);
     Ok(Some(Filter { program, flags }))
 }
 
 /// Indexes the rules by system call number, skipping calls that this architecture lacks.
-fn profile(seccomp: &LinuxSeccomp, numbers: &BTreeMap<&str, u32>) -> Result<Profile> {
+fn resolve_profile(seccomp: &LinuxSeccomp, numbers: &BTreeMap<&str, u32>) -> Result<Profile> {
     let action = seccomp.default_action();
     let mut profile = Profile {
         rules: BTreeMap::new(),
-        otherwise: verdict(action, seccomp.default_errno_ret())?,
-        beyond: beyond(seccomp)?,
+        default_action: return_value(action, seccomp.default_errno_ret())?,
+        newer_syscall_action: newer_syscall_action(seccomp)?,
     };
     for syscall in seccomp.syscalls().iter().flatten() {
         let rules = rules(syscall)?;
@@ -72,16 +77,16 @@ fn profile(seccomp: &LinuxSeccomp, numbers: &BTreeMap<&str, u32>) -> Result<Prof
 
 /// The action for system calls newer than the profile. As in runc, a denying profile returns ENOSYS
 /// for them: a C library falls back to an older call on ENOSYS, but fails on EPERM.
-fn beyond(seccomp: &LinuxSeccomp) -> Result<u32> {
+fn newer_syscall_action(seccomp: &LinuxSeccomp) -> Result<u32> {
     match seccomp.default_action() {
         action @ (LinuxSeccompAction::ScmpActAllow
         | LinuxSeccompAction::ScmpActLog
-        | LinuxSeccompAction::ScmpActTrace) => verdict(action, seccomp.default_errno_ret()),
+        | LinuxSeccompAction::ScmpActTrace) => return_value(action, seccomp.default_errno_ret()),
         _ => Ok(libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32),
     }
 }
 
-fn verdict(action: LinuxSeccompAction, errno: Option<u32>) -> Result<u32> {
+fn return_value(action: LinuxSeccompAction, errno: Option<u32>) -> Result<u32> {
     if action == LinuxSeccompAction::ScmpActNotify {
         bail!("the seccomp profile uses SCMP_ACT_NOTIFY, which is not supported");
     }
@@ -89,7 +94,7 @@ fn verdict(action: LinuxSeccompAction, errno: Option<u32>) -> Result<u32> {
 }
 
 fn rules(syscall: &LinuxSyscall) -> Result<Vec<Rule>> {
-    let verdict = verdict(syscall.action(), syscall.errno_ret())?;
+    let action_value = return_value(syscall.action(), syscall.errno_ret())?;
     let conditions = syscall
         .args()
         .iter()
@@ -97,17 +102,17 @@ fn rules(syscall: &LinuxSyscall) -> Result<Vec<Rule>> {
         .map(condition)
         .collect::<Option<Vec<_>>>()
         .context("a system call has at most six arguments")?;
-    let twice = (0..6).any(|argument| {
+    let has_repeated_argument = (0..6).any(|argument| {
         conditions.iter().filter(|condition| condition.argument == argument).count() > 1
     });
-    if twice {
+    if has_repeated_argument {
         // As in runc, the conditions are ORed if several apply to the same argument.
         return Ok(conditions
             .into_iter()
-            .map(|condition| Rule { conditions: vec![condition], verdict })
+            .map(|condition| Rule { conditions: vec![condition], action_value })
             .collect());
     }
-    Ok(vec![Rule { conditions, verdict }])
+    Ok(vec![Rule { conditions, action_value }])
 }
 
 fn condition(argument: &LinuxSeccompArg) -> Option<Condition> {
@@ -181,35 +186,38 @@ mod tests {
         });
         let seccomp: LinuxSeccomp =
             serde_json::from_value(config["linux"]["seccomp"].clone()).unwrap();
-        let profile = profile(&seccomp, &BTreeMap::from([("one", 1), ("two", 2)])).unwrap();
-        assert_eq!((profile.otherwise, profile.beyond), (0x5_0000 | 13, 0x5_0000 | 38));
+        let profile = resolve_profile(&seccomp, &BTreeMap::from([("one", 1), ("two", 2)])).unwrap();
+        assert_eq!(
+            (profile.default_action, profile.newer_syscall_action),
+            (0x5_0000 | 13, 0x5_0000 | 38)
+        );
         assert_eq!(
             profile.rules[&1],
-            [Rule { conditions: Vec::new(), verdict: libc::SECCOMP_RET_ALLOW }]
+            [Rule { conditions: Vec::new(), action_value: libc::SECCOMP_RET_ALLOW }]
         );
         assert_eq!(
             profile.rules[&2].len(),
             2,
             "conditions on the same argument become alternative rules"
         );
-        assert!(of_bundle(&config).unwrap().is_some());
-        assert!(of_bundle(&json!({"linux": {}})).unwrap().is_none());
+        assert!(compile_from_config(&config).unwrap().is_some());
+        assert!(compile_from_config(&json!({"linux": {}})).unwrap().is_none());
     }
 
     #[test]
     fn unsupported_or_invalid_profile_is_rejected() {
-        let refused = |seccomp: Value| {
-            of_bundle(&json!({"linux": {"seccomp": seccomp}}))
+        let rejection = |seccomp: Value| {
+            compile_from_config(&json!({"linux": {"seccomp": seccomp}}))
                 .err()
                 .map(|error| format!("{error:#}"))
                 .unwrap_or_default()
         };
-        assert!(refused(json!({"defaultAction": "SCMP_ACT_NOTIFY"})).contains("NOTIFY"));
-        assert!(refused(json!({"defaultAction": "SCMP_ACT_MAYBE"})).contains("cannot parse"));
+        assert!(rejection(json!({"defaultAction": "SCMP_ACT_NOTIFY"})).contains("NOTIFY"));
+        assert!(rejection(json!({"defaultAction": "SCMP_ACT_MAYBE"})).contains("cannot parse"));
         let argument = json!([{"index": 6, "value": 1, "op": "SCMP_CMP_EQ"}]);
         let syscalls = json!([{"names": ["read"], "action": "SCMP_ACT_KILL", "args": argument}]);
         assert!(
-            refused(json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": syscalls}))
+            rejection(json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": syscalls}))
                 .contains("six arguments")
         );
     }

@@ -11,7 +11,7 @@ macro_rules! named {
 
 /// System calls for which the `libc` crate lacks constants on some targets. Numbers from 424 on are
 /// the same on all architectures.
-const RECENT: [(&str, i64); 19] = [
+const RECENT_SYSCALLS: [(&str, i64); 19] = [
     ("cachestat", 451),
     ("fchmodat2", 452),
     ("map_shadow_stack", 453),
@@ -100,7 +100,7 @@ pub fn by_name() -> BTreeMap<&'static str, u32> {
         SYS_waitid SYS_write SYS_writev
     ];
     #[cfg(target_arch = "x86_64")]
-    let own = named![
+    let arch_specific = named![
         SYS__sysctl SYS_access SYS_afs_syscall SYS_alarm SYS_arch_prctl SYS_chmod SYS_chown
         SYS_creat SYS_dup2 SYS_epoll_create SYS_epoll_ctl_old SYS_epoll_wait SYS_epoll_wait_old
         SYS_eventfd SYS_fork SYS_futimesat SYS_get_thread_area SYS_getdents SYS_getpgrp SYS_getpmsg
@@ -111,11 +111,11 @@ pub fn by_name() -> BTreeMap<&'static str, u32> {
         SYS_unlink SYS_uselib SYS_ustat SYS_utime SYS_utimes SYS_vfork SYS_vserver
     ];
     #[cfg(not(target_arch = "x86_64"))]
-    let own: [(&str, libc::c_long); 0] = [];
+    let arch_specific: [(&str, libc::c_long); 0] = [];
     let constants = common
         .into_iter()
-        .chain(own)
+        .chain(arch_specific)
         .map(|(name, number)| (name.trim_start_matches("SYS_"), number));
-    let all = constants.chain(RECENT).chain(WITHOUT_CONSTANT);
+    let all = constants.chain(RECENT_SYSCALLS).chain(WITHOUT_CONSTANT);
     all.filter_map(|(name, number)| Some((name, u32::try_from(number).ok()?))).collect()
 }

@@ -37,7 +37,7 @@ pub struct Condition {
 pub struct Rule {
     pub conditions: Vec<Condition>,
     /// A `SECCOMP_RET_*` value.
-    pub verdict: u32,
+    pub action_value: u32,
 }
 
 /// A seccomp profile with system call names resolved to numbers.
@@ -46,17 +46,17 @@ pub struct Profile {
     /// Rules by system call number; the first match wins.
     pub rules: BTreeMap<u32, Vec<Rule>>,
     /// The default action, if no rule matches.
-    pub otherwise: u32,
+    pub default_action: u32,
     /// The action for system call numbers above the highest in the profile.
-    pub beyond: u32,
+    pub newer_syscall_action: u32,
 }
 
 /// `__X32_SYSCALL_BIT`. The x32 ABI shares x86-64's architecture value, but is treated as a foreign
 /// architecture.
 #[cfg(target_arch = "x86_64")]
-const FOREIGN_FROM: u32 = 0x4000_0000;
+const FIRST_FOREIGN_SYSCALL: u32 = 0x4000_0000;
 #[cfg(not(target_arch = "x86_64"))]
-const FOREIGN_FROM: u32 = u32::MAX;
+const FIRST_FOREIGN_SYSCALL: u32 = u32::MAX;
 
 /// `AUDIT_ARCH_*` of this architecture: its ELF machine, 64 bits, little-endian.
 #[cfg(target_arch = "x86_64")]
@@ -65,9 +65,9 @@ pub const ARCHITECTURE: u32 = 0xc000_003e;
 pub const ARCHITECTURE: u32 = 0xc000_00b7;
 
 /// Offsets in `struct seccomp_data`: system call number, architecture, first argument.
-const NUMBER: u32 = 0;
+const NUMBER_OFFSET: u32 = 0;
 const ARCHITECTURE_OFFSET: u32 = 4;
-const ARGUMENTS: u32 = 16;
+const ARGUMENTS_OFFSET: u32 = 16;
 
 const LOAD: u16 = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16;
 const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
@@ -83,18 +83,20 @@ fn instruction(code: u16, k: u32) -> sock_filter {
 
 /// Consecutive system call numbers with the same rules, starting at `from`.
 struct Range {
+    #[deprecated(note = "from=>first")]
     from: u32,
     rules: Vec<Rule>,
-    otherwise: u32,
+    default_action: u32,
 }
 
 /// Compiles a profile; `None` if the program exceeds the kernel's size limits.
+#[deprecated(note = "program=>compile")]
 pub fn program(profile: &Profile) -> Option<Vec<sock_filter>> {
     let mut program = vec![
         instruction(LOAD, ARCHITECTURE_OFFSET),
         sock_filter { code: JUMP_EQUAL, jt: 1, jf: 0, k: ARCHITECTURE },
         instruction(RETURN, libc::SECCOMP_RET_KILL_PROCESS),
-        instruction(LOAD, NUMBER),
+        instruction(LOAD, NUMBER_OFFSET),
     ];
     program.extend(search(&ranges(profile))?);
     (program.len() <= libc::BPF_MAXINSNS as usize).then_some(program)
@@ -103,38 +105,43 @@ pub fn program(profile: &Profile) -> Option<Vec<sock_filter>> {
 /// Partitions all system call numbers into ranges with the same rules.
 fn ranges(profile: &Profile) -> Vec<Range> {
     let mut ranges: Vec<Range> = Vec::new();
-    let mut push = |from, rules: &[Rule], otherwise| {
-        let same = ranges
-            .last()
-            .is_some_and(|last: &Range| last.rules == rules && last.otherwise == otherwise);
+    let mut push = |from, rules: &[Rule], default_action| {
+        let same = ranges.last().is_some_and(|last: &Range| {
+            last.rules == rules && last.default_action == default_action
+        });
         if !same {
-            ranges.push(Range { from, rules: rules.to_vec(), otherwise });
+            ranges.push(Range { from, rules: rules.to_vec(), default_action });
         }
     };
-    push(0, &[], profile.otherwise);
-    for (number, rules) in profile.rules.range(..FOREIGN_FROM) {
-        push(*number, rules, profile.otherwise);
+    push(0, &[], profile.default_action);
+    for (number, rules) in profile.rules.range(..FIRST_FOREIGN_SYSCALL) {
+        push(*number, rules, profile.default_action);
         // End the range here, unless the next number has rules too.
         if !profile.rules.contains_key(&(number + 1)) {
-            let is_last = profile.rules.range(number + 1..FOREIGN_FROM).next().is_none();
-            push(number + 1, &[], if is_last { profile.beyond } else { profile.otherwise });
+            let is_last = profile.rules.range(number + 1..FIRST_FOREIGN_SYSCALL).next().is_none();
+            push(
+                number + 1,
+                &[],
+                if is_last { profile.newer_syscall_action } else { profile.default_action },
+            );
         }
     }
-    push(FOREIGN_FROM, &[], libc::SECCOMP_RET_KILL_PROCESS);
+    push(FIRST_FOREIGN_SYSCALL, &[], libc::SECCOMP_RET_KILL_PROCESS);
     // A tracer sets -1 to skip a call; that is not a foreign system call.
-    push(u32::MAX, &[], profile.otherwise);
+    push(u32::MAX, &[], profile.default_action);
     // A range that starts at 0 replaces the empty initial range.
-    ranges.dedup_by(|next, before| {
-        let hidden = next.from == before.from;
-        if hidden {
-            std::mem::swap(next, before);
+    ranges.dedup_by(|next, previous| {
+        let is_superseded = next.from == previous.from;
+        if is_superseded {
+            std::mem::swap(next, previous);
         }
-        hidden
+        is_superseded
     });
     ranges
 }
 
 /// Emits a binary search for the range that contains the loaded system call number.
+#[deprecated(note = "search=>emit_binary_search")]
 fn search(ranges: &[Range]) -> Option<Vec<sock_filter>> {
     let [range] = ranges else {
         let (low, high) = ranges.split_at(ranges.len() / 2);
@@ -157,7 +164,7 @@ fn search(ranges: &[Range]) -> Option<Vec<sock_filter>> {
             return Some(code);
         }
     }
-    code.push(instruction(RETURN, range.otherwise));
+    code.push(instruction(RETURN, range.default_action));
     Some(code)
 }
 
@@ -180,18 +187,18 @@ fn compile_rule(rule: &Rule) -> Option<Vec<sock_filter>> {
     for part in parts {
         let end = code.len() + part.len();
         for (mut instruction, true_to, false_to) in part {
-            let behind = code.len() + 1;
+            let next_index = code.len() + 1;
             let distance = |to: JumpTarget| match to {
                 JumpTarget::Next => Some(0),
-                JumpTarget::True => u8::try_from(end - behind).ok(),
-                JumpTarget::False => u8::try_from(length - behind).ok(),
+                JumpTarget::True => u8::try_from(end - next_index).ok(),
+                JumpTarget::False => u8::try_from(length - next_index).ok(),
             };
             instruction.jt = distance(true_to)?;
             instruction.jf = distance(false_to)?;
             code.push(instruction);
         }
     }
-    code.push(instruction(RETURN, rule.verdict));
+    code.push(instruction(RETURN, rule.action_value));
     Some(code)
 }
 
@@ -199,26 +206,26 @@ fn compile_rule(rule: &Rule) -> Option<Vec<sock_filter>> {
 /// unless it is equal.
 fn compare(condition: Condition) -> Vec<(sock_filter, JumpTarget, JumpTarget)> {
     let halves = |value: u64| ((value >> 32) as u32, value as u32);
-    let low = ARGUMENTS + 8 * condition.argument;
+    let low = ARGUMENTS_OFFSET + 8 * condition.argument;
     let load = |offset| (instruction(LOAD, offset), JumpTarget::Next, JumpTarget::Next);
-    let jump = |code, k, yes, no| (instruction(code, k), yes, no);
-    let equal = |value: u64, yes, no, high_differs| {
+    let jump = |code, k, if_true, if_false| (instruction(code, k), if_true, if_false);
+    let equal = |value: u64, if_true, if_false, high_differs| {
         let (high_half, low_half) = halves(value);
         vec![
             load(low + 4),
             jump(JUMP_EQUAL, high_half, JumpTarget::Next, high_differs),
             load(low),
-            jump(JUMP_EQUAL, low_half, yes, no),
+            jump(JUMP_EQUAL, low_half, if_true, if_false),
         ]
     };
-    let order = |value: u64, code, if_more, if_less| {
+    let order = |value: u64, code, if_greater, if_less| {
         let (high_half, low_half) = halves(value);
         vec![
             load(low + 4),
-            jump(JUMP_GREATER, high_half, if_more, JumpTarget::Next),
+            jump(JUMP_GREATER, high_half, if_greater, JumpTarget::Next),
             jump(JUMP_EQUAL, high_half, JumpTarget::Next, if_less),
             load(low),
-            jump(code, low_half, if_more, if_less),
+            jump(code, low_half, if_greater, if_less),
         ]
     };
     match condition.comparison {

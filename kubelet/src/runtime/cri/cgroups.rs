@@ -72,10 +72,11 @@ impl Cri {
     ) -> Result<T, RuntimeError> {
         let cri = self.clone();
         let driver = self.driver();
-        let done = tokio::task::spawn_blocking(move || {
+        let result = tokio::task::spawn_blocking(move || {
             work(Cgroups { hierarchies: &cri.shared.options.hierarchies, driver })
         });
-        done.await
+        result
+            .await
             .map_err(|error| failed(operation, error))?
             .map_err(|error| failed(operation, error))
     }
@@ -108,7 +109,7 @@ impl Cri {
         let resources = config.resources.clone();
         self.with_cgroups("create the pod's cgroup", move |Cgroups { hierarchies, driver }| {
             driver.create(hierarchies, &name, &resources)?;
-            Ok(hierarchies.limit_pages(&driver.path(&name), &resources.pages)?)
+            Ok(hierarchies.limit_huge_pages(&driver.path(&name), &resources.pages)?)
         })
         .await
     }
@@ -150,13 +151,17 @@ impl CgroupManager for Cri {
         .await
     }
 
-    async fn limit_group(&self, group: &str, resources: Resources) -> Result<(), RuntimeError> {
+    async fn limit_parent_cgroup(
+        &self,
+        name: &str,
+        resources: Resources,
+    ) -> Result<(), RuntimeError> {
         // Wait for the runtime's info, because the cgroup's path depends on its driver. This cannot
         // fail: `self` holds the sender.
         let _ = self.shared.info.subscribe().wait_for(Option::is_some).await.is_ok();
-        let group = group.to_owned();
+        let name = name.to_owned();
         let limit = move |cgroups: Cgroups<'_>| {
-            cgroups.driver.limit_parent(cgroups.hierarchies, &group, resources)
+            cgroups.driver.limit_parent(cgroups.hierarchies, &name, resources)
         };
         self.with_cgroups("set pod cgroup limits", limit).await
     }
@@ -213,7 +218,7 @@ impl CgroupManager for Cri {
         let request = api::ContainerStatsRequest { container_id: id.to_owned() };
         let response =
             self.call("read stats", self.runtime_client().container_stats(request)).await?;
-        let reported = stats_of(response.stats.unwrap_or_default());
+        let reported = convert_stats(response.stats.unwrap_or_default());
         self.with_cgroups("read stats", move |cgroups| {
             let usage =
                 cgroups.container(&uid, &container_id).map(|path| cgroups.hierarchies.usage(&path));
@@ -242,7 +247,7 @@ impl CgroupManager for Cri {
     }
 }
 
-fn stats_of(stats: api::ContainerStats) -> ContainerStats {
+fn convert_stats(stats: api::ContainerStats) -> ContainerStats {
     let value = |value: Option<api::UInt64Value>| value.map_or(0, |value| value.value);
     let memory = stats.memory.unwrap_or_default();
     let layer = stats.writable_layer.unwrap_or_default();

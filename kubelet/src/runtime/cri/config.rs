@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, path::Path};
 
-use kontiki_shim::protocol::USERS_OF_A_POD;
+use kontiki_shim::protocol::IDS_PER_POD;
 
 use super::{
     api::{self, NamespaceMode, security_profile::ProfileType},
@@ -36,12 +36,12 @@ pub(super) struct CgroupFeatures {
     pub has_swap: bool,
 }
 
-/// Builds the CRI sandbox configuration. `first_user` is the first host ID of the pod's user
+/// Builds the CRI sandbox configuration. `first_host_id` is the first host ID of the pod's user
 /// namespace.
 pub(super) fn sandbox(
     config: &SandboxConfig,
     cgroup_parent: &Path,
-    first_user: Option<u32>,
+    first_host_id: Option<u32>,
 ) -> api::PodSandboxConfig {
     let mut labels: HashMap<_, _> = config.labels.clone().into_iter().collect();
     let identity = [
@@ -57,7 +57,7 @@ pub(super) fn sandbox(
         (false, false) => Processes::Own,
     };
     let security_context = api::LinuxSandboxSecurityContext {
-        namespace_options: Some(namespaces(config, &processes, first_user)),
+        namespace_options: Some(namespaces(config, &processes, first_host_id)),
         privileged: config.privileged,
         seccomp: Some(profile(ProfileType::RuntimeDefault, "")),
     };
@@ -71,13 +71,13 @@ pub(super) fn sandbox(
         // A `hostNetwork` pod shares the node's UTS namespace, in which the runtime refuses to set
         // a hostname.
         hostname: if config.host_network { String::new() } else { config.hostname.clone() },
-        log_directory: text(&config.log_directory),
+        log_directory: path_string(&config.log_directory),
         dns_config: Some(api::DnsConfig { servers, searches, options }),
         port_mappings: config.host_ports.iter().map(port_mapping).collect(),
         labels,
         annotations: config.annotations.clone().into_iter().collect(),
         linux: Some(api::LinuxPodSandboxConfig {
-            cgroup_parent: text(cgroup_parent),
+            cgroup_parent: path_string(cgroup_parent),
             security_context: Some(security_context),
             sysctls: config.sysctls.clone().into_iter().collect(),
             resources: Some(limits(&config.resources)),
@@ -90,7 +90,7 @@ pub(super) fn sandbox(
 pub(super) fn container(
     config: ContainerConfig,
     sandbox: &SandboxConfig,
-    first_user: Option<u32>,
+    first_host_id: Option<u32>,
     image_user: &str,
     cgroups: CgroupFeatures,
 ) -> api::ContainerConfig {
@@ -98,7 +98,7 @@ pub(super) fn container(
         resources: Some(resources(&config.resources, cgroups)),
         security_context: Some(security_context(
             &config,
-            namespaces(sandbox, &config.processes, first_user),
+            namespaces(sandbox, &config.processes, first_host_id),
             image_user,
         )),
     };
@@ -110,19 +110,25 @@ pub(super) fn container(
             .iter()
             .any(|device| device.container_path.is_none() && device.host_path == mount.host_path)
     };
-    let mounts =
-        config.mounts.iter().filter(|one| !is_block(one)).map(|one| mount(one, first_user));
+    let mounts = config
+        .mounts
+        .iter()
+        .filter(|entry| !is_block(entry))
+        .map(|entry| mount(entry, first_host_id));
     let mounts = mounts.chain(config.image_mounts.iter().map(image_mount)).collect();
-    let mounted = |one: &Device| {
+    let mounted = |entry: &Device| {
         let paths = config
             .mounts
             .iter()
-            .filter(|mount| mount.host_path == one.host_path)
+            .filter(|mount| mount.host_path == entry.host_path)
             .map(|mount| &mount.container_path);
-        paths.map(|path| device(one, path)).collect::<Vec<_>>()
+        paths.map(|path| device(entry, path)).collect::<Vec<_>>()
     };
-    let devices = |one: &Device| {
-        one.container_path.as_ref().map_or_else(|| mounted(one), |path| vec![device(one, path)])
+    let devices = |entry: &Device| {
+        entry
+            .container_path
+            .as_ref()
+            .map_or_else(|| mounted(entry), |path| vec![device(entry, path)])
     };
     let devices = config.devices.iter().flat_map(devices).collect();
     let user_specified_image = config.labels.get(IMAGE_LABEL).cloned().unwrap_or_default();
@@ -148,13 +154,13 @@ pub(super) fn container(
             "io.kubernetes.container.restartCount".to_owned(),
             config.attempt.to_string(),
         )]),
-        log_path: text(&config.log_path),
+        log_path: path_string(&config.log_path),
         stdin: config.stdin,
         stdin_once: config.stdin_once,
         tty: config.tty,
         linux: Some(linux),
         cdi_devices: config.cdi_devices.into_iter().map(|name| api::CdiDevice { name }).collect(),
-        stop_signal: signal(&config.stop_signal).unwrap_or_default(),
+        stop_signal: parse_signal(&config.stop_signal).unwrap_or_default(),
     }
 }
 
@@ -195,7 +201,7 @@ fn security_context(
         seccomp: Some(match &config.seccomp {
             Seccomp::Unconfined => profile(ProfileType::Unconfined, ""),
             Seccomp::RuntimeDefault => profile(ProfileType::RuntimeDefault, ""),
-            Seccomp::Localhost(path) => profile(ProfileType::Localhost, &text(path)),
+            Seccomp::Localhost(path) => profile(ProfileType::Localhost, &path_string(path)),
         }),
         // Without a profile the runtime applies its default, if the node has AppArmor.
         apparmor: match config.apparmor.as_str() {
@@ -209,9 +215,9 @@ fn profile(kind: ProfileType, reference: &str) -> api::SecurityProfile {
     api::SecurityProfile { profile_type: kind.into(), localhost_ref: reference.to_owned() }
 }
 
-fn id_mappings(first_user: Option<u32>) -> Vec<api::IdMapping> {
-    first_user
-        .map(|host_id| api::IdMapping { host_id, container_id: 0, length: USERS_OF_A_POD })
+fn id_mappings(first_host_id: Option<u32>) -> Vec<api::IdMapping> {
+    first_host_id
+        .map(|host_id| api::IdMapping { host_id, container_id: 0, length: IDS_PER_POD })
         .into_iter()
         .collect()
 }
@@ -219,7 +225,7 @@ fn id_mappings(first_user: Option<u32>) -> Vec<api::IdMapping> {
 fn namespaces(
     sandbox: &SandboxConfig,
     processes: &Processes,
-    first_user: Option<u32>,
+    first_host_id: Option<u32>,
 ) -> api::NamespaceOption {
     let mode =
         |is_host: bool| i32::from(if is_host { NamespaceMode::Node } else { NamespaceMode::Pod });
@@ -229,14 +235,18 @@ fn namespaces(
         Processes::Node => (NamespaceMode::Node, ""),
         Processes::Of(id) => (NamespaceMode::Target, id.as_str()),
     };
-    let uids = id_mappings(first_user);
-    let gids = id_mappings(first_user);
+    let uids = id_mappings(first_host_id);
+    let gids = id_mappings(first_host_id);
     api::NamespaceOption {
         network: mode(sandbox.host_network),
         ipc: mode(sandbox.host_ipc),
         pid: pid.into(),
         target_id: target.to_owned(),
-        userns_options: Some(api::UserNamespace { mode: mode(first_user.is_none()), uids, gids }),
+        userns_options: Some(api::UserNamespace {
+            mode: mode(first_host_id.is_none()),
+            uids,
+            gids,
+        }),
     }
 }
 
@@ -251,27 +261,27 @@ fn port_mapping(port: &HostPort) -> api::PortMapping {
     }
 }
 
-fn mount(mount: &Mount, first_user: Option<u32>) -> api::Mount {
+fn mount(mount: &Mount, first_host_id: Option<u32>) -> api::Mount {
     let propagation = match mount.propagation {
         Propagation::Private => api::MountPropagation::PropagationPrivate,
         Propagation::HostToContainer => api::MountPropagation::PropagationHostToContainer,
         Propagation::Bidirectional => api::MountPropagation::PropagationBidirectional,
     };
     api::Mount {
-        container_path: text(&mount.container_path),
-        host_path: text(&mount.host_path),
+        container_path: path_string(&mount.container_path),
+        host_path: path_string(&mount.host_path),
         readonly: mount.read_only,
         recursive_read_only: mount.recursive_read_only,
         propagation: propagation.into(),
-        uid_mappings: id_mappings(first_user),
-        gid_mappings: id_mappings(first_user),
+        uid_mappings: id_mappings(first_host_id),
+        gid_mappings: id_mappings(first_host_id),
         ..api::Mount::default()
     }
 }
 
 fn image_mount(mount: &ImageMount) -> api::Mount {
     api::Mount {
-        container_path: text(&mount.container_path),
+        container_path: path_string(&mount.container_path),
         readonly: true,
         image: Some(api::ImageSpec { image: mount.image.clone(), ..api::ImageSpec::default() }),
         image_sub_path: mount.sub_path.clone(),
@@ -282,8 +292,8 @@ fn image_mount(mount: &ImageMount) -> api::Mount {
 fn device(device: &Device, container_path: &Path) -> api::Device {
     let permissions = if device.permissions.is_empty() { "rwm" } else { &device.permissions };
     api::Device {
-        container_path: text(container_path),
-        host_path: text(&device.host_path),
+        container_path: path_string(container_path),
+        host_path: path_string(&device.host_path),
         permissions: permissions.to_owned(),
     }
 }
@@ -310,14 +320,14 @@ fn resources(resources: &Resources, cgroups: CgroupFeatures) -> api::LinuxContai
         limit: resources.pages.get(size).copied().unwrap_or(0),
     };
     let unified = [
-        (cgroups.is_v2 && !resources.is_killed_singly)
+        (cgroups.is_v2 && !resources.single_process_oom_kill)
             .then(|| ("memory.oom.group".to_owned(), "1".to_owned())),
         (cgroups.is_v2 && cgroups.has_swap)
             .then(|| ("memory.swap.max".to_owned(), resources.swap_limit.to_string())),
     ];
     api::LinuxContainerResources {
         oom_score_adj: resources.oom_score_adj.unwrap_or(0).into(),
-        hugepage_limits: huge_pages::OF_NODE
+        hugepage_limits: huge_pages::NODE_POOLS
             .iter()
             .filter(|(_, bytes)| **bytes > 0)
             .map(|(size, _)| pages(size))
@@ -349,18 +359,22 @@ pub(super) fn updated_resources(
 }
 
 /// Converts a signal name from the Pod API to its value in CRI's enum.
-fn signal(name: &str) -> Option<i32> {
+fn parse_signal(name: &str) -> Option<i32> {
     let name = name.strip_prefix("SIG")?;
     let offset = |rest: &str| if rest.is_empty() { Some(0) } else { rest.parse::<i32>().ok() };
 
     match (name.strip_prefix("RTMIN"), name.strip_prefix("RTMAX")) {
         (Some(rest), _) => CRI_SIGRTMIN.checked_add(offset(rest)?),
         (_, Some(rest)) => CRI_SIGRTMAX.checked_add(offset(rest)?),
-        _ => SIGNALS.iter().zip(1..).find(|(known, _)| **known == name).map(|(_, number)| number),
+        _ => SIGNALS
+            .iter()
+            .zip(1..)
+            .find(|(standard, _)| **standard == name)
+            .map(|(_, number)| number),
     }
 }
 
-fn text(path: &Path) -> String {
+fn path_string(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
@@ -384,7 +398,10 @@ mod tests {
             "SIGRTMAX-14",
             "SIGRTMAX",
         ];
-        assert_eq!(names.map(|name| signal(name).unwrap_or(0)), [0, 1, 23, 34, 35, 50, 51, 65]);
+        assert_eq!(
+            names.map(|name| parse_signal(name).unwrap_or(0)),
+            [0, 1, 23, 34, 35, 50, 51, 65]
+        );
     }
 
     #[test]

@@ -26,7 +26,7 @@ const IMAGE_SUB_PATHS: VersionedFeature = VersionedFeature {
 
 impl RuntimeInfo {
     /// The message for a missing feature.
-    pub(super) fn lacks(&self, feature: &str) -> String {
+    pub(super) fn unsupported_message(&self, feature: &str) -> String {
         format!("the container runtime {self} does not support {feature}")
     }
 
@@ -43,7 +43,7 @@ impl RuntimeInfo {
         }) {
             Some((name, (major, minor))) => Err(anyhow!(
                 "{}: {name} {major}.{minor} or later is required",
-                self.lacks(feature.name)
+                self.unsupported_message(feature.name)
             )),
             None => Ok(()),
         }
@@ -59,8 +59,8 @@ pub(super) fn check_sandbox(
     status: &RuntimeStatus,
     config: &SandboxConfig,
 ) -> Result<()> {
-    if config.own_users && !handler(status, &config.runtime_handler).user_namespaces {
-        bail!(info.lacks("user namespaces (hostUsers: false)"));
+    if config.has_user_namespace && !handler(status, &config.runtime_handler).user_namespaces {
+        bail!(info.unsupported_message("user namespaces (hostUsers: false)"));
     }
     Ok(())
 }
@@ -72,12 +72,12 @@ pub(super) fn check_container(
     config: &ContainerConfig,
 ) -> Result<()> {
     if !config.merge_image_groups && !status.supplemental_groups_policy {
-        bail!(info.lacks("supplementalGroupsPolicy: Strict"));
+        bail!(info.unsupported_message("supplementalGroupsPolicy: Strict"));
     }
     if config.mounts.iter().any(|mount| mount.recursive_read_only)
         && !handler(status, handler_name).recursive_read_only_mounts
     {
-        bail!(info.lacks("recursiveReadOnly mounts"));
+        bail!(info.unsupported_message("recursiveReadOnly mounts"));
     }
     let needs = [
         (!config.cdi_devices.is_empty(), CDI_DEVICES),
@@ -111,7 +111,7 @@ mod tests {
             ("containerd", "main"),
             ("other", "0.1"),
         ] {
-            assert_eq!(info(name, version).require(&CDI_DEVICES), Ok(()), "{name} {version}");
+            assert!(info(name, version).require(&CDI_DEVICES).is_ok(), "{name} {version}");
         }
     }
 
@@ -121,7 +121,7 @@ mod tests {
         let status = RuntimeStatus { handlers: vec![default], ..RuntimeStatus::default() };
         let check = |handler: &str| {
             let config = SandboxConfig {
-                own_users: true,
+                has_user_namespace: true,
                 runtime_handler: handler.into(),
                 ..SandboxConfig::default()
             };

@@ -74,12 +74,12 @@ impl Cri {
         serde_json::from_str(info).map_err(|error| failed("inspect image", error))
     }
 
-    pub(super) async fn volumes_of(&self, image: &str) -> Result<Vec<String>, RuntimeError> {
+    pub(super) async fn image_volumes(&self, image: &str) -> Result<Vec<String>, RuntimeError> {
         let config = self.image_info(image).await?.spec.config;
         Ok(config.and_then(|config| config.volumes).unwrap_or_default().into_keys().collect())
     }
 
-    pub(super) async fn layers_of(
+    pub(super) async fn image_layers(
         &self,
         image: &str,
     ) -> Result<Option<Vec<PathBuf>>, RuntimeError> {

@@ -37,7 +37,7 @@ pub(super) struct PrivatePulls(Mutex<Vec<Weak<PrivatePull>>>);
 
 impl PrivatePulls {
     /// Hides new images of the repository until the result is dropped.
-    fn begin(&self, repository: String, present: BTreeSet<String>) -> Arc<PrivatePull> {
+    fn start(&self, repository: String, present: BTreeSet<String>) -> Arc<PrivatePull> {
         let pull = Arc::new(PrivatePull { repository, visible: Mutex::new(present) });
         let mut pulls = self.0.lock();
         pulls.retain(|pull| pull.strong_count() > 0);
@@ -106,13 +106,13 @@ fn pull_request(
         sandbox_config: Some(config::sandbox(
             &sandbox,
             cgroup_parent,
-            newest.and_then(|cached| cached.first_user),
+            newest.and_then(|cached| cached.first_host_id),
         )),
     }
 }
 
 impl Cri {
-    fn image_of(&self, image: api::Image) -> Image {
+    fn convert_image(&self, image: api::Image) -> Image {
         let sandbox_image = self.info().ok().and_then(|info| spec(info.sandbox_image.as_deref()?));
         let names = || image.repo_tags.iter().chain(&image.repo_digests);
         Image {
@@ -136,7 +136,7 @@ impl Cri {
         let request = api::ImageStatusRequest { image: spec(image), verbose: false };
         let response =
             self.call("inspect image", self.image_client().image_status(request)).await?;
-        Ok(response.image.map(|image| self.image_of(image)))
+        Ok(response.image.map(|image| self.convert_image(image)))
     }
 }
 
@@ -147,7 +147,7 @@ impl ImageService for Cri {
         image: &str,
         auth: Option<&RegistryAuth>,
         sandbox: &SandboxConfig,
-        found: &Found<'_>,
+        on_resolved: &Found<'_>,
     ) -> Result<String, RuntimeError> {
         let repository = name::repository(&name::parse(image)?);
         // The semaphore is never closed.
@@ -155,7 +155,7 @@ impl ImageService for Cri {
         let _hidden = match auth {
             Some(_) => {
                 let present = self.list_images().await?.into_iter().map(|image| image.id).collect();
-                Some(self.shared.private_pulls.begin(repository, present))
+                Some(self.shared.private_pulls.start(repository, present))
             }
             None => None,
         };
@@ -182,7 +182,7 @@ impl ImageService for Cri {
             .await?
             .ok_or_else(|| RuntimeError::NotFound(format!("image {reference}")))?
             .id;
-        if let Err(error) = found(&id) {
+        if let Err(error) = on_resolved(&id) {
             self.remove_image(&id).await?;
             return Err(RuntimeError::ImagePull(error.to_string()));
         }
@@ -204,7 +204,7 @@ impl ImageService for Cri {
             .call("list images", self.image_client().list_images(api::ListImagesRequest {}))
             .await?;
         let mut images: Vec<Image> =
-            response.images.into_iter().map(|image| self.image_of(image)).collect();
+            response.images.into_iter().map(|image| self.convert_image(image)).collect();
         images.sort_by(|left, right| left.id.cmp(&right.id));
         Ok(images)
     }
@@ -225,11 +225,11 @@ impl ImageService for Cri {
     }
 
     async fn declared_volumes(&self, image: &str) -> Result<Vec<String>, RuntimeError> {
-        self.volumes_of(image).await
+        self.image_volumes(image).await
     }
 
     async fn layers(&self, image: &str) -> Result<Option<Vec<PathBuf>>, RuntimeError> {
-        Box::pin(self.layers_of(image)).await
+        Box::pin(self.image_layers(image)).await
     }
 }
 
@@ -260,7 +260,7 @@ mod tests {
             ..Image::default()
         };
         let pulls = PrivatePulls::default();
-        let pull = pulls.begin("example.com/app".into(), BTreeSet::from(["old".to_owned()]));
+        let pull = pulls.start("example.com/app".into(), BTreeSet::from(["old".to_owned()]));
         assert!(pulls.hides(&image("new", "example.com/app:2")));
         assert!(
             !pulls.hides(&image("old", "example.com/app:1"))
@@ -288,7 +288,7 @@ mod tests {
             sandbox,
             handler: "kata".into(),
             host_network: false,
-            first_user: None,
+            first_host_id: None,
         };
         let pod = CachedPod { sandboxes: vec![cached], containers: Vec::new() };
         let config = SandboxConfig { pod_namespace: "shop".into(), ..SandboxConfig::default() };

@@ -86,7 +86,7 @@ struct Shared {
     pulls: Semaphore,
     private_pulls: PrivatePulls,
     /// First host IDs of the user namespaces of sandboxes that are being created.
-    reserved_users: Mutex<BTreeSet<u32>>,
+    reserved_id_ranges: Mutex<BTreeSet<u32>>,
 }
 
 impl Cri {
@@ -101,7 +101,7 @@ impl Cri {
             pods: PodCache::default(),
             pulls: Semaphore::new(options.pulls_max.min(Semaphore::MAX_PERMITS)),
             private_pulls: PrivatePulls::default(),
-            reserved_users: Mutex::default(),
+            reserved_id_ranges: Mutex::default(),
             options,
         };
         let cri = Self { shared: Arc::new(shared) };
@@ -151,10 +151,10 @@ impl Cri {
     async fn call_if_exists<T>(
         &self,
         operation: &'static str,
-        deadline: Duration,
+        call_timeout: Duration,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<Option<T>, RuntimeError> {
-        match plugin::within(deadline, call).await {
+        match plugin::within(call_timeout, call).await {
             Err(status) if status.code() == Code::NotFound => Ok(None),
             result => result.map(Some).map_err(|status| self.error(operation, &status)),
         }

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Interval between status checks of a ready runtime.
-const PERIOD: Duration = Duration::from_secs(1);
+const STATUS_PERIOD: Duration = Duration::from_secs(1);
 /// Interval between status checks of a runtime that is not ready.
 const UNREADY_PERIOD: Duration = Duration::from_millis(250);
 /// A runtime that does not respond for this long is down, as in Kubernetes.
@@ -70,7 +70,7 @@ impl Cri {
         loop {
             let is_ready = self.check_status(&mut session).await;
             tokio::select! {
-                () = tokio::time::sleep(if is_ready { PERIOD } else { UNREADY_PERIOD }) => {}
+                () = tokio::time::sleep(if is_ready { STATUS_PERIOD } else { UNREADY_PERIOD }) => {}
                 Ok(()) = ranges.changed() => {}
             }
         }
@@ -130,7 +130,7 @@ impl Cri {
         }
         within(STATUS_TIMEOUT, client.status(api::StatusRequest { verbose: false }))
             .await
-            .map(status_of)
+            .map(convert_status)
             .map_err(error)
     }
 
@@ -252,7 +252,7 @@ fn driver_in_config(config: &VerboseConfig) -> Option<CgroupDriver> {
     })
 }
 
-fn status_of(response: api::StatusResponse) -> RuntimeStatus {
+fn convert_status(response: api::StatusResponse) -> RuntimeStatus {
     let conditions = response.status.unwrap_or_default().conditions;
     let not_ready = |kind: &str| match conditions.iter().find(|condition| condition.r#type == kind)
     {
@@ -317,7 +317,7 @@ mod tests {
         };
         let status = Some(api::RuntimeStatus { conditions: vec![ready] });
         let error =
-            status_of(api::StatusResponse { status, ..Default::default() }).error().unwrap();
+            convert_status(api::StatusResponse { status, ..Default::default() }).error().unwrap();
         assert!(
             error.starts_with(
                 "container runtime network not ready: NetworkReady=false reason:ConditionMissing"

@@ -34,7 +34,7 @@ const RELIST_PERIOD: Duration = Duration::from_secs(1);
 const EVENTED_RELIST_PERIOD: Duration = Duration::from_secs(5);
 /// Retry interval for opening the event stream if the runtime does not implement it, in case the
 /// runtime is upgraded.
-const EVENTS_RETRY: Duration = Duration::from_secs(300);
+const EVENTS_RETRY_INTERVAL: Duration = Duration::from_secs(300);
 /// Limit on concurrent pod refreshes.
 const REFRESHES_MAX: usize = 8;
 /// Capacity of the event channel.
@@ -47,7 +47,7 @@ pub(super) struct CachedSandbox {
     pub handler: String,
     pub host_network: bool,
     /// First host ID of the sandbox's user namespace.
-    pub first_user: Option<u32>,
+    pub first_host_id: Option<u32>,
 }
 
 #[derive(Default)]
@@ -160,8 +160,12 @@ impl Cri {
                     .await
                     .is_err_and(|status| status.code() == Code::Unimplemented);
                 is_evented.store(false, Ordering::Relaxed);
-                tokio::time::sleep(if is_missing { EVENTS_RETRY } else { EVENTED_RELIST_PERIOD })
-                    .await;
+                tokio::time::sleep(if is_missing {
+                    EVENTS_RETRY_INTERVAL
+                } else {
+                    EVENTED_RELIST_PERIOD
+                })
+                .await;
             }
         };
         futures::future::join(Box::pin(relist), Box::pin(watch)).await;
@@ -210,9 +214,11 @@ impl Cri {
         let mut listed: HashMap<String, States> = HashMap::new();
         let sandboxes =
             sandboxes.into_iter().map(|sandbox| (sandbox.labels, sandbox.id, sandbox.state));
-        for (mut labels, id, state) in
-            sandboxes.chain(containers.into_iter().map(|one| (one.labels, one.id, one.state)))
-        {
+        for (mut labels, id, state) in sandboxes.chain(
+            containers
+                .into_iter()
+                .map(|container| (container.labels, container.id, container.state)),
+        ) {
             if let Some(uid) = labels.remove(POD_UID) {
                 listed.entry(uid).or_default().insert(id, state);
             }
@@ -242,36 +248,40 @@ impl Cri {
         // worker may stop polling one sync while it observes the same pod again.
         let cri = self.clone();
         let uid = uid.to_owned();
-        let refreshed = tokio::spawn(async move { cri.refresh_in_order(&uid).await }).await;
+        let refreshed = tokio::spawn(async move { cri.refresh_serialized(&uid).await }).await;
         refreshed.map_err(|error| failed("read the pod's state", error))?
     }
 
-    async fn refresh_in_order(&self, uid: &str) -> Result<Arc<CachedPod>, RuntimeError> {
+    async fn refresh_serialized(&self, uid: &str) -> Result<Arc<CachedPod>, RuntimeError> {
         let cache = &self.shared.pods;
         let _refresh = cache.refreshes.lock(uid).await;
-        let before = cache.pod(uid);
-        let pod = Arc::new(Box::pin(self.fetch_pod(uid, &before)).await?);
+        let previous = cache.pod(uid);
+        let pod = Arc::new(Box::pin(self.fetch_pod(uid, &previous)).await?);
         if pod.sandboxes.is_empty() && pod.containers.is_empty() {
             cache.pods.lock().remove(uid);
         } else {
             cache.pods.lock().insert(uid.to_owned(), Arc::clone(&pod));
         }
-        if pod.states() != before.states() {
+        if pod.states() != previous.states() {
             // There is no receiver before the pod manager starts.
             let _ = cache.events.send(uid.to_owned());
         }
         Ok(pod)
     }
 
-    async fn fetch_pod(&self, uid: &str, before: &CachedPod) -> Result<CachedPod, RuntimeError> {
+    async fn fetch_pod(&self, uid: &str, previous: &CachedPod) -> Result<CachedPod, RuntimeError> {
         let (sandboxes, containers) = self.list(Some(uid)).await?;
         let mut client = self.runtime_client();
-        let states = before.states();
+        let states = previous.states();
         let mut pod = CachedPod::default();
         for listed in sandboxes {
             if states.get(&listed.id) == Some(&listed.state) {
                 pod.sandboxes.extend(
-                    before.sandboxes.iter().find(|cached| cached.sandbox.id == listed.id).cloned(),
+                    previous
+                        .sandboxes
+                        .iter()
+                        .find(|cached| cached.sandbox.id == listed.id)
+                        .cloned(),
                 );
                 continue;
             }
@@ -280,13 +290,15 @@ impl Cri {
             let response =
                 self.call_if_exists("get the sandbox's status", REQUEST_TIMEOUT, call).await?;
             pod.sandboxes.extend(
-                response.and_then(|response| response.status).map(|status| sandbox_of(uid, status)),
+                response
+                    .and_then(|response| response.status)
+                    .map(|status| convert_sandbox(uid, status)),
             );
         }
         for listed in containers {
             if states.get(&listed.id) == Some(&listed.state) {
                 pod.containers.extend(
-                    before.containers.iter().find(|cached| cached.id == listed.id).cloned(),
+                    previous.containers.iter().find(|cached| cached.id == listed.id).cloned(),
                 );
                 continue;
             }
@@ -295,14 +307,15 @@ impl Cri {
             let response =
                 self.call_if_exists("get the container's status", REQUEST_TIMEOUT, call).await?;
             if let Some(status) = response.and_then(|response| response.status) {
-                pod.containers.push(oom::with_corrected_reason(container_of(listed, status)).await);
+                pod.containers
+                    .push(oom::with_corrected_reason(convert_container(listed, status)).await);
             }
         }
         Ok(pod)
     }
 }
 
-fn sandbox_of(uid: &str, status: api::PodSandboxStatus) -> CachedSandbox {
+fn convert_sandbox(uid: &str, status: api::PodSandboxStatus) -> CachedSandbox {
     let is_ready = status.state() == api::PodSandboxState::SandboxReady;
     let namespaces = status.linux.and_then(|linux| linux.namespaces?.options).unwrap_or_default();
     let host_network = namespaces.network() == api::NamespaceMode::Node;
@@ -321,11 +334,12 @@ fn sandbox_of(uid: &str, status: api::PodSandboxStatus) -> CachedSandbox {
         ips,
         created_at: status.created_at,
     };
-    let first_user = namespaces.userns_options.and_then(|users| Some(users.uids.first()?.host_id));
-    CachedSandbox { sandbox, handler: status.runtime_handler, host_network, first_user }
+    let first_host_id =
+        namespaces.userns_options.and_then(|userns| Some(userns.uids.first()?.host_id));
+    CachedSandbox { sandbox, handler: status.runtime_handler, host_network, first_host_id }
 }
 
-fn container_of(listed: api::Container, status: api::ContainerStatus) -> Container {
+fn convert_container(listed: api::Container, status: api::ContainerStatus) -> Container {
     let state = match status.state() {
         api::ContainerState::ContainerCreated => ContainerState::Created,
         api::ContainerState::ContainerRunning => ContainerState::Running,

@@ -25,35 +25,35 @@ fn seconds(duration: Duration) -> i64 {
 
 impl Cri {
     /// Chooses the host IDs of a new user namespace.
-    fn reserve_users(&self) -> Result<u32, RuntimeError> {
-        let mut reserved = self.shared.reserved_users.lock();
+    fn reserve_id_range(&self) -> Result<u32, RuntimeError> {
+        let mut reserved = self.shared.reserved_id_ranges.lock();
         let pods = self.shared.pods.all().ok_or_else(|| self.not_connected())?;
         let used: BTreeSet<u32> = pods
             .iter()
             .flat_map(|pod| &pod.sandboxes)
-            .filter_map(|cached| cached.first_user)
+            .filter_map(|cached| cached.first_host_id)
             .collect();
         // Drop the reservations that the cache already accounts for.
-        reserved.retain(|first| !used.contains(first));
-        let first = users::free(&(&used | &reserved), rand::random());
-        let first = first.ok_or_else(|| {
+        reserved.retain(|range_start| !used.contains(range_start));
+        let range_start = users::free(&(&used | &reserved), rand::random());
+        let range_start = range_start.ok_or_else(|| {
             failed("create sandbox", "the node has no free user ID range for the pod")
         })?;
-        reserved.insert(first);
-        Ok(first)
+        reserved.insert(range_start);
+        Ok(range_start)
     }
 
     async fn create_sandbox(
         &self,
         config: &SandboxConfig,
-        first_user: Option<u32>,
+        first_host_id: Option<u32>,
     ) -> Result<String, RuntimeError> {
         tokio::fs::create_dir_all(&config.log_directory)
             .await
             .map_err(|error| failed("create the log directory", error))?;
         self.create_pod_cgroup(config).await?;
         let request = api::RunPodSandboxRequest {
-            config: Some(config::sandbox(config, &self.cgroup_parent(config)?, first_user)),
+            config: Some(config::sandbox(config, &self.cgroup_parent(config)?, first_host_id)),
             runtime_handler: config.runtime_handler.clone(),
         };
         let response =
@@ -92,7 +92,7 @@ impl Cri {
             return Ok(());
         }
         self.remove_container(id).await?;
-        Err(failed("create container", self.info()?.lacks("lifecycle.stopSignal")))
+        Err(failed("create container", self.info()?.unsupported_message("lifecycle.stopSignal")))
     }
 
     async fn update_resources(
@@ -136,12 +136,16 @@ impl RuntimeService for Cri {
         {
             self.stop_sandbox(&container.sandbox_id).await?;
         }
-        let first_user = config.own_users.then(|| self.reserve_users()).transpose()?;
-        let created = self.create_sandbox(&config, first_user).await;
+        let first_host_id =
+            config.has_user_namespace.then(|| self.reserve_id_range()).transpose()?;
+        let created = self.create_sandbox(&config, first_host_id).await;
         match &created {
             Ok(id) => self.route_load_balancers(&config, id).await,
             Err(_) => {
-                self.shared.reserved_users.lock().retain(|first| Some(*first) != first_user);
+                self.shared
+                    .reserved_id_ranges
+                    .lock()
+                    .retain(|range_start| Some(*range_start) != first_host_id);
                 if let Err(error) = self.remove_unused_pod_cgroup(&config.pod_uid).await {
                     tracing::debug!(
                         pod = config.pod_name,
@@ -229,7 +233,7 @@ impl RuntimeService for Cri {
         let config = config::container(
             config,
             &sandbox,
-            cached.first_user,
+            cached.first_host_id,
             &image.user,
             self.cgroup_features()?,
         );
@@ -240,7 +244,7 @@ impl RuntimeService for Cri {
             sandbox_config: Some(config::sandbox(
                 &sandbox,
                 &self.cgroup_parent(&sandbox)?,
-                cached.first_user,
+                cached.first_host_id,
             )),
         };
         let id = self
@@ -264,10 +268,10 @@ impl RuntimeService for Cri {
     async fn stop_container(&self, id: &str, grace: Duration) -> Result<(), RuntimeError> {
         let request =
             api::StopContainerRequest { container_id: id.to_owned(), timeout: seconds(grace) };
-        let deadline = grace.saturating_add(REQUEST_TIMEOUT);
+        let call_timeout = grace.saturating_add(REQUEST_TIMEOUT);
         self.call_if_exists(
             "stop container",
-            deadline,
+            call_timeout,
             self.runtime_client().stop_container(request),
         )
         .await
@@ -306,11 +310,11 @@ impl RuntimeService for Cri {
             cmd: command,
             timeout: seconds(timeout),
         };
-        let deadline = timeout.saturating_add(REQUEST_TIMEOUT);
+        let call_timeout = timeout.saturating_add(REQUEST_TIMEOUT);
         // Only the runtime's own timeout counts as a probe failure, so that a hung runtime does not
         // cause container restarts.
         let response =
-            tokio::time::timeout(deadline, self.runtime_client().exec_sync(request)).await;
+            tokio::time::timeout(call_timeout, self.runtime_client().exec_sync(request)).await;
         match response.map_err(|_| failed("exec", "the container runtime does not respond"))? {
             Ok(response) => {
                 let api::ExecSyncResponse { mut stdout, mut stderr, exit_code } =
@@ -368,7 +372,7 @@ impl RuntimeService for Cri {
             .await
     }
 
-    async fn pin_container(&self, id: &str, cpus: &str) -> Result<(), RuntimeError> {
+    async fn set_container_cpuset(&self, id: &str, cpus: &str) -> Result<(), RuntimeError> {
         self.update_resources(
             id,
             api::LinuxContainerResources { cpuset_cpus: cpus.to_owned(), ..Default::default() },

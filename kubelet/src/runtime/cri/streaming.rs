@@ -130,7 +130,14 @@ pub(super) async fn command(url: &str, has_stdin: bool, tty: bool) -> Result<Exe
         // The session may have been dropped.
         let _ = exited.send(exit_code(&message));
     });
-    Ok(ExecSession { stdin, stdout: stdout.contents, stderr, resize, exit, ends_with_input: false })
+    Ok(ExecSession {
+        stdin,
+        stdout: stdout.contents,
+        stderr,
+        resize,
+        exit,
+        ends_on_stdin_close: false,
+    })
 }
 
 /// Returns a channel whose items are encoded and sent to `stream`. The stream ends when the channel

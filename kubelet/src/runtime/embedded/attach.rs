@@ -14,7 +14,10 @@ use tokio::{
 
 use super::{
     Embedded, blocking,
-    exec::{CHUNKS_MAX, control, drain, pipe_pair, reader, set_nonblocking, watched},
+    exec::{
+        CHUNKS_MAX, pipe_pair, reader, register_async, set_nonblocking, spawn_reader,
+        terminal_channels,
+    },
     failed,
     records::ContainerRecord,
 };
@@ -24,13 +27,13 @@ use crate::{
 };
 
 /// Timeout for connecting to a port inside a pod.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Loopback addresses, in the order in which they are tried.
 const LOOPBACK: [IpAddr; 2] =
     [IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), IpAddr::V6(std::net::Ipv6Addr::LOCALHOST)];
 
 impl Embedded {
-    pub(super) async fn open_attached(
+    pub(super) async fn attach_session(
         &self,
         id: &str,
         stdin: bool,
@@ -41,18 +44,21 @@ impl Embedded {
             .container(id)
             .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let opened = async {
-            let (out, out_far) = pipe_pair()?;
-            let (err, err_far) = pipe_pair()?;
-            let out = reader(out)?;
-            let err = reader(err)?;
+            let (stdout, stdout_writer) = pipe_pair()?;
+            let (stderr, stderr_writer) = pipe_pair()?;
+            let stdout = reader(stdout)?;
+            let stderr = reader(stderr)?;
             let request = Request::Attach { id: id.to_owned() };
-            let mut answer =
-                self.shim(&record.sandbox_id).call(request, vec![out_far, err_far]).await?;
-            let input = answer.descriptors.pop();
+            let mut response = self
+                .shim(&record.sandbox_id)
+                .call(request, vec![stdout_writer, stderr_writer])
+                .await?;
+            let input = response.descriptors.pop();
             let (stdin, resize) = match input {
                 Some(terminal) if record.tty => {
                     set_nonblocking(&terminal)?;
-                    let (input, resize) = control(Arc::new(watched(terminal)?), stdin);
+                    let (input, resize) =
+                        terminal_channels(Arc::new(register_async(terminal)?), stdin);
                     (input, Some(resize))
                 }
                 Some(input) if stdin => (Some(self.input(input, &record)?), None),
@@ -60,15 +66,15 @@ impl Embedded {
             };
             // As in containerd, closing stdin ends the session, except for a `stdinOnce` container
             // without a TTY.
-            let ends_with_input = record.tty || !record.stdin_once;
-            let exit = self.end_of(id);
+            let ends_on_stdin_close = record.tty || !record.stdin_once;
+            let exit = self.exit_receiver(id);
             anyhow::Ok(ExecSession {
                 stdin,
-                stdout: drain(out),
-                stderr: drain(err),
+                stdout: spawn_reader(stdout),
+                stderr: spawn_reader(stderr),
                 resize,
                 exit,
-                ends_with_input,
+                ends_on_stdin_close,
             })
         };
         opened.await.map_err(|error| failed("attach", error))
@@ -76,6 +82,7 @@ impl Embedded {
 
     /// A channel to the container's stdin. With `stdinOnce`, stdin is closed permanently when the
     /// first client detaches.
+    #[deprecated(note = "input=>stdin_channel")]
     fn input(
         &self,
         input: OwnedFd,
@@ -85,7 +92,7 @@ impl Embedded {
         let mut pipe = pipe::Sender::from_owned_fd(input)?;
         let (sender, mut receiver) = mpsc::channel::<Bytes>(CHUNKS_MAX);
         let shim = self.shim(&record.sandbox_id);
-        let once = record.stdin_once;
+        let stdin_once = record.stdin_once;
         let id = record.id.clone();
         tokio::spawn(async move {
             while let Some(chunk) = receiver.recv().await {
@@ -93,7 +100,7 @@ impl Embedded {
                     break;
                 }
             }
-            if once {
+            if stdin_once {
                 // The container may have exited already.
                 let _ = shim.call(Request::CloseInput { id }, Vec::new()).await;
             }
@@ -102,13 +109,13 @@ impl Embedded {
     }
 
     /// Resolves when the container exits, always with 0: attach does not report the exit code.
-    fn end_of(&self, id: &str) -> oneshot::Receiver<Result<i32, RuntimeError>> {
+    fn exit_receiver(&self, id: &str) -> oneshot::Receiver<Result<i32, RuntimeError>> {
         let (mut sender, exit) = oneshot::channel();
         let runtime = self.clone();
         let id = id.to_owned();
         tokio::spawn(async move {
             tokio::select! {
-                () = runtime.wait_for_end(&id) => {
+                () = runtime.wait_until_stopped(&id) => {
                     // The receiver may have been dropped concurrently.
                     let _ = sender.send(Ok(0));
                 }
@@ -119,7 +126,7 @@ impl Embedded {
     }
 
     /// Connects to a port on a pod's loopback address.
-    pub(super) async fn connect_inside(
+    pub(super) async fn connect_in_pod(
         &self,
         sandbox: &str,
         port: u16,
@@ -136,28 +143,28 @@ impl Embedded {
                     File::open(&namespace).context("open the pod's network namespace")?,
                     CloneFlags::CLONE_NEWNET,
                 )?;
-                let mut last = None;
+                let mut first_error = None;
                 for address in LOOPBACK {
                     match std::net::TcpStream::connect_timeout(
                         &(address, port).into(),
-                        CONNECT_DEADLINE,
+                        CONNECT_TIMEOUT,
                     ) {
                         Ok(stream) => return Ok(stream),
-                        Err(error) => last = last.or(Some(error)),
+                        Err(error) => first_error = first_error.or(Some(error)),
                     }
                 }
-                let refused = last
+                let refused = first_error
                     .as_ref()
                     .is_some_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused);
-                let words = if refused {
+                let message = if refused {
                     "connect: connection refused".to_owned()
                 } else {
-                    last.map(|error| error.to_string()).unwrap_or_default()
+                    first_error.map(|error| error.to_string()).unwrap_or_default()
                 };
                 anyhow::bail!(
                     "failed to execute portforward in network namespace {namespace:?}: failed to \
                      connect to localhost:{port} inside namespace: dial tcp4 127.0.0.1:{port}: \
-                     {words}"
+                     {message}"
                 )
             })
         });

@@ -6,7 +6,7 @@ use super::seccomp;
 use crate::runtime::ContainerConfig;
 
 /// The default capabilities, matching containerd.
-const CAPABILITIES: [&str; 14] = [
+const DEFAULT_CAPABILITIES: [&str; 14] = [
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
     "CAP_FSETID",
@@ -67,71 +67,73 @@ const ALL_CAPABILITIES: [&str; 41] = [
     "CAP_CHECKPOINT_RESTORE",
 ];
 
-/// The capabilities of a container. `known` is the bitmask of those that the node can grant.
+/// The capabilities of a container. `grantable` is the bitmask of those that the node can grant.
 /// Unknown names are ignored.
-pub fn capabilities(config: &ContainerConfig, known: u64) -> Vec<String> {
-    let all = || {
+pub fn capabilities(config: &ContainerConfig, grantable: u64) -> Vec<String> {
+    let all_grantable = || {
         ALL_CAPABILITIES
             .iter()
             .enumerate()
-            .filter(move |(number, _)| known & (1 << number) != 0)
+            .filter(move |(number, _)| grantable & (1 << number) != 0)
             .map(|(_, name)| *name)
     };
     if config.privileged {
-        return all().map(str::to_owned).collect();
+        return all_grantable().map(str::to_owned).collect();
     }
     let is_all = |name: &String| name.eq_ignore_ascii_case("all");
-    let named = |names: &[String]| -> Vec<&'static str> {
-        let is = |known: &str, name: &str| {
-            known.eq_ignore_ascii_case(name) || known[4..].eq_ignore_ascii_case(name)
+    let resolve = |names: &[String]| -> Vec<&'static str> {
+        let is_same = |grantable: &str, name: &str| {
+            grantable.eq_ignore_ascii_case(name) || grantable[4..].eq_ignore_ascii_case(name)
         };
         names
             .iter()
-            .filter_map(|name| ALL_CAPABILITIES.into_iter().find(|known| is(known, name)))
+            .filter_map(|name| {
+                ALL_CAPABILITIES.into_iter().find(|grantable| is_same(grantable, name))
+            })
             .collect()
     };
     // Dropping `ALL` overrides adding `ALL`: only explicitly added capabilities remain.
-    let mut held: Vec<&str> = if config.capabilities_drop.iter().any(is_all) {
+    let mut granted: Vec<&str> = if config.capabilities_drop.iter().any(is_all) {
         Vec::new()
     } else if config.capabilities_add.iter().any(is_all) {
-        all().collect()
+        all_grantable().collect()
     } else {
-        CAPABILITIES.to_vec()
+        DEFAULT_CAPABILITIES.to_vec()
     };
-    for name in named(&config.capabilities_add) {
-        if !held.contains(&name) {
-            held.push(name);
+    for name in resolve(&config.capabilities_add) {
+        if !granted.contains(&name) {
+            granted.push(name);
         }
     }
-    let dropped = named(&config.capabilities_drop);
-    held.into_iter().filter(|name| !dropped.contains(name)).map(str::to_owned).collect()
+    let dropped = resolve(&config.capabilities_drop);
+    granted.into_iter().filter(|name| !dropped.contains(name)).map(str::to_owned).collect()
 }
 
-/// Capabilities of the container's process before `execve`: `own`, plus `CAP_SYS_ADMIN` if a
+/// Capabilities of the container's process before `execve`: `granted`, plus `CAP_SYS_ADMIN` if a
 /// seccomp filter must be installed without `no_new_privs`. `execve` drops the extra capability.
-pub fn first_capabilities(
+pub fn pre_exec_capabilities(
     config: &ContainerConfig,
-    own: &[String],
-    filtered: bool,
-    known: u64,
+    granted: &[String],
+    has_seccomp_filter: bool,
+    grantable: u64,
 ) -> Vec<String> {
-    let mut first = own.to_vec();
-    let is_known = ALL_CAPABILITIES
+    let mut pre_exec = granted.to_vec();
+    let is_grantable = ALL_CAPABILITIES
         .iter()
         .position(|name| *name == seccomp::SYS_ADMIN)
-        .is_some_and(|bit| known & (1 << bit) != 0);
-    if filtered
-        && is_known
-        && may_gain(config)
-        && !first.iter().any(|name| name == seccomp::SYS_ADMIN)
+        .is_some_and(|bit| grantable & (1 << bit) != 0);
+    if has_seccomp_filter
+        && is_grantable
+        && may_gain_privileges(config)
+        && !pre_exec.iter().any(|name| name == seccomp::SYS_ADMIN)
     {
-        first.push(seccomp::SYS_ADMIN.to_owned());
+        pre_exec.push(seccomp::SYS_ADMIN.to_owned());
     }
-    first
+    pre_exec
 }
 
 /// Whether the process may gain privileges through `execve`.
-pub fn may_gain(config: &ContainerConfig) -> bool {
+pub fn may_gain_privileges(config: &ContainerConfig) -> bool {
     config.privileged || config.allow_privilege_escalation
 }
 
@@ -139,7 +141,7 @@ pub fn may_gain(config: &ContainerConfig) -> bool {
 mod tests {
     use super::*;
 
-    fn words(list: &[&str]) -> Vec<String> {
+    fn strings(list: &[&str]) -> Vec<String> {
         list.iter().map(|word| (*word).to_owned()).collect()
     }
 
@@ -147,13 +149,13 @@ mod tests {
     fn capabilities_are_added_and_dropped() {
         let with = |add: &[&str], drop: &[&str]| {
             let config = ContainerConfig {
-                capabilities_add: words(add),
-                capabilities_drop: words(drop),
+                capabilities_add: strings(add),
+                capabilities_drop: strings(drop),
                 ..ContainerConfig::default()
             };
             capabilities(&config, 0xffff_feff_ffff)
         };
-        assert_eq!(with(&[], &[]).len(), CAPABILITIES.len());
+        assert_eq!(with(&[], &[]).len(), DEFAULT_CAPABILITIES.len());
         assert_eq!(with(&["NET_ADMIN"], &["ALL"]), ["CAP_NET_ADMIN"]);
         assert!(!with(&[], &["CAP_CHOWN"]).contains(&"CAP_CHOWN".to_owned()));
         assert_eq!(

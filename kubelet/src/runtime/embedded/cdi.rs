@@ -97,7 +97,7 @@ pub fn edits(names: &[String]) -> Result<Edits> {
 
 fn find(directories: &[&Path], names: &[String]) -> Result<Edits> {
     // By qualified device name.
-    let mut known: BTreeMap<String, ResolvedDevice> = BTreeMap::new();
+    let mut by_name: BTreeMap<String, ResolvedDevice> = BTreeMap::new();
     for directory in directories {
         let mut files: Vec<_> = fs::read_dir(directory)
             .into_iter()
@@ -106,17 +106,17 @@ fn find(directories: &[&Path], names: &[String]) -> Result<Edits> {
             .map(|entry| entry.path())
             .collect();
         files.sort();
-        for file in files.into_iter().filter(|file| is_description(file)) {
+        for file in files.into_iter().filter(|file| is_spec_file(file)) {
             // One vendor's invalid spec must not affect other devices.
             match read(&file) {
-                Ok(found) => {
-                    for device in found.devices {
+                Ok(spec) => {
+                    for device in spec.devices {
                         let resolved = ResolvedDevice {
                             file: file.clone(),
                             device_edits: device.container_edits,
-                            spec_edits: found.container_edits.clone(),
+                            spec_edits: spec.container_edits.clone(),
                         };
-                        known.insert(format!("{}={}", found.kind, device.name), resolved);
+                        by_name.insert(format!("{}={}", spec.kind, device.name), resolved);
                     }
                 }
                 Err(error) => {
@@ -129,26 +129,26 @@ fn find(directories: &[&Path], names: &[String]) -> Result<Edits> {
             }
         }
     }
-    let mut all = Edits::default();
+    let mut combined = Edits::default();
     let mut files = BTreeSet::new();
     let mut missing = Vec::new();
     for name in names {
-        let Some(ResolvedDevice { file, device_edits, spec_edits }) = known.remove(name) else {
+        let Some(ResolvedDevice { file, device_edits, spec_edits }) = by_name.remove(name) else {
             missing.push(name.as_str());
             continue;
         };
         if files.insert(file) {
-            all.add(spec_edits);
+            combined.add(spec_edits);
         }
-        all.add(device_edits);
+        combined.add(device_edits);
     }
     if !missing.is_empty() {
         bail!("unresolvable CDI devices {}", missing.join(", "));
     }
-    Ok(all)
+    Ok(combined)
 }
 
-fn is_description(file: &Path) -> bool {
+fn is_spec_file(file: &Path) -> bool {
     file.extension().is_some_and(|extension| extension == "json" || extension == "yaml")
 }
 
@@ -179,15 +179,15 @@ impl Edits {
     pub fn apply(&self, spec: &mut Value) {
         for entry in &self.env {
             let name = entry.split('=').next().unwrap_or_default();
-            let environment = list(&mut spec["process"]["env"]);
-            environment.retain(|known| {
-                known.as_str().and_then(|known| known.split('=').next()) != Some(name)
+            let environment = ensure_array(&mut spec["process"]["env"]);
+            environment.retain(|existing| {
+                existing.as_str().and_then(|existing| existing.split('=').next()) != Some(name)
             });
             // Keep HOME last, as other runtimes do.
             let is_home =
                 |entry: &Value| entry.as_str().is_some_and(|entry| entry.starts_with("HOME="));
-            let place = environment.len() - usize::from(environment.last().is_some_and(is_home));
-            environment.insert(place, json!(entry));
+            let index = environment.len() - usize::from(environment.last().is_some_and(is_home));
+            environment.insert(index, json!(entry));
         }
         for mount in &self.mounts {
             let options = if mount.options.is_empty() {
@@ -195,7 +195,7 @@ impl Edits {
             } else {
                 mount.options.clone()
             };
-            list(&mut spec["mounts"]).push(json!({
+            ensure_array(&mut spec["mounts"]).push(json!({
                 "destination": mount.container_path, "source": mount.host_path, "options": options,
                 "type": mount.r#type.as_deref().unwrap_or("bind"),
             }));
@@ -205,9 +205,9 @@ impl Edits {
             if let Some(timeout) = hook.timeout {
                 entry["timeout"] = json!(timeout);
             }
-            list(&mut spec["hooks"][&hook.hook_name]).push(entry);
+            ensure_array(&mut spec["hooks"][&hook.hook_name]).push(entry);
         }
-        let groups = list(&mut spec["process"]["user"]["additionalGids"]);
+        let groups = ensure_array(&mut spec["process"]["user"]["additionalGids"]);
         for group in self.additional_gids.iter().filter(|group| **group != 0) {
             if !groups.contains(&json!(group)) {
                 groups.push(json!(group));
@@ -217,7 +217,7 @@ impl Edits {
 }
 
 /// Returns `value` as an array, replacing a non-array with an empty one.
-fn list(value: &mut Value) -> &mut Vec<Value> {
+fn ensure_array(value: &mut Value) -> &mut Vec<Value> {
     if !value.is_array() {
         *value = Value::Array(Vec::new());
     }

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::Context;
 use kontiki_client::events::{EventType, ObjectReference};
-use kontiki_shim::protocol::{ContainerStatus, PROCESSES, Request, StartContainer};
+use kontiki_shim::protocol::{ContainerStatus, PID_NAMESPACE, Request, StartContainer};
 
 use super::{
     Embedded, blocking, cdi, devices, failed, names, process,
@@ -32,11 +32,11 @@ use crate::{
 };
 
 /// How long to wait for a container to exit after SIGKILL.
-const KILL_DEADLINE: Duration = Duration::from_secs(30);
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Embedded {
     /// Creates a container's record, cgroup, rootfs and OCI configuration.
-    pub(super) async fn make_container(
+    pub(super) async fn provision_container(
         &self,
         sandbox_id: &str,
         mut config: ContainerConfig,
@@ -55,7 +55,7 @@ impl Embedded {
             image.ok_or_else(|| RuntimeError::NotFound(format!("image {}", config.image)))?
         };
         self.apply_default_apparmor(&sandbox, &mut config).await;
-        let id = names::identifier();
+        let id = names::random_id();
         let record = ContainerRecord {
             id: id.clone(),
             sandbox_id: sandbox_id.to_owned(),
@@ -79,18 +79,18 @@ impl Embedded {
             user: None,
         };
         let runtime = self.clone();
-        let made = record.clone();
+        let new_record = record.clone();
         let built = blocking("create container", move || {
-            runtime.build_container(&made, &image, &config, &sandbox)
+            runtime.build_container(&new_record, &image, &config, &sandbox)
         })
         .await;
         match built {
             Ok(record) => self.shared.state.add_container(record, None),
             Err(error) => {
-                if let Err(left) = self.remove_container_files(&record).await {
+                if let Err(cleanup_error) = self.remove_container_files(&record).await {
                     tracing::warn!(
                         container = id,
-                        error = %left,
+                        error = %cleanup_error,
                         "cannot clean up after a failed container creation",
                     );
                 }
@@ -151,27 +151,28 @@ impl Embedded {
         let mut config = config.clone();
         config.resources.oom_score_adj =
             config.resources.oom_score_adj.map(|score| score.max(lowest_oom_score()));
-        let users = sandbox
-            .first_user
-            .map(|first| UserNamespace::of(&options.sandbox(&sandbox.id), first))
+        let user_namespace = sandbox
+            .first_host_id
+            .map(|first_host_id| UserNamespace::of(&options.sandbox(&sandbox.id), first_host_id))
             .transpose()?;
-        if let Some(users) = &users {
-            users.idmap_mounts(&mut config.mounts, &directory.join("mounts"))?;
+        if let Some(user_namespace) = &user_namespace {
+            user_namespace.idmap_mounts(&mut config.mounts, &directory.join("mounts"))?;
         }
         if !config.apparmor.is_empty() {
             apparmor::ensure_loaded(&config.apparmor)?;
         }
         let mut settings = table::limits(version, &config.resources);
         let edits = cdi::edits(&config.cdi_devices)?;
-        let given: Vec<_> = config.devices.iter().cloned().chain(edits.devices()).collect();
-        let (mut seen, rules) = devices::of_container(&given)?;
+        let requested_devices: Vec<_> =
+            config.devices.iter().cloned().chain(edits.devices()).collect();
+        let (mut device_nodes, rules) = devices::resolve(&requested_devices)?;
         if config.privileged {
-            seen = devices::of_node(Path::new("/dev"), seen);
+            device_nodes = devices::with_host_devices(Path::new("/dev"), device_nodes);
         }
         let has_device_rules = !config.privileged && !crate::user_namespace::is_inside();
         settings.extend(table::container(version, !has_device_rules, &rules, &config.resources));
         options.hierarchies.create(&record.cgroup, &settings)?;
-        options.hierarchies.limit_pages(&record.cgroup, &config.resources.pages)?;
+        options.hierarchies.limit_huge_pages(&record.cgroup, &config.resources.pages)?;
         if version == Version::V2 && has_device_rules {
             let group = options
                 .hierarchies
@@ -183,11 +184,11 @@ impl Embedded {
         let layers: Vec<PathBuf> =
             image.layers.iter().map(|digest| options.images.layer(digest)).collect();
         let writable = self.prepare_writable(record, &sandbox.pod_uid)?;
-        match &users {
+        match &user_namespace {
             _ if sandbox.runs_processes => {
                 process::mount_root(options, sandbox, &config, &writable, &root)?
             }
-            Some(users) => users.mount_overlay(&layers, &writable, &root)?,
+            Some(user_namespace) => user_namespace.mount_overlay(&layers, &writable, &root)?,
             None => rootfs::mount_overlay(&layers, &writable, &root, 0)?,
         }
         let paths = volumes::needed(&image.config.volumes, &config.mounts);
@@ -195,46 +196,46 @@ impl Embedded {
             &paths,
             &root,
             &writable.join("volumes"),
-            sandbox.first_user.unwrap_or(0),
+            sandbox.first_host_id.unwrap_or(0),
         )?;
-        if users.is_some() {
+        if user_namespace.is_some() {
             volumes::expose(&mut anonymous, &directory.join("volumes"))?;
         }
         // Mount the image's anonymous volumes first, so that a pod's mount shadows them if a
         // symlink resolves both to the same path.
         config.mounts.splice(..0, anonymous);
         let config = &config;
-        let wanted = match (config.run_as_user, config.run_as_group) {
+        let requested = match (config.run_as_user, config.run_as_group) {
             (Some(uid), _) => uid.to_string(),
             (None, Some(_)) => image.config.user.split(':').next().unwrap_or_default().to_owned(),
             (None, None) => image.config.user.clone(),
         };
         let passwd = rootfs::read_inside(&root, "etc/passwd");
         let group = rootfs::read_inside(&root, "etc/group");
-        let mut user = rootfs::user(&wanted, &passwd, &group)?;
+        let mut user = rootfs::user(&requested, &passwd, &group)?;
         if let Some(gid) = config.run_as_group {
             user.gid = u32::try_from(gid).context("runAsGroup is not a valid group ID")?;
         }
-        let place = spec::HostContext {
+        let host = spec::HostContext {
             root: &root,
             shared_memory: &options.sandbox(&record.sandbox_id).join("shm"),
             cgroup: &options.hierarchies.absolute(&record.cgroup),
             hostname: &sandbox.hostname,
-            users: users.as_ref().map(|users| users.path.as_path()),
+            users: user_namespace.as_ref().map(|user_namespace| user_namespace.path.as_path()),
             processes: self.processes(&record.sandbox_id, &config.processes)?,
-            own_cgroups: version == Version::V2 && !config.privileged,
+            has_cgroup_namespace: version == Version::V2 && !config.privileged,
             groups: if version == Version::V1 {
                 options.hierarchies.named(&record.cgroup)
             } else {
                 Vec::new()
             },
-            capabilities: own_capabilities(),
+            capabilities: bounding_capabilities(),
             seccomp: seccomp::local(&config.seccomp)?,
             shim: &options.shim,
             thermal_paths: crate::runtime::masked_paths::thermal(),
-            devices: seen,
+            devices: device_nodes,
         };
-        let mut spec = spec::spec(&image.config, config, &user, &place);
+        let mut spec = spec::spec(&image.config, config, &user, &host);
         edits.apply(&mut spec);
         fs::write(directory.join("config.json"), serde_json::to_vec(&spec)?)
             .context("write the container's configuration")?;
@@ -243,12 +244,13 @@ impl Embedded {
         Ok(record)
     }
 
-    fn processes(&self, sandbox: &str, wanted: &Processes) -> anyhow::Result<PidNamespace> {
-        Ok(match wanted {
+    #[deprecated(note = "processes=>pid_namespace")]
+    fn processes(&self, sandbox: &str, requested: &Processes) -> anyhow::Result<PidNamespace> {
+        Ok(match requested {
             Processes::Own => PidNamespace::New,
             Processes::Node => PidNamespace::Node,
             Processes::Pod => {
-                PidNamespace::Joined(self.shared.options.sandbox(sandbox).join(PROCESSES))
+                PidNamespace::Joined(self.shared.options.sandbox(sandbox).join(PID_NAMESPACE))
             }
             Processes::Of(id) => {
                 let target = self
@@ -295,6 +297,7 @@ impl Embedded {
     }
 
     /// Writes limits to a cgroup. Absent limits are written as unlimited, to clear previous values.
+    #[deprecated(note = "limit=>update_cgroup")]
     pub(super) async fn limit(
         &self,
         cgroup: String,
@@ -312,9 +315,10 @@ impl Embedded {
     /// lowered below those of its children, even empty ones.
     pub(super) async fn remove_exited_cgroups(&self, pod_uid: &str) -> Result<(), RuntimeError> {
         let (_, containers) = self.shared.state.of_pod(pod_uid);
-        let ended = containers.iter().filter(|container| container.state == ContainerState::Exited);
+        let exited =
+            containers.iter().filter(|container| container.state == ContainerState::Exited);
         let records: Vec<_> =
-            ended.filter_map(|container| self.shared.state.container(&container.id)).collect();
+            exited.filter_map(|container| self.shared.state.container(&container.id)).collect();
         let runtime = self.clone();
         blocking("update resources", move || {
             let hierarchies = &runtime.shared.options.hierarchies;
@@ -324,7 +328,7 @@ impl Embedded {
     }
 
     /// Starts a created container.
-    pub(super) async fn launch_container(&self, id: &str) -> Result<(), RuntimeError> {
+    pub(super) async fn start_in_shim(&self, id: &str) -> Result<(), RuntimeError> {
         let record = self
             .shared
             .state
@@ -377,21 +381,21 @@ impl Embedded {
     }
 
     /// Sends the stop signal, then SIGKILL after `grace`.
-    pub(super) async fn end_container(
+    pub(super) async fn terminate_container(
         &self,
         id: &str,
         grace: Duration,
     ) -> Result<(), RuntimeError> {
         let Some(record) = self.shared.state.container(id) else { return Ok(()) };
-        if self.shared.state.is_over(id) {
+        if self.shared.state.is_stopped(id) {
             return Ok(());
         }
         self.signal(&record, record.stop_signal).await;
-        if tokio::time::timeout(grace, self.wait_for_end(id)).await.is_ok() {
+        if tokio::time::timeout(grace, self.wait_until_stopped(id)).await.is_ok() {
             return Ok(());
         }
         self.signal(&record, nix::libc::SIGKILL).await;
-        if tokio::time::timeout(KILL_DEADLINE, self.wait_for_end(id)).await.is_err() {
+        if tokio::time::timeout(KILL_TIMEOUT, self.wait_until_stopped(id)).await.is_err() {
             self.shared.options.hierarchies.kill(&record.cgroup);
             return Err(failed("stop container", "the container did not exit after SIGKILL"));
         }
@@ -410,9 +414,9 @@ impl Embedded {
         }
     }
 
-    pub(super) async fn wait_for_end(&self, id: &str) {
+    pub(super) async fn wait_until_stopped(&self, id: &str) {
         let Some(mut status) = self.shared.state.subscribe(id) else { return };
-        while !self.shared.state.is_over(id) {
+        while !self.shared.state.is_stopped(id) {
             if status.changed().await.is_err() {
                 return;
             }
@@ -422,15 +426,15 @@ impl Embedded {
     /// Removes a container. Fails if it is running.
     pub(super) async fn delete_container(&self, id: &str) -> Result<(), RuntimeError> {
         let Some(record) = self.shared.state.container(id) else { return Ok(()) };
-        if !self.shared.state.is_over(id) {
+        if !self.shared.state.is_stopped(id) {
             return Err(failed("remove container", format!("container {id} is running")));
         }
         if self.shared.state.is_ready(&record.sandbox_id) {
-            let forgotten = self
+            let deleted = self
                 .shim(&record.sandbox_id)
                 .call(Request::Delete { id: id.to_owned() }, Vec::new())
                 .await;
-            forgotten.map_err(|error| failed("remove container", error))?;
+            deleted.map_err(|error| failed("remove container", error))?;
         }
         self.remove_container_files(&record).await?;
         self.shared.state.remove_container(id);
@@ -453,7 +457,7 @@ impl Embedded {
 }
 
 /// This process's capability bounding set. It is incomplete on a node that is itself a container.
-fn own_capabilities() -> u64 {
+fn bounding_capabilities() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let bounding = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
     bounding.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok()).unwrap_or(u64::MAX)
@@ -465,12 +469,12 @@ fn lowest_oom_score() -> i32 {
     static LOWEST: std::sync::OnceLock<i32> = std::sync::OnceLock::new();
     *LOWEST.get_or_init(|| {
         const FILE: &str = "/proc/self/oom_score_adj";
-        let own =
+        let current =
             fs::read_to_string(FILE).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
         let lowered = fs::write(FILE, "-999").is_ok();
-        if lowered && let Err(error) = fs::write(FILE, own.to_string()) {
+        if lowered && let Err(error) = fs::write(FILE, current.to_string()) {
             tracing::warn!(%error, "cannot restore oom_score_adj");
         }
-        if lowered { -1000 } else { own }
+        if lowered { -1000 } else { current }
     })
 }

@@ -16,7 +16,7 @@ use serde::Serialize;
 use crate::runtime;
 
 /// Entries of /dev that are created for each container instead of being copied from the host.
-const OWN: [&str; 15] = [
+const PER_CONTAINER_ENTRIES: [&str; 15] = [
     "pts", "shm", "fd", "mqueue", "console", "ptmx", "null", "zero", "full", "random", "urandom",
     "tty", "stdin", "stdout", "stderr",
 ];
@@ -52,28 +52,30 @@ impl Device {
     }
 }
 
-/// `given` plus all host devices except `OWN`. A device in `given` replaces a host device with the
-/// same path.
-pub fn of_node(directory: &Path, mut given: Vec<Device>) -> Vec<Device> {
-    let mut others = below(directory, |path| OWN.iter().any(|own| path == directory.join(own)));
-    others.retain(|device| given.iter().all(|given| given.path != device.path));
-    given.append(&mut others);
-    given
+/// `requested` plus all host devices except `PER_CONTAINER_ENTRIES`. A device in `requested`
+/// replaces a host device with the same path.
+pub fn with_host_devices(directory: &Path, mut requested: Vec<Device>) -> Vec<Device> {
+    let mut others = list_devices(directory, |path| {
+        PER_CONTAINER_ENTRIES.iter().any(|own| path == directory.join(own))
+    });
+    others.retain(|device| requested.iter().all(|requested| requested.path != device.path));
+    requested.append(&mut others);
+    requested
 }
 
 /// Lists the devices under a directory recursively, skipping entries that are removed concurrently.
-fn below(directory: &Path, is_left_out: impl Fn(&Path) -> bool) -> Vec<Device> {
+fn list_devices(directory: &Path, is_excluded: impl Fn(&Path) -> bool) -> Vec<Device> {
     let mut found = Vec::new();
-    let mut left: Vec<PathBuf> = vec![directory.to_owned()];
-    while let Some(next) = left.pop() {
+    let mut pending: Vec<PathBuf> = vec![directory.to_owned()];
+    while let Some(next) = pending.pop() {
         for entry in fs::read_dir(&next).into_iter().flatten().flatten() {
-            let is_left_out = is_left_out(&entry.path());
-            let Some(metadata) = fs::symlink_metadata(entry.path()).ok().filter(|_| !is_left_out)
+            let is_excluded = is_excluded(&entry.path());
+            let Some(metadata) = fs::symlink_metadata(entry.path()).ok().filter(|_| !is_excluded)
             else {
                 continue;
             };
             if metadata.is_dir() {
-                left.push(entry.path());
+                pending.push(entry.path());
             }
             found.extend(Device::new(&entry.path(), &metadata));
         }
@@ -82,31 +84,31 @@ fn below(directory: &Path, is_left_out: impl Fn(&Path) -> bool) -> Vec<Device> {
 }
 
 /// Returns the container's device nodes and its device cgroup rules, such as `b 8:0 rwm`.
-pub fn of_container(wanted: &[runtime::Device]) -> Result<(Vec<Device>, Vec<String>)> {
-    let mut seen = Vec::new();
+pub fn resolve(requested: &[runtime::Device]) -> Result<(Vec<Device>, Vec<String>)> {
+    let mut nodes = Vec::new();
     let mut rules = Vec::new();
-    for one in wanted {
-        let host_path = &one.host_path;
+    for request in requested {
+        let host_path = &request.host_path;
         let metadata =
             fs::metadata(host_path).with_context(|| format!("stat {}", host_path.display()))?;
         let found = match Device::new(host_path, &metadata) {
             Some(device) => vec![device],
-            None if metadata.is_dir() => below(host_path, |_| false),
+            None if metadata.is_dir() => list_devices(host_path, |_| false),
             None => anyhow::bail!("{} is not a device", host_path.display()),
         };
-        let permissions = if one.permissions.is_empty() { "rwm" } else { &one.permissions };
+        let permissions = if request.permissions.is_empty() { "rwm" } else { &request.permissions };
         for mut device in found {
             rules
                 .push(format!("{} {}:{} {permissions}", device.r#type, device.major, device.minor));
-            let Some(place) = &one.container_path else { continue };
+            let Some(container_path) = &request.container_path else { continue };
             device.path = match device.path.strip_prefix(host_path) {
-                Ok(rest) if !rest.as_os_str().is_empty() => place.join(rest),
-                _ => place.clone(),
+                Ok(rest) if !rest.as_os_str().is_empty() => container_path.join(rest),
+                _ => container_path.clone(),
             };
-            seen.push(device);
+            nodes.push(device);
         }
     }
-    Ok((seen, rules))
+    Ok((nodes, rules))
 }
 
 #[cfg(test)]
@@ -118,37 +120,37 @@ mod tests {
     fn devices_yield_cgroup_rules_and_regular_files_are_rejected() {
         let with = |host: &str, container: Option<&str>, permissions: &str| {
             let container_path = container.map(PathBuf::from);
-            of_container(&[runtime::Device {
+            resolve(&[runtime::Device {
                 host_path: host.into(),
                 container_path,
                 permissions: permissions.into(),
             }])
         };
         assert_eq!(with("/dev/null", None, "").unwrap(), (vec![], vec!["c 1:3 rwm".to_owned()]));
-        let (seen, rules) = with("/dev/null", Some("/dev/x"), "r").unwrap();
+        let (nodes, rules) = with("/dev/null", Some("/dev/x"), "r").unwrap();
         assert_eq!(
-            (seen[0].path.as_path(), rules),
+            (nodes[0].path.as_path(), rules),
             (Path::new("/dev/x"), vec!["c 1:3 r".to_owned()])
         );
         assert!(with("/etc/passwd", None, "").unwrap_err().to_string().contains("is not a device"));
-        let all = of_node(Path::new("/dev"), Vec::new());
+        let all = with_host_devices(Path::new("/dev"), Vec::new());
         assert!(
             all.iter().all(|device| device.path != Path::new("/dev/null")),
             "the host's /dev/null must not be passed through"
         );
-        assert!(of_node(Path::new("/etc"), Vec::new()).is_empty());
+        assert!(with_host_devices(Path::new("/etc"), Vec::new()).is_empty());
         let known = all.len();
-        assert_eq!(of_node(Path::new("/dev"), seen).len(), known + 1);
+        assert_eq!(with_host_devices(Path::new("/dev"), nodes).len(), known + 1);
     }
 
     #[test]
     fn device_directory_keeps_its_layout() {
-        let (seen, _) = of_container(&[runtime::Device {
+        let (nodes, _) = resolve(&[runtime::Device {
             host_path: "/dev".into(),
             container_path: Some("/dev/of-node".into()),
             ..runtime::Device::default()
         }])
         .unwrap();
-        assert!(seen.iter().any(|device| device.path == Path::new("/dev/of-node/null")));
+        assert!(nodes.iter().any(|device| device.path == Path::new("/dev/of-node/null")));
     }
 }

@@ -55,14 +55,14 @@ async fn exit_code(replies: &mut Replies) -> anyhow::Result<i32> {
 }
 
 /// Reads a stream to EOF and returns its first `OUTPUT_BYTES_MAX` bytes.
-async fn capture(mut from: pipe::Receiver) -> Vec<u8> {
-    let mut kept = Vec::new();
+async fn capture(mut pipe: pipe::Receiver) -> Vec<u8> {
+    let mut captured = Vec::new();
     let mut chunk = vec![0; CHUNK_BYTES];
-    while let Ok(read @ 1..) = from.read(&mut chunk).await {
-        let room = OUTPUT_BYTES_MAX - kept.len();
-        kept.extend_from_slice(&chunk[..read.min(room)]);
+    while let Ok(read @ 1..) = pipe.read(&mut chunk).await {
+        let remaining = OUTPUT_BYTES_MAX - captured.len();
+        captured.extend_from_slice(&chunk[..read.min(remaining)]);
     }
-    kept
+    captured
 }
 
 /// Runs a command in a container of `shim` and waits for it, at most `timeout`.
@@ -80,12 +80,12 @@ pub(super) async fn run_to_completion(
         kill_on_close: true,
     });
     let run = async {
-        let (out, out_far) = pipe_pair()?;
-        let (err, err_far) = pipe_pair()?;
+        let (out, stdout_writer) = pipe_pair()?;
+        let (err, stderr_writer) = pipe_pair()?;
         let out = reader(out)?;
         let err = reader(err)?;
-        let answer = shim.call(request, vec![out_far, err_far]).await?;
-        let mut replies = Replies::new(answer)?;
+        let response = shim.call(request, vec![stdout_writer, stderr_writer]).await?;
+        let mut replies = Replies::new(response)?;
         // A background child may hold the streams open, so wait for the command's exit instead of
         // EOF.
         let stdout = tokio::spawn(capture(out));
@@ -142,43 +142,44 @@ impl Embedded {
         id: &str,
         request: ExecRequest,
     ) -> Result<ExecSession, RuntimeError> {
-        let (sandbox, wire) = self.exec_request(id, request.command, request.stdin, request.tty)?;
+        let (sandbox, shim_request) =
+            self.exec_request(id, request.command, request.stdin, request.tty)?;
         let shim = self.shim(&sandbox);
         let opened = async {
             if request.tty {
-                let answer = shim.call(wire, Vec::new()).await?;
-                return terminal_session(answer, request.stdin);
+                let response = shim.call(shim_request, Vec::new()).await?;
+                return terminal_session(response, request.stdin);
             }
-            let (out, out_far) = pipe_pair()?;
-            let (err, err_far) = pipe_pair()?;
+            let (out, stdout_writer) = pipe_pair()?;
+            let (err, stderr_writer) = pipe_pair()?;
             let out = reader(out)?;
             let err = reader(err)?;
             let mut descriptors = Vec::new();
             let mut stdin = None;
             if request.stdin {
-                let (far, near) = pipe_pair()?;
-                set_nonblocking(&near)?;
-                descriptors.push(far);
-                stdin = Some(feed(pipe::Sender::from_owned_fd(near)?));
+                let (read_end, write_end) = pipe_pair()?;
+                set_nonblocking(&write_end)?;
+                descriptors.push(read_end);
+                stdin = Some(spawn_writer(pipe::Sender::from_owned_fd(write_end)?));
             }
-            descriptors.extend([out_far, err_far]);
-            let answer = shim.call(wire, descriptors).await?;
-            let stdout = drain(out);
-            let stderr = drain(err);
+            descriptors.extend([stdout_writer, stderr_writer]);
+            let response = shim.call(shim_request, descriptors).await?;
+            let stdout = spawn_reader(out);
+            let stderr = spawn_reader(err);
             Ok(ExecSession {
                 stdin,
                 stdout,
                 stderr,
                 resize: None,
-                exit: wait(Replies::new(answer)?),
-                ends_with_input: false,
+                exit: spawn_exit_waiter(Replies::new(response)?),
+                ends_on_stdin_close: false,
             })
         };
         opened.await.map_err(|error: anyhow::Error| failed("exec", error))
     }
 }
 
-fn wait(mut replies: Replies) -> oneshot::Receiver<Result<i32, RuntimeError>> {
+fn spawn_exit_waiter(mut replies: Replies) -> oneshot::Receiver<Result<i32, RuntimeError>> {
     let (mut sender, exit) = oneshot::channel();
     tokio::spawn(async move {
         let code = tokio::select! {
@@ -192,13 +193,13 @@ fn wait(mut replies: Replies) -> oneshot::Receiver<Result<i32, RuntimeError>> {
     exit
 }
 
-pub(super) fn drain(mut from: pipe::Receiver) -> mpsc::Receiver<Bytes> {
+pub(super) fn spawn_reader(mut pipe: pipe::Receiver) -> mpsc::Receiver<Bytes> {
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     tokio::spawn(async move {
         let mut buffer = BytesMut::new();
         loop {
             buffer.reserve(CHUNK_BYTES);
-            match from.read_buf(&mut buffer).await {
+            match pipe.read_buf(&mut buffer).await {
                 Ok(1..) if sender.send(buffer.split().freeze()).await.is_ok() => {}
                 _ => return,
             }
@@ -207,11 +208,11 @@ pub(super) fn drain(mut from: pipe::Receiver) -> mpsc::Receiver<Bytes> {
     receiver
 }
 
-fn feed(mut to: pipe::Sender) -> mpsc::Sender<Bytes> {
+fn spawn_writer(mut pipe: pipe::Sender) -> mpsc::Sender<Bytes> {
     let (sender, mut receiver) = mpsc::channel::<Bytes>(CHUNKS_MAX);
     tokio::spawn(async move {
         while let Some(chunk) = receiver.recv().await {
-            if to.write_all(&chunk).await.is_err() {
+            if pipe.write_all(&chunk).await.is_err() {
                 return;
             }
         }
@@ -220,43 +221,46 @@ fn feed(mut to: pipe::Sender) -> mpsc::Sender<Bytes> {
 }
 
 /// A session whose streams share one TTY.
-fn terminal_session(mut answer: super::shim::Response, stdin: bool) -> anyhow::Result<ExecSession> {
+fn terminal_session(
+    mut response: super::shim::Response,
+    stdin: bool,
+) -> anyhow::Result<ExecSession> {
     let descriptor =
-        answer.descriptors.pop().context("the shim's response contains no terminal")?;
+        response.descriptors.pop().context("the shim's response contains no terminal")?;
     set_nonblocking(&descriptor)?;
-    let terminal = Arc::new(watched(descriptor)?);
+    let terminal = Arc::new(register_async(descriptor)?);
     let (output, stdout) = mpsc::channel(CHUNKS_MAX);
-    let screen = terminal.clone();
+    let shared_terminal = terminal.clone();
     tokio::spawn(async move {
         let mut chunk = vec![0; CHUNK_BYTES];
-        while let Ok(read @ 1..) = read_terminal(&screen, &mut chunk).await {
+        while let Ok(read @ 1..) = read_terminal(&shared_terminal, &mut chunk).await {
             if output.send(Bytes::copy_from_slice(&chunk[..read])).await.is_err() {
                 return;
             }
         }
     });
-    let (input, resize) = control(terminal, stdin);
+    let (input, resize) = terminal_channels(terminal, stdin);
     let (_, stderr) = mpsc::channel(1);
     Ok(ExecSession {
         stdin: input,
         stdout,
         stderr,
         resize: Some(resize),
-        exit: wait(Replies::new(answer)?),
-        ends_with_input: false,
+        exit: spawn_exit_waiter(Replies::new(response)?),
+        ends_on_stdin_close: false,
     })
 }
 
 /// Returns channels for a terminal's input (if `stdin` is set) and for resizing it.
-pub(super) fn control(
+pub(super) fn terminal_channels(
     terminal: Arc<AsyncFd<OwnedFd>>,
     stdin: bool,
 ) -> (Option<mpsc::Sender<Bytes>>, mpsc::Sender<(u16, u16)>) {
     let (resize, mut sizes) = mpsc::channel::<(u16, u16)>(CHUNKS_MAX);
-    let screen = Arc::clone(&terminal);
+    let shared_terminal = Arc::clone(&terminal);
     tokio::spawn(async move {
         while let Some((columns, rows)) = sizes.recv().await {
-            set_size(screen.get_ref(), columns, rows);
+            set_window_size(shared_terminal.get_ref(), columns, rows);
         }
     });
     let input = stdin.then(|| {
@@ -274,15 +278,15 @@ pub(super) fn control(
 }
 
 #[allow(unsafe_code)]
-pub(super) fn watched(descriptor: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+pub(super) fn register_async(descriptor: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     // SAFETY: the `AsyncFd` owns the descriptor, so it stays open while it is registered.
     unsafe { AsyncFd::register(descriptor) }.map_err(Into::into)
 }
 
-async fn read_terminal(terminal: &AsyncFd<OwnedFd>, into: &mut [u8]) -> io::Result<usize> {
+async fn read_terminal(terminal: &AsyncFd<OwnedFd>, buffer: &mut [u8]) -> io::Result<usize> {
     loop {
         let mut ready = terminal.readable().await?;
-        match ready.try_io(|terminal| Ok(nix::unistd::read(terminal.get_ref().as_fd(), into)?)) {
+        match ready.try_io(|terminal| Ok(nix::unistd::read(terminal.get_ref().as_fd(), buffer)?)) {
             Ok(result) => return result,
             Err(_) => continue,
         }
@@ -302,7 +306,7 @@ async fn write_terminal(terminal: &AsyncFd<OwnedFd>, mut bytes: &[u8]) -> io::Re
 }
 
 #[allow(unsafe_code)]
-fn set_size(terminal: &OwnedFd, columns: u16, rows: u16) {
+fn set_window_size(terminal: &OwnedFd, columns: u16, rows: u16) {
     let size = nix::libc::winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
     // SAFETY: TIOCSWINSZ reads one winsize from the pointer, which outlives the call; the
     // descriptor is open because it is borrowed. On failure the terminal keeps its size, which is

@@ -105,6 +105,7 @@ pub struct Options {
     /// LoadBalancer addresses in 127.0.0.0/8, which are routed from pods to the node.
     pub load_balancers: Option<crate::network::load_balancers::LoopbackRange>,
     /// Flushes stale UDP conntrack entries.
+    #[deprecated(note = "forget=>flush_conntrack")]
     pub forget: FlushConntrack,
 }
 
@@ -122,8 +123,10 @@ struct Shared {
     /// Watches the CNI network configuration; `None` if CNI is disabled.
     cni_network: Option<Arc<cni::Watcher>>,
     /// The first host ID of each range allocated to a pod's user namespace.
+    #[deprecated(note = "users=>id_ranges")]
     users: Mutex<BTreeSet<u32>>,
     /// Held while the hostPort nftables table is replaced.
+    #[deprecated(note = "host_ports=>host_ports_lock")]
     host_ports: Mutex<()>,
     /// Writable layers that had no container at startup, as after a reboot. They stay until the
     /// kubelet knows its pods.
@@ -139,18 +142,20 @@ async fn blocking<T: Send + 'static>(
     operation: &'static str,
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> Result<T, RuntimeError> {
-    let done = tokio::task::spawn_blocking(work).await.map_err(|error| failed(operation, error))?;
-    done.map_err(|error| failed(operation, error))
+    let result =
+        tokio::task::spawn_blocking(work).await.map_err(|error| failed(operation, error))?;
+    result.map_err(|error| failed(operation, error))
 }
 
 impl Embedded {
     /// Starts the runtime, and restores the sandboxes of the previous kubelet process.
     pub async fn start(mut options: Options) -> Result<Self, RuntimeError> {
         let directories = [options.run.join("sandboxes"), options.data.join("containers")];
-        let made = directories.iter().try_for_each(fs::create_dir_all);
-        made.map_err(|error| failed("start the runtime", error))?;
-        let shown = shim_binary::mount_read_only(&options.shim, &options.run.join("program"));
-        options.shim = shown.map_err(|error| failed("protect the shim", format!("{error:#}")))?;
+        let created = directories.iter().try_for_each(fs::create_dir_all);
+        created.map_err(|error| failed("start the runtime", error))?;
+        let protected = shim_binary::mount_read_only(&options.shim, &options.run.join("program"));
+        options.shim =
+            protected.map_err(|error| failed("protect the shim", format!("{error:#}")))?;
         let timeout = options.cni.as_ref().map_or(cni::DEFAULT_TIMEOUT, |cni| cni.timeout);
         let cni_network = match options.cni.clone() {
             Some(cni) => Some(cni::Watcher::start(cni, options.pod_ranges.clone()).await),
@@ -183,7 +188,7 @@ impl Embedded {
     }
 }
 
-fn image(record: &ImageRecord) -> Image {
+fn convert_image(record: &ImageRecord) -> Image {
     Image {
         id: record.id.clone(),
         repo_tags: record.tags.clone(),
@@ -205,11 +210,11 @@ impl RuntimeService for Embedded {
     }
 
     async fn run_sandbox(&self, config: SandboxConfig) -> Result<String, RuntimeError> {
-        self.make_sandbox(config).await
+        self.create_sandbox(config).await
     }
 
     async fn stop_sandbox(&self, id: &str) -> Result<(), RuntimeError> {
-        self.end_sandbox(id).await
+        self.terminate_sandbox(id).await
     }
 
     async fn remove_sandbox(&self, id: &str) -> Result<(), RuntimeError> {
@@ -234,15 +239,15 @@ impl RuntimeService for Embedded {
         config: ContainerConfig,
         _: SandboxConfig,
     ) -> Result<String, RuntimeError> {
-        self.make_container(sandbox_id, config).await
+        self.provision_container(sandbox_id, config).await
     }
 
     async fn start_container(&self, id: &str) -> Result<(), RuntimeError> {
-        self.launch_container(id).await
+        self.start_in_shim(id).await
     }
 
     async fn stop_container(&self, id: &str, grace: Duration) -> Result<(), RuntimeError> {
-        self.end_container(id, grace).await
+        self.terminate_container(id, grace).await
     }
 
     async fn remove_container(&self, id: &str) -> Result<(), RuntimeError> {
@@ -290,7 +295,7 @@ impl RuntimeService for Embedded {
     }
 
     async fn attach(&self, id: &str, stdin: bool, _tty: bool) -> Result<ExecSession, RuntimeError> {
-        self.open_attached(id, stdin).await
+        self.attach_session(id, stdin).await
     }
 
     async fn connect(
@@ -298,14 +303,14 @@ impl RuntimeService for Embedded {
         sandbox_id: &str,
         port: u16,
     ) -> Result<Box<dyn PortStream>, RuntimeError> {
-        Ok(Box::new(self.connect_inside(sandbox_id, port).await?))
+        Ok(Box::new(self.connect_in_pod(sandbox_id, port).await?))
     }
 
     async fn update_container(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
         self.limit_container(id, resources).await
     }
 
-    async fn pin_container(&self, id: &str, cpus: &str) -> Result<(), RuntimeError> {
+    async fn set_container_cpuset(&self, id: &str, cpus: &str) -> Result<(), RuntimeError> {
         self.set_cpuset(id, cpus.to_owned()).await
     }
 
@@ -332,7 +337,7 @@ impl ImageService for Embedded {
         image: &str,
         auth: Option<&RegistryAuth>,
         _sandbox: &SandboxConfig,
-        found: &Found<'_>,
+        on_resolved: &Found<'_>,
     ) -> Result<String, RuntimeError> {
         if image == crate::images::demo::NAME {
             let shared = Arc::clone(&self.shared);
@@ -341,15 +346,15 @@ impl ImageService for Embedded {
             };
             return blocking("build the demo image", install).await;
         }
-        Ok(self.shared.options.puller.pull(image, auth, found).await?.id.clone())
+        Ok(self.shared.options.puller.pull(image, auth, on_resolved).await?.id.clone())
     }
 
     async fn image_status(&self, name: &str) -> Result<Option<Image>, RuntimeError> {
-        Ok(self.shared.options.images.find(name).map(|record| image(&record)))
+        Ok(self.shared.options.images.find(name).map(|record| convert_image(&record)))
     }
 
     async fn list_images(&self) -> Result<Vec<Image>, RuntimeError> {
-        Ok(self.shared.options.images.list().iter().map(|record| image(record)).collect())
+        Ok(self.shared.options.images.list().iter().map(|record| convert_image(record)).collect())
     }
 
     async fn remove_image(&self, image: &str) -> Result<(), RuntimeError> {
@@ -361,11 +366,11 @@ impl ImageService for Embedded {
     async fn mount_image(
         &self,
         image: &str,
-        at: &std::path::Path,
+        target: &std::path::Path,
     ) -> Result<ImageVolume, RuntimeError> {
         let layers = self.layers(image).await?.unwrap_or_default();
-        let at = at.to_owned();
-        blocking("mount image", move || rootfs::mount_read_only(&layers, &at))
+        let target = target.to_owned();
+        blocking("mount image", move || rootfs::mount_read_only(&layers, &target))
             .await
             .map(|()| ImageVolume::MountedOnNode)
     }
@@ -401,32 +406,36 @@ impl CgroupManager for Embedded {
         self.limit(record.cgroup, resources).await
     }
 
-    async fn limit_group(&self, group: &str, resources: Resources) -> Result<(), RuntimeError> {
+    async fn limit_parent_cgroup(
+        &self,
+        name: &str,
+        resources: Resources,
+    ) -> Result<(), RuntimeError> {
         let runtime = self.clone();
-        let group = group.to_owned();
+        let name = name.to_owned();
         let limit = move || {
-            runtime.driver().limit_parent(&runtime.shared.options.hierarchies, &group, resources)
+            runtime.driver().limit_parent(&runtime.shared.options.hierarchies, &name, resources)
         };
         blocking("set pod cgroup limits", limit).await
     }
 
     async fn sandbox_stats(&self, id: &str) -> Result<SandboxStats, RuntimeError> {
-        self.stats_of_sandbox(id).await
+        self.read_sandbox_stats(id).await
     }
 
     async fn node_stats(&self) -> Result<NodeStats, RuntimeError> {
-        self.stats_of_node().await
+        self.read_node_stats().await
     }
 
     async fn container_stats(&self, id: &str) -> Result<ContainerStats, RuntimeError> {
-        self.stats_of_container(id).await
+        self.read_container_stats(id).await
     }
 
     async fn cgroup_details(&self, name: &str) -> Result<CgroupDetails, RuntimeError> {
-        self.details_of_cgroup(name.to_owned()).await
+        self.read_cgroup_details(name.to_owned()).await
     }
 
     async fn container_details(&self, id: &str) -> Result<CgroupDetails, RuntimeError> {
-        self.details_of_container(id).await
+        self.read_container_details(id).await
     }
 }

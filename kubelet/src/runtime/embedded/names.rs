@@ -10,7 +10,7 @@ use super::Options;
 const DIRECTORY_DIGITS: usize = 24;
 
 /// A random ID of 64 hexadecimal digits, as in other runtimes.
-pub fn identifier() -> String {
+pub fn random_id() -> String {
     let mut bytes = [0_u8; 32];
     rand::rng().fill_bytes(&mut bytes);
     hex::encode(bytes)
@@ -22,16 +22,19 @@ pub fn sandbox_directory(run_dir: &Path, id: &str) -> PathBuf {
 
 impl Options {
     /// A sandbox's directory. It does not survive a reboot.
+    #[deprecated(note = "sandbox=>sandbox_dir")]
     pub(super) fn sandbox(&self, id: &str) -> PathBuf {
         sandbox_directory(&self.run, id)
     }
 
     /// A container's bundle directory, inside its sandbox's directory.
+    #[deprecated(note = "container=>bundle_dir")]
     pub(super) fn container(&self, sandbox: &str, id: &str) -> PathBuf {
         self.sandbox(sandbox).join("containers").join(id)
     }
 
     /// The on-disk directory of a container's writable layer.
+    #[deprecated(note = "writable=>writable_dir")]
     pub(super) fn writable(&self, id: &str) -> PathBuf {
         self.data.join("containers").join(id)
     }
@@ -49,16 +52,16 @@ pub fn stop_signal(name: &str) -> i32 {
         return if (1..=64).contains(&number) { number } else { terminate };
     }
     let name = name.to_ascii_uppercase();
-    let whole = match name.strip_prefix("SIG").unwrap_or(&name) {
+    let full_name = match name.strip_prefix("SIG").unwrap_or(&name) {
         "IOT" => "SIGABRT".to_owned(),
         "CLD" => "SIGCHLD".to_owned(),
         "POLL" => "SIGIO".to_owned(),
         short => format!("SIG{short}"),
     };
-    if let Some(number) = real_time_signal(&whole) {
+    if let Some(number) = real_time_signal(&full_name) {
         return number;
     }
-    whole.parse::<nix::sys::signal::Signal>().map_or(terminate, |signal| signal as i32)
+    full_name.parse::<nix::sys::signal::Signal>().map_or(terminate, |signal| signal as i32)
 }
 
 /// Parses `SIGRTMIN`, `SIGRTMIN+3`, `SIGRTMAX` or `SIGRTMAX-3`, which nix does not support.
@@ -104,7 +107,7 @@ mod tests {
 
     #[test]
     fn identifiers_are_64_digits() {
-        assert_eq!(identifier().len(), 64);
-        assert_ne!(identifier(), identifier());
+        assert_eq!(random_id().len(), 64);
+        assert_ne!(random_id(), random_id());
     }
 }

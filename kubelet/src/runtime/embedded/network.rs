@@ -54,7 +54,7 @@ impl Embedded {
     }
 
     /// Returns the reason that the pod network is not ready, or `None` if it is ready.
-    pub(super) fn network_problem(&self) -> Option<String> {
+    pub(super) fn network_not_ready_reason(&self) -> Option<String> {
         if !self.has_external_network() && self.shared.options.pod_ranges.borrow().is_empty() {
             return Some("the node has no pod addresses yet".to_owned());
         }

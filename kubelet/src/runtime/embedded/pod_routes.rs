@@ -35,30 +35,31 @@ impl Embedded {
 
     /// Restores missing routes, at startup and periodically.
     pub(super) async fn maintain_routes(self) {
-        let mut set: Option<Instant> = None;
-        let mut last_reported = String::new();
+        let mut last_applied: Option<Instant> = None;
+        let mut last_error = String::new();
         loop {
             self.retire_unreachable_sandboxes();
             let pods = self.shared.state.connected();
-            let is_due = set.is_none_or(|set| set.elapsed() >= RESYNC_PERIOD);
+            let is_due =
+                last_applied.is_none_or(|last_applied| last_applied.elapsed() >= RESYNC_PERIOD);
             let node_addresses = self.shared.options.node_addresses.clone();
-            let kept = blocking("restore pod routes", move || {
+            let restored = blocking("restore pod routes", move || {
                 let is_needed = !pods.is_empty() && (is_due || route_table::lacks(ranges(&pods)));
                 if is_needed {
                     pod::restore_routes(pods, node_addresses)?;
                 }
                 Ok(is_needed)
             });
-            match kept.await {
+            match restored.await {
                 Ok(true) => {
-                    set = Some(Instant::now());
-                    last_reported.clear();
+                    last_applied = Some(Instant::now());
+                    last_error.clear();
                 }
                 Ok(false) => {}
-                Err(error) if error.to_string() == last_reported => {}
+                Err(error) if error.to_string() == last_error => {}
                 Err(error) => {
                     tracing::warn!(%error, "pods may be unreachable; retrying");
-                    last_reported = error.to_string();
+                    last_error = error.to_string();
                 }
             }
             tokio::time::sleep(CHECK_PERIOD).await;

@@ -48,8 +48,8 @@ pub struct SandboxRecord {
     #[serde(default)]
     pub host_ports: Vec<crate::network::host_ports::HostPort>,
     /// The host UID that the pod's root maps to; `None` without a user namespace.
-    #[serde(default)]
-    pub first_user: Option<u32>,
+    #[serde(default, rename = "first_user")]
+    pub first_host_id: Option<u32>,
 }
 
 impl SandboxRecord {

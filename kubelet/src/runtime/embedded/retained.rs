@@ -39,12 +39,12 @@ impl Embedded {
         };
         // A directory can be the upper layer of only one mount.
         let (_, containers) = self.shared.state.of_pod(pod_uid);
-        for earlier in containers
+        for previous in containers
             .iter()
             .filter(|other| other.name == record.name && other.state != ContainerState::Running)
         {
             rootfs::unmount_below(
-                &options.container(&earlier.sandbox_id, &earlier.id).join("rootfs"),
+                &options.container(&previous.sandbox_id, &previous.id).join("rootfs"),
             )?;
         }
         Ok(options.retained_layers().join(key))
@@ -57,7 +57,7 @@ impl Embedded {
         for layer in layers {
             let directory = options.retained_layers().join(&layer.key);
             if let Some(previous) = layer.previous.as_ref().filter(|_| !directory.exists())
-                && let Err(error) = self.take_over(previous, &directory)
+                && let Err(error) = self.adopt_layer(previous, &directory)
             {
                 tracing::warn!(
                     layer = layer.key,
@@ -86,7 +86,7 @@ impl Embedded {
 
     /// Moves the writable layer of a container of 0.3.0, which may be running: its mounts follow
     /// the directories.
-    fn take_over(&self, previous: &PreviousContainer, target: &Path) -> Result<()> {
+    fn adopt_layer(&self, previous: &PreviousContainer, target: &Path) -> Result<()> {
         let options = &self.shared.options;
         let source = options.writable(&previous.id);
         // The ID comes from the pod's status, and must not name another directory.
@@ -104,8 +104,8 @@ impl Embedded {
             &previous.mount_points.iter().map(mount).collect::<Vec<_>>(),
         );
         // That release names the directories of an image's volumes by their position.
-        for (number, path) in paths.iter().enumerate() {
-            let numbered = source.join("volumes").join(number.to_string());
+        for (index, path) in paths.iter().enumerate() {
+            let numbered = source.join("volumes").join(index.to_string());
             if numbered.exists() {
                 fs::rename(&numbered, numbered.with_file_name(directory_name(path)))?;
             }

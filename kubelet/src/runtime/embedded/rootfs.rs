@@ -23,7 +23,7 @@ use crate::{disk, mount_table, user_namespace, walk};
 /// Maximum length of the options that mount(2) accepts on every architecture.
 const MOUNT_OPTIONS_MAX: usize = 4095;
 /// Directory of this process's file descriptors.
-const DESCRIPTORS: &str = "/proc/self/fd/";
+const FD_DIRECTORY: &str = "/proc/self/fd/";
 
 /// Mounts an overlay of `layers` (lowest first) and the `writable` directory at `root`, owned by
 /// `owner`.
@@ -53,47 +53,49 @@ pub fn mount_overlay(layers: &[PathBuf], writable: &Path, root: &Path, owner: u3
     )
 }
 
-/// Mounts `layers` (lowest first) read-only at `at`. Idempotent.
-pub fn mount_read_only(layers: &[PathBuf], at: &Path) -> Result<()> {
-    fs::create_dir_all(at).with_context(|| format!("create {}", at.display()))?;
-    if mount_table::is_mount_point(&at.canonicalize()?)? {
+/// Mounts `layers` (lowest first) read-only at `target`. Idempotent.
+pub fn mount_read_only(layers: &[PathBuf], target: &Path) -> Result<()> {
+    fs::create_dir_all(target).with_context(|| format!("create {}", target.display()))?;
+    if mount_table::is_mount_point(&target.canonicalize()?)? {
         return Ok(());
     }
     // Without an upper directory, overlayfs requires two lower ones, so add an empty bottom layer.
-    let empty = at.with_extension("empty");
+    let empty = target.with_extension("empty");
     fs::create_dir_all(&empty).with_context(|| format!("create {}", empty.display()))?;
-    stack(std::iter::once(&empty).chain(layers), &[], at, MsFlags::MS_RDONLY)
+    stack(std::iter::once(&empty).chain(layers), &[], target, MsFlags::MS_RDONLY)
 }
 
-/// Mounts an overlay of `layers`, lowest first. `others` maps further mount options, such as
-/// `upperdir`, to directories.
+/// Mounts an overlay of `layers`, lowest first. `extra_directories` maps further mount options,
+/// such as `upperdir`, to directories.
 ///
 /// Mount options are limited to one page, which about thirty layer paths would fill, so directories
 /// are passed as `/proc/self/fd` paths.
+#[deprecated(note = "stack=>mount_layers")]
 pub fn stack<'a>(
     layers: impl DoubleEndedIterator<Item = &'a PathBuf>,
-    others: &[(&str, &PathBuf)],
-    at: &Path,
+    extra_directories: &[(&str, &PathBuf)],
+    target: &Path,
     flags: MsFlags,
 ) -> Result<()> {
     let mut directories = Vec::new();
     let mut open = |directory: &PathBuf| -> Result<String> {
         let open = File::options().read(true).custom_flags(O_PATH | O_DIRECTORY).open(directory);
         let open = open.with_context(|| format!("open {}", directory.display()))?;
-        let name = format!("{DESCRIPTORS}{}", open.as_raw_fd());
+        let name = format!("{FD_DIRECTORY}{}", open.as_raw_fd());
         directories.push(open);
         Ok(name)
     };
     let lower = layers.rev().map(&mut open).collect::<Result<Vec<_>>>()?;
     let mut options = format!("lowerdir={}", lower.join(":"));
-    for (option, directory) in others {
+    for (option, directory) in extra_directories {
         options += &format!(",{option}={}", open(directory)?);
     }
     if user_namespace::is_inside() {
         options += ",userxattr";
     }
-    let at = &std::path::absolute(at)?;
-    let mount = |options: &str| mount(Some("overlay"), at, Some("overlay"), flags, Some(options));
+    let target = &std::path::absolute(target)?;
+    let mount =
+        |options: &str| mount(Some("overlay"), target, Some("overlay"), flags, Some(options));
     let mounted = if options.len() <= MOUNT_OPTIONS_MAX {
         mount(&options)
     } else {
@@ -101,20 +103,20 @@ pub fn stack<'a>(
         // requires a thread with its own working directory.
         let relative = || {
             unshare(CloneFlags::CLONE_FS)?;
-            nix::unistd::chdir(DESCRIPTORS)?;
-            mount(&options.replace(DESCRIPTORS, ""))
+            nix::unistd::chdir(FD_DIRECTORY)?;
+            mount(&options.replace(FD_DIRECTORY, ""))
         };
         std::thread::scope(|scope| scope.spawn(relative).join())
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     };
-    mounted.with_context(|| format!("mount {} layers at {}", lower.len(), at.display()))
+    mounted.with_context(|| format!("mount {} layers at {}", lower.len(), target.display()))
 }
 
 /// Mounts the tmpfs that a pod's containers share as /dev/shm.
-pub fn mount_shared_memory(at: &Path) -> Result<()> {
-    fs::create_dir_all(at)?;
+pub fn mount_shared_memory(target: &Path) -> Result<()> {
+    fs::create_dir_all(target)?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    mount(Some("shm"), at, Some("tmpfs"), flags, Some("mode=1777,size=65536k"))
+    mount(Some("shm"), target, Some("tmpfs"), flags, Some("mode=1777,size=65536k"))
         .context("mount shared memory")
 }
 
@@ -148,12 +150,13 @@ pub struct User {
 
 /// Resolves `user` or `user:group`, each a name or a number, against the texts of `/etc/passwd` and
 /// `/etc/group`.
-pub fn user(wanted: &str, passwd: &str, group: &str) -> Result<User> {
+#[deprecated(note = "user=>resolve_user")]
+pub fn user(user_spec: &str, passwd: &str, group: &str) -> Result<User> {
     let (name, group_name) =
-        wanted.split_once(':').map_or((wanted, None), |(name, group)| (name, Some(group)));
-    let users = entries(passwd);
-    let groups = entries(group);
-    let entry = match id(name)? {
+        user_spec.split_once(':').map_or((user_spec, None), |(name, group)| (name, Some(group)));
+    let users = parse_entries(passwd);
+    let groups = parse_entries(group);
+    let entry = match parse_id(name)? {
         Some(uid) => users.iter().find(|entry| entry.id == uid).ok_or(uid),
         None => match users.iter().find(|entry| entry.name == name) {
             Some(entry) => Ok(entry),
@@ -161,7 +164,7 @@ pub fn user(wanted: &str, passwd: &str, group: &str) -> Result<User> {
         },
     };
     let uid = entry.map_or_else(|uid| uid, |entry| entry.id);
-    let gid = match (group_name, group_name.map(id).transpose()?.flatten()) {
+    let gid = match (group_name, group_name.map(parse_id).transpose()?.flatten()) {
         (_, Some(gid)) => gid,
         (Some(name), None) => match groups.iter().find(|group| group.name == name) {
             Some(group) => group.id,
@@ -187,7 +190,7 @@ pub fn user(wanted: &str, passwd: &str, group: &str) -> Result<User> {
 
 /// Parses a user or group ID; `None` for a name. A number is never treated as a name, since an
 /// image could name its root user `1000`.
-fn id(text: &str) -> Result<Option<u32>> {
+fn parse_id(text: &str) -> Result<Option<u32>> {
     match text.parse::<i128>() {
         Ok(number) if (0..=i128::from(i32::MAX)).contains(&number) => {
             Ok(Some(u32::try_from(number)?))
@@ -211,7 +214,7 @@ impl<'a> Entry<'a> {
     }
 }
 
-fn entries(text: &str) -> Vec<Entry<'_>> {
+fn parse_entries(text: &str) -> Vec<Entry<'_>> {
     let lines = text
         .lines()
         .map(str::trim)
@@ -253,12 +256,12 @@ mod tests {
             ("5000", (5000, 0, "/", vec![])),
             ("5000:6000", (5000, 6000, "/", vec![])),
         ];
-        for (wanted, (uid, gid, home, groups)) in cases {
-            let found = user(wanted, PASSWD, GROUP).unwrap();
+        for (user_spec, (uid, gid, home, groups)) in cases {
+            let found = user(user_spec, PASSWD, GROUP).unwrap();
             assert_eq!(
                 (found.uid, found.gid, found.home.as_str(), found.groups),
                 (uid, gid, home, groups),
-                "{wanted}"
+                "{user_spec}"
             );
         }
         for wrong in ["nobody-here", "nginx:nothing", "-1", "4294967296", "0:2147483648", "1:2:3"] {
@@ -282,8 +285,11 @@ mod tests {
         mount_overlay(&layers, &long.join("writable"), &root, 0).unwrap();
         mount_read_only(&layers, &image).unwrap();
         mount_overlay(&[], &long.join("scratch"), &directory.path().join("scratch"), 0).unwrap();
-        let seen = [&root, &image].map(|at| {
-            (fs::read_to_string(at.join("highest")).unwrap(), fs::read_dir(at).unwrap().count())
+        let seen = [&root, &image].map(|target| {
+            (
+                fs::read_to_string(target.join("highest")).unwrap(),
+                fs::read_dir(target).unwrap().count(),
+            )
         });
         let written = fs::write(root.join("new"), "")
             .and_then(|()| fs::metadata(long.join("writable/upper/new")));

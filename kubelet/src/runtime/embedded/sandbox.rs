@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// How long a shim may take to exit after a shutdown request.
-const STOP_DEADLINE: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Accepted RuntimeClass handlers. Manifests written for other runtimes use `runc` for ordinary
 /// containers.
@@ -43,7 +43,10 @@ impl Embedded {
     }
 
     /// Creates a sandbox, rolling back on failure.
-    pub(super) async fn make_sandbox(&self, config: SandboxConfig) -> Result<String, RuntimeError> {
+    pub(super) async fn create_sandbox(
+        &self,
+        config: SandboxConfig,
+    ) -> Result<String, RuntimeError> {
         let runs_processes = config.runtime_handler == crate::runtime::PROCESS_HANDLER;
         if runs_processes {
             super::process::hidden_paths(&self.shared.options)
@@ -52,12 +55,16 @@ impl Embedded {
             let message = format!("no runtime for {:?} is configured", config.runtime_handler);
             return Err(failed("failed to get sandbox runtime", message));
         }
-        let id = names::identifier();
-        let first_user = if config.own_users { Some(self.take_users()?) } else { None };
+        let id = names::random_id();
+        let first_host_id =
+            if config.has_user_namespace { Some(self.allocate_id_range()?) } else { None };
         let uses_cni = !config.host_network && self.has_external_network();
-        let addresses =
-            if config.host_network || uses_cni { Ok(Vec::new()) } else { self.take_addresses(&id) };
-        let addresses = addresses.inspect_err(|_| self.free_users(first_user))?;
+        let addresses = if config.host_network || uses_cni {
+            Ok(Vec::new())
+        } else {
+            self.allocate_addresses(&id)
+        };
+        let addresses = addresses.inspect_err(|_| self.release_id_range(first_host_id))?;
         let mut record = SandboxRecord {
             id: id.clone(),
             pod_uid: config.pod_uid.clone(),
@@ -75,15 +82,15 @@ impl Embedded {
             created_at: now(),
             shim_pid: 0,
             host_ports: config.host_ports.clone(),
-            first_user,
+            first_host_id,
         };
         match self.build_sandbox(&mut record, &config).await {
             Ok(()) => Ok(id),
             Err(error) => {
-                if let Err(left) = self.clean_sandbox(&record).await {
+                if let Err(cleanup_error) = self.clean_up_sandbox(&record).await {
                     tracing::warn!(
                         sandbox = record.id,
-                        error = %left,
+                        error = %cleanup_error,
                         "cannot clean up after a failed sandbox creation",
                     );
                 }
@@ -99,26 +106,30 @@ impl Embedded {
     ) -> Result<(), RuntimeError> {
         let directory = self.shared.options.sandbox(&record.id);
         let runtime = self.clone();
-        let first = record.clone();
+        let initial_record = record.clone();
         let resources = config.resources.clone();
         let host_ipc = config.host_ipc;
-        let place = directory.clone();
+        let path = directory.clone();
         blocking("create sandbox", move || {
-            fs::create_dir_all(place.join("containers"))
+            fs::create_dir_all(path.join("containers"))
                 .context("create the sandbox's directory")?;
-            protect(&place, first.first_user)
+            restrict_access(&path, initial_record.first_host_id)
                 .context("restrict access to the sandbox's directory")?;
-            records::write(&place, &first)?;
-            fs::create_dir_all(&first.log_directory).context("create the pod's log directory")?;
+            records::write(&path, &initial_record)?;
+            fs::create_dir_all(&initial_record.log_directory)
+                .context("create the pod's log directory")?;
             let hierarchies = &runtime.shared.options.hierarchies;
-            hierarchies.create(&first.cgroup, &table::limits(hierarchies.version(), &resources))?;
-            hierarchies.limit_pages(&first.cgroup, &resources.pages)?;
+            hierarchies.create(
+                &initial_record.cgroup,
+                &table::limits(hierarchies.version(), &resources),
+            )?;
+            hierarchies.limit_huge_pages(&initial_record.cgroup, &resources.pages)?;
             if host_ipc {
-                std::os::unix::fs::symlink("/dev/shm", place.join("shm"))
+                std::os::unix::fs::symlink("/dev/shm", path.join("shm"))
                     .context("link the node's /dev/shm")?;
                 return Ok(());
             }
-            rootfs::mount_shared_memory(&place.join("shm"))
+            rootfs::mount_shared_memory(&path.join("shm"))
         })
         .await?;
         let settings = Settings {
@@ -127,18 +138,18 @@ impl Embedded {
             sysctls: config.sysctls.clone(),
             host_ipc: config.host_ipc,
             share_processes: config.share_processes,
-            first_user: record.first_user,
+            first_host_id: record.first_host_id,
         };
         let state = self.shared.state.clone();
         let id = record.id.clone();
         let started = self
             .shim(&record.id)
-            .start(&self.shared.options.shim, &settings, move || state.shim_ended(&id))
+            .start(&self.shared.options.shim, &settings, move || state.record_shim_exit(&id))
             .await;
         record.shim_pid = started.map_err(|error| failed("start shim", error))?;
         self.connect_network(record, config).await?;
-        let whole = record.clone();
-        blocking("create sandbox", move || Ok(records::write(&directory, &whole)?)).await?;
+        let final_record = record.clone();
+        blocking("create sandbox", move || Ok(records::write(&directory, &final_record)?)).await?;
         let id = record.id.clone();
         let has_ports = !record.host_ports.is_empty();
         self.shared.state.add_sandbox(record.clone(), true);
@@ -155,7 +166,7 @@ impl Embedded {
         let runtime = self.clone();
         blocking("set up host ports", move || {
             // Serialize updates, so that the newest state is applied last.
-            let _turn = runtime.shared.host_ports.lock();
+            let _guard = runtime.shared.host_ports.lock();
             let ports = runtime.shared.state.host_ports();
             let options = &runtime.shared.options;
             let ruleset = runtime.host_port_rules(&ports);
@@ -227,6 +238,7 @@ impl Embedded {
     }
 
     /// Spawns a task that receives the shim's events until it exits.
+    #[deprecated(note = "listen=>watch_shim")]
     fn listen(&self, id: String) {
         let shim = self.shim(&id);
         let state = self.shared.state.clone();
@@ -239,57 +251,58 @@ impl Embedded {
                     "the shim closed the connection"
                 );
             }
-            state.shim_ended(&id);
+            state.record_shim_exit(&id);
             // Release the CNI resources here, because the kubelet does not stop the sandbox of a
             // terminated pod whose shim has died.
             cni.release(&id).await;
         });
     }
 
-    fn take_users(&self) -> Result<u32, RuntimeError> {
-        let mut taken = self.shared.users.lock();
-        let first = users::free(&taken, rand::random());
-        let first = first.ok_or_else(|| {
+    fn allocate_id_range(&self) -> Result<u32, RuntimeError> {
+        let mut in_use = self.shared.users.lock();
+        let range_start = users::free(&in_use, rand::random());
+        let range_start = range_start.ok_or_else(|| {
             failed("create sandbox", "the node has no free user ID range for the pod")
         })?;
-        taken.insert(first);
-        Ok(first)
+        in_use.insert(range_start);
+        Ok(range_start)
     }
 
-    fn free_users(&self, first: Option<u32>) {
-        if let Some(first) = first {
-            self.shared.users.lock().remove(&first);
+    fn release_id_range(&self, range_start: Option<u32>) {
+        if let Some(range_start) = range_start {
+            self.shared.users.lock().remove(&range_start);
         }
     }
 
     /// Allocates one address from each of the node's pod CIDRs.
-    fn take_addresses(&self, sandbox: &str) -> Result<Vec<IpAddr>, RuntimeError> {
+    fn allocate_addresses(&self, sandbox: &str) -> Result<Vec<IpAddr>, RuntimeError> {
         let ranges = self.shared.options.pod_ranges.borrow().clone();
         if ranges.is_empty() {
             return Err(failed("set up the pod network", "the node has no pod CIDR yet"));
         }
-        let given = self.shared.addresses.lock().take(&ranges, sandbox);
-        given.ok_or_else(|| failed("set up the pod network", "the node has no free pod address"))
+        let allocated = self.shared.addresses.lock().take(&ranges, sandbox);
+        allocated
+            .ok_or_else(|| failed("set up the pod network", "the node has no free pod address"))
     }
 
     /// Kills a sandbox's processes and tears down its network.
-    pub(super) async fn end_sandbox(&self, id: &str) -> Result<(), RuntimeError> {
+    pub(super) async fn terminate_sandbox(&self, id: &str) -> Result<(), RuntimeError> {
         let Some(record) = self.shared.state.sandbox(id) else { return Ok(()) };
         if self.shared.state.is_ready(id) {
             // An unresponsive shim and its containers are killed below.
             if let Err(error) = self.shim(id).call(Request::Shutdown, Vec::new()).await {
                 tracing::debug!(sandbox = id, %error, "the shim does not respond");
             }
-            let gone = self.wait_for_shim(id);
-            if tokio::time::timeout(STOP_DEADLINE, gone).await.is_err() {
+            let exited = self.wait_for_shim(id);
+            if tokio::time::timeout(STOP_TIMEOUT, exited).await.is_err() {
                 kill_shim(&record, &self.shared.options.sandbox(id));
             }
         }
-        self.shared.state.shim_ended(id);
+        self.shared.state.record_shim_exit(id);
         if !record.host_ports.is_empty() {
             self.sync_host_ports(None).await?;
         }
-        self.clear_sandbox(&record).await
+        self.release_network_and_processes(&record).await
     }
 
     async fn wait_for_shim(&self, id: &str) {
@@ -302,7 +315,10 @@ impl Embedded {
 
     /// Tears down the network and kills the processes in the containers' cgroups. Keeps the
     /// records.
-    async fn clear_sandbox(&self, record: &SandboxRecord) -> Result<(), RuntimeError> {
+    async fn release_network_and_processes(
+        &self,
+        record: &SandboxRecord,
+    ) -> Result<(), RuntimeError> {
         if record.has_veth() {
             // Chained plugins need the pod's interface for DEL, and its address must not be reused
             // before then.
@@ -333,16 +349,16 @@ impl Embedded {
         for container in self.shared.state.containers_of(id) {
             self.delete_container(&container.id).await?;
         }
-        self.clean_sandbox(&record).await?;
+        self.clean_up_sandbox(&record).await?;
         self.shared.state.remove_sandbox(id);
         Ok(())
     }
 
     /// Removes all resources of a sandbox, even a partially created one.
-    async fn clean_sandbox(&self, record: &SandboxRecord) -> Result<(), RuntimeError> {
+    async fn clean_up_sandbox(&self, record: &SandboxRecord) -> Result<(), RuntimeError> {
         let directory = self.shared.options.sandbox(&record.id);
         kill_shim(record, &directory);
-        self.clear_sandbox(record).await?;
+        self.release_network_and_processes(record).await?;
         let runtime = self.clone();
         let record = record.clone();
         // Another sandbox of the pod may be using the pod's cgroup.
@@ -358,7 +374,7 @@ impl Embedded {
                 runtime.shared.options.hierarchies.remove(&record.cgroup)?;
             }
             rootfs::remove_directory(&directory)?;
-            runtime.free_users(record.first_user);
+            runtime.release_id_range(record.first_host_id);
             Ok(())
         })
         .await
@@ -383,7 +399,7 @@ impl Embedded {
                 continue;
             };
             if record.shim_pid == 0 {
-                match self.clean_sandbox(&record).await {
+                match self.clean_up_sandbox(&record).await {
                     Ok(()) => continue,
                     // Cleanup is retried later, at the latest when the pod is removed.
                     Err(error) => {
@@ -392,7 +408,7 @@ impl Embedded {
                 }
             }
             self.shared.addresses.lock().note(&record.addresses().collect::<Vec<_>>(), &record.id);
-            self.shared.users.lock().extend(record.first_user);
+            self.shared.users.lock().extend(record.first_host_id);
             let alive = dir.join(SOCKET).exists() && is_shim(record.shim_pid, &dir);
             let id = record.id.clone();
             self.shared.state.add_sandbox(record, alive);
@@ -401,7 +417,7 @@ impl Embedded {
                 self.shared.cni.adopt(&id);
                 self.listen(id);
             } else {
-                self.shared.state.shim_ended(&id);
+                self.shared.state.record_shim_exit(&id);
             }
         }
         self.find_orphaned_layers()
@@ -426,22 +442,22 @@ impl Embedded {
         let directories = fs::read_dir(self.shared.options.data.join("containers"));
         let directories =
             directories.map_err(|error| failed("remove old containers", error))?.flatten();
-        let is_left = |dir: &fs::DirEntry| {
+        let is_orphaned = |dir: &fs::DirEntry| {
             self.shared.state.container(&dir.file_name().to_string_lossy()).is_none()
         };
         *self.shared.orphaned_layers.lock() =
-            directories.filter(is_left).map(|dir| dir.path()).collect();
+            directories.filter(is_orphaned).map(|dir| dir.path()).collect();
         Ok(())
     }
 }
 
 /// Denies other host users access to a pod's files, such as its environment. The root of the pod's
 /// user namespace can still traverse the directory.
-fn protect(directory: &Path, first_user: Option<u32>) -> io::Result<()> {
-    chown(directory, None, first_user)?;
+fn restrict_access(directory: &Path, first_host_id: Option<u32>) -> io::Result<()> {
+    chown(directory, None, first_host_id)?;
     fs::set_permissions(
         directory,
-        Permissions::from_mode(if first_user.is_some() { 0o710 } else { 0o700 }),
+        Permissions::from_mode(if first_host_id.is_some() { 0o710 } else { 0o700 }),
     )
 }
 
@@ -487,8 +503,8 @@ mod tests {
     fn sandbox_directory_is_inaccessible_to_other_users() {
         let directory = tempfile::tempdir().unwrap();
         let own = nix::unistd::getgid().as_raw();
-        for (first_user, mode) in [(None, 0o700), (Some(own), 0o710)] {
-            protect(directory.path(), first_user).unwrap();
+        for (first_host_id, mode) in [(None, 0o700), (Some(own), 0o710)] {
+            restrict_access(directory.path(), first_host_id).unwrap();
             let metadata = directory.path().metadata().unwrap();
             assert_eq!((metadata.mode() & 0o777, metadata.gid()), (mode, own));
         }

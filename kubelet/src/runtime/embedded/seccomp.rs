@@ -87,11 +87,11 @@ const ENOSYS: u32 = 38;
 
 /// The `RuntimeDefault` profile: an allowlist of the syscalls that common programs use.
 fn default_profile(capabilities: &[String]) -> Value {
-    let has = |name: &str| capabilities.iter().any(|held| held == name);
-    let own =
+    let has = |name: &str| capabilities.iter().any(|granted| granted == name);
+    let extra_syscalls =
         BY_CAPABILITY.iter().filter(|(capability, _)| has(capability)).map(|(_, calls)| *calls);
     let names: Vec<&str> =
-        [ALLOWED].into_iter().chain(own).flat_map(str::split_whitespace).collect();
+        [ALLOWED].into_iter().chain(extra_syscalls).flat_map(str::split_whitespace).collect();
     let allow = |name: &str, args: Value| {
         json!({
             "names": [name],
@@ -122,21 +122,22 @@ fn default_profile(capabilities: &[String]) -> Value {
     json!({"defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": EPERM, "syscalls": syscalls})
 }
 
-/// The container's profile, if any. `local` is the loaded Localhost profile.
+/// The container's profile, if any. `localhost_profile` is the loaded Localhost profile.
 pub fn profile(
     config: &ContainerConfig,
     capabilities: &[String],
-    local: Option<&Value>,
+    localhost_profile: Option<&Value>,
 ) -> Option<Value> {
     match &config.seccomp {
         _ if config.privileged => None,
         Seccomp::Unconfined => None,
         Seccomp::RuntimeDefault => Some(default_profile(capabilities)),
-        Seccomp::Localhost(_) => local.cloned(),
+        Seccomp::Localhost(_) => localhost_profile.cloned(),
     }
 }
 
 /// Loads the container's Localhost profile, if it has one.
+#[deprecated(note = "local=>load_localhost_profile")]
 pub fn local(seccomp: &Seccomp) -> anyhow::Result<Option<Value>> {
     let Seccomp::Localhost(path) = seccomp else { return Ok(None) };
     let read =
@@ -182,15 +183,15 @@ mod tests {
     fn localhost_profile_is_loaded_or_error_names_the_file() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("own.json");
-        let wanted = Seccomp::Localhost(file.clone());
-        let error = format!("{:#}", local(&wanted).unwrap_err());
+        let setting = Seccomp::Localhost(file.clone());
+        let error = format!("{:#}", local(&setting).unwrap_err());
         assert!(
             error.starts_with("cannot load seccomp profile") && error.contains("own.json"),
             "{error}"
         );
         fs::write(&file, r#"{"defaultAction": "SCMP_ACT_ALLOW"}"#).unwrap();
-        let read = local(&wanted).unwrap();
-        let config = ContainerConfig { seccomp: wanted, ..ContainerConfig::default() };
+        let read = local(&setting).unwrap();
+        let config = ContainerConfig { seccomp: setting, ..ContainerConfig::default() };
         assert_eq!(
             profile(&config, &[], read.as_ref()).unwrap()["defaultAction"],
             "SCMP_ACT_ALLOW"

@@ -21,7 +21,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use crate::open_files;
 
 /// Timeout for a new shim to report that it is ready.
-const START_DEADLINE: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a shim's response. Creating a container can take a while on a slow disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -39,7 +39,7 @@ pub struct Response {
     /// The connection, for reading subsequent replies.
     pub stream: UnixStream,
     /// Bytes read from `stream` but not yet decoded.
-    pub rest: Vec<u8>,
+    pub buffer: Vec<u8>,
 }
 
 impl Shim {
@@ -51,13 +51,13 @@ impl Shim {
         self.directory.join(SOCKET).exists()
     }
 
-    /// Starts the shim, waits until it listens, and returns its PID. `ended` is called when it
+    /// Starts the shim, waits until it listens, and returns its PID. `on_exit` is called when it
     /// exits.
     pub async fn start(
         &self,
         program: &Path,
         settings: &Settings,
-        ended: impl FnOnce() + Send + 'static,
+        on_exit: impl FnOnce() + Send + 'static,
     ) -> Result<u32> {
         fs::write(self.directory.join(SETTINGS), serde_json::to_vec(settings)?)
             .context("write the shim's settings")?;
@@ -79,7 +79,7 @@ impl Shim {
         let output = child.stdout.take().context("the shim has no output")?;
         let mut line = String::new();
         let mut output = BufReader::new(output);
-        let read = tokio::time::timeout(START_DEADLINE, output.read_line(&mut line)).await;
+        let read = tokio::time::timeout(START_TIMEOUT, output.read_line(&mut line)).await;
         if !matches!(read, Ok(Ok(_))) || line.trim() != READY {
             // The shim may have exited already.
             let _ = child.start_kill();
@@ -89,7 +89,7 @@ impl Shim {
         tokio::spawn(async move {
             // Reap the shim. Its exit status is not needed.
             let _ = child.wait().await;
-            ended();
+            on_exit();
         });
         Ok(pid)
     }
@@ -98,22 +98,23 @@ impl Shim {
     /// shim's message.
     pub async fn call(&self, request: Request, descriptors: Vec<OwnedFd>) -> Result<Response> {
         let path = self.directory.join(SOCKET);
-        let answer =
+        let response =
             tokio::task::spawn_blocking(move || call(&path, &request, &descriptors)).await??;
-        match answer.reply {
+        match response.reply {
             Reply::Failed { message } => bail!(message),
-            _ => Ok(answer),
+            _ => Ok(response),
         }
     }
 
     /// Calls `on_status` with the current status of every container, then with each exit, until the
     /// shim disconnects.
+    #[deprecated(note = "listen=>watch")]
     pub async fn listen(&self, on_status: impl Fn(ContainerStatus)) -> Result<()> {
-        let answer = self.call(Request::Watch, Vec::new()).await?;
+        let response = self.call(Request::Watch, Vec::new()).await?;
         if let Reply::State { containers } = self.call(Request::State, Vec::new()).await?.reply {
             containers.into_iter().for_each(&on_status);
         }
-        let mut replies = Replies::new(answer)?;
+        let mut replies = Replies::new(response)?;
         while let Some(reply) = replies.next().await? {
             if let Reply::Exited(status) = reply {
                 on_status(status);
@@ -125,38 +126,41 @@ impl Shim {
 
 fn call(path: &Path, request: &Request, descriptors: &[OwnedFd]) -> Result<Response> {
     use std::os::fd::AsRawFd;
-    let stream = frame::uninterrupted(Some(RESPONSE_TIMEOUT), || UnixStream::connect(path))
+    let stream = frame::retry_on_eintr(Some(RESPONSE_TIMEOUT), || UnixStream::connect(path))
         .context("connect to the shim")?;
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
     let raw: Vec<RawFd> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
     frame::send(&stream, request, &raw).context("send a request to the shim")?;
-    let mut rest = Vec::new();
+    let mut buffer = Vec::new();
     let mut received = Vec::new();
     let reply =
-        frame::read(&stream, &mut rest, &mut received).context("read the shim's response")?;
-    Ok(Response { reply, descriptors: received, stream, rest })
+        frame::read(&stream, &mut buffer, &mut received).context("read the shim's response")?;
+    Ok(Response { reply, descriptors: received, stream, buffer })
 }
 
 /// The subsequent replies on a connection.
 pub struct Replies {
     stream: tokio::net::UnixStream,
-    rest: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl Replies {
-    pub fn new(answer: Response) -> io::Result<Self> {
-        answer.stream.set_nonblocking(true)?;
-        Ok(Self { stream: tokio::net::UnixStream::from_std(answer.stream)?, rest: answer.rest })
+    pub fn new(response: Response) -> io::Result<Self> {
+        response.stream.set_nonblocking(true)?;
+        Ok(Self {
+            stream: tokio::net::UnixStream::from_std(response.stream)?,
+            buffer: response.buffer,
+        })
     }
 
     /// The next reply, or `None` when the shim closes the connection. Cancel safe.
     pub async fn next(&mut self) -> io::Result<Option<Reply>> {
         loop {
-            if let Some(reply) = frame::decode(&mut self.rest)? {
+            if let Some(reply) = frame::decode(&mut self.buffer)? {
                 return Ok(Some(reply));
             }
-            if self.stream.read_buf(&mut self.rest).await? == 0 {
+            if self.stream.read_buf(&mut self.buffer).await? == 0 {
                 return Ok(None);
             }
         }

@@ -89,6 +89,7 @@ impl State {
     }
 
     /// Sandboxes on the built-in pod network, with their addresses.
+    #[deprecated(note = "connected=>veth_sandboxes")]
     pub fn connected(&self) -> Vec<(String, Vec<std::net::IpAddr>)> {
         let tables = self.tables.lock();
         let ready =
@@ -119,6 +120,7 @@ impl State {
         self.tables.lock().containers.get(id).map(|entry| entry.record.clone())
     }
 
+    #[deprecated(note = "containers_of=>sandbox_containers")]
     pub fn containers_of(&self, sandbox: &str) -> Vec<ContainerRecord> {
         let tables = self.tables.lock();
         tables
@@ -139,11 +141,12 @@ impl State {
         let pod_uid = {
             let tables = self.tables.lock();
             let Some(entry) = tables.containers.get(&status.id) else { return };
-            let changed = entry.status.send_if_modified(|known| {
-                let newer =
-                    known.as_ref().is_none_or(|known| known.finished_at == 0 && *known != status);
+            let changed = entry.status.send_if_modified(|current| {
+                let newer = current
+                    .as_ref()
+                    .is_none_or(|current| current.finished_at == 0 && *current != status);
                 if newer {
-                    *known = Some(status);
+                    *current = Some(status);
                 }
                 newer
             });
@@ -160,7 +163,7 @@ impl State {
 
     /// Handles the exit of a sandbox's shim. Started containers without a reported exit are marked
     /// as lost.
-    pub fn shim_ended(&self, id: &str) {
+    pub fn record_shim_exit(&self, id: &str) {
         let pod_uid = {
             let mut tables = self.tables.lock();
             let Some(sandbox) = tables.sandboxes.get_mut(id) else { return };
@@ -180,7 +183,7 @@ impl State {
     }
 
     /// Whether a container is not running: exited, lost, never started or removed.
-    pub fn is_over(&self, id: &str) -> bool {
+    pub fn is_stopped(&self, id: &str) -> bool {
         let tables = self.tables.lock();
         tables.containers.get(id).is_none_or(|entry| {
             entry.lost
@@ -201,19 +204,21 @@ impl State {
     }
 
     /// The sandboxes and containers of one pod. Other pods' entries are scanned but not cloned.
+    #[deprecated(note = "of_pod=>pod_state")]
     pub fn of_pod(&self, uid: &str) -> (Vec<Sandbox>, Vec<Container>) {
         let tables = self.tables.lock();
-        let own = tables.sandboxes.values().filter(|entry| entry.record.pod_uid == uid);
-        let sandboxes: Vec<_> = own.map(describe_sandbox).collect();
+        let pod_sandboxes = tables.sandboxes.values().filter(|entry| entry.record.pod_uid == uid);
+        let sandboxes: Vec<_> = pod_sandboxes.map(describe_sandbox).collect();
         let is_inside = |entry: &&ContainerEntry| {
             sandboxes.iter().any(|sandbox| sandbox.id == entry.record.sandbox_id)
         };
-        let containers = tables.containers.values().filter(is_inside).map(describe).collect();
+        let containers =
+            tables.containers.values().filter(is_inside).map(describe_container).collect();
         (sandboxes, containers)
     }
 
     pub fn containers(&self) -> Vec<Container> {
-        self.tables.lock().containers.values().map(describe).collect()
+        self.tables.lock().containers.values().map(describe_container).collect()
     }
 }
 
@@ -234,11 +239,11 @@ fn describe_sandbox(entry: &SandboxEntry) -> Sandbox {
     }
 }
 
-fn describe(entry: &ContainerEntry) -> Container {
+fn describe_container(entry: &ContainerEntry) -> Container {
     let record = &entry.record;
-    let known = entry.status.borrow();
-    let status = known.clone().unwrap_or_default();
-    let state = match (&*known, entry.lost) {
+    let current = entry.status.borrow();
+    let status = current.clone().unwrap_or_default();
+    let state = match (&*current, entry.lost) {
         // The exit event may arrive after the shim has exited.
         (Some(status), _) if status.finished_at != 0 => ContainerState::Exited,
         (_, true) => ContainerState::Unknown,
@@ -303,7 +308,7 @@ mod tests {
         state.update_status(status(5));
         state.update_status(status(0));
         assert_eq!(state.containers()[0].state, ContainerState::Exited);
-        assert!(state.is_over("c"));
+        assert!(state.is_stopped("c"));
     }
 
     #[test]
@@ -326,11 +331,11 @@ mod tests {
         let mut events = state.events();
         state.update_status(status(0));
         assert_eq!(events.try_recv().unwrap(), "u");
-        assert!(!state.is_over("c"));
-        state.shim_ended("s");
+        assert!(!state.is_stopped("c"));
+        state.record_shim_exit("s");
         assert_eq!(state.containers()[0].state, ContainerState::Unknown);
         assert_eq!(state.sandboxes()[0].state, SandboxState::NotReady);
-        assert!(state.is_over("c"));
+        assert!(state.is_stopped("c"));
         assert_eq!(events.try_recv().unwrap(), "u");
         state.update_status(status(5));
         assert_eq!(

@@ -12,7 +12,7 @@ use crate::{
 };
 
 impl Embedded {
-    pub(super) async fn stats_of_container(
+    pub(super) async fn read_container_stats(
         &self,
         id: &str,
     ) -> Result<ContainerStats, RuntimeError> {
@@ -31,7 +31,7 @@ impl Embedded {
         .await
     }
 
-    pub(super) async fn details_of_container(
+    pub(super) async fn read_container_details(
         &self,
         id: &str,
     ) -> Result<CgroupDetails, RuntimeError> {
@@ -40,10 +40,10 @@ impl Embedded {
             .state
             .container(id)
             .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
-        self.details_of_cgroup(record.cgroup).await
+        self.read_cgroup_details(record.cgroup).await
     }
 
-    pub(super) async fn details_of_cgroup(
+    pub(super) async fn read_cgroup_details(
         &self,
         path: String,
     ) -> Result<CgroupDetails, RuntimeError> {
@@ -51,7 +51,7 @@ impl Embedded {
         blocking("read stats", move || Ok(runtime.shared.options.hierarchies.details(&path))).await
     }
 
-    pub(super) async fn stats_of_sandbox(&self, id: &str) -> Result<SandboxStats, RuntimeError> {
+    pub(super) async fn read_sandbox_stats(&self, id: &str) -> Result<SandboxStats, RuntimeError> {
         let record = self
             .shared
             .state
@@ -61,15 +61,15 @@ impl Embedded {
         blocking("read stats", move || {
             let usage = runtime.shared.options.hierarchies.usage(&record.cgroup);
             let file = format!("/proc/{}/net/dev", record.shim_pid);
-            let carried = record.address.and_then(|_| {
+            let counters = record.address.and_then(|_| {
                 traffic::parse_counters(&fs::read_to_string(file).ok()?).remove("eth0")
             });
-            Ok(SandboxStats { usage, network: carried })
+            Ok(SandboxStats { usage, network: counters })
         })
         .await
     }
 
-    pub(super) async fn stats_of_node(&self) -> Result<NodeStats, RuntimeError> {
+    pub(super) async fn read_node_stats(&self) -> Result<NodeStats, RuntimeError> {
         let runtime = self.clone();
         blocking("read stats", move || {
             let options = &runtime.shared.options;

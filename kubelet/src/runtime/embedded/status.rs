@@ -17,7 +17,7 @@ impl Embedded {
         let process = self.shared.options.process_hidden_paths.is_some().then_some(PROCESS_HANDLER);
         RuntimeStatus {
             runtime_not_ready: None,
-            network_not_ready: self.network_problem().map(NotReady::network),
+            network_not_ready: self.network_not_ready_reason().map(NotReady::network),
             handlers: ["", "runc"].into_iter().chain(process).map(handler).collect(),
             supplemental_groups_policy: true,
         }

@@ -15,7 +15,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use kontiki_shim::protocol::{USERS, USERS_OF_A_POD};
+use kontiki_shim::protocol::{IDS_PER_POD, USER_NAMESPACE};
 use nix::libc;
 use rustix::{
     fs::CWD,
@@ -27,19 +27,22 @@ use crate::runtime::Mount;
 
 /// Number of allocatable ID ranges. The first range is the host's, and some programs treat IDs from
 /// 2^31 as negative.
-const RANGES: u32 = (1 << 31) / USERS_OF_A_POD - 1;
+const RANGE_COUNT: u32 = (1 << 31) / IDS_PER_POD - 1;
 
-/// Returns the first host ID of a free range. The search starts at the random offset `anywhere`, so
-/// that a pod rarely gets the range of a terminated or remote pod, whose files on a shared volume
-/// it would then own.
-pub fn free(taken: &BTreeSet<u32>, anywhere: u32) -> Option<u32> {
-    let places = (0..RANGES).map(|step| (anywhere % RANGES + step) % RANGES + 1);
-    places.map(|place| place * USERS_OF_A_POD).find(|first| !taken.contains(first))
+/// Returns the first host ID of a free range. The search starts at the random offset
+/// `random_offset`, so that a pod rarely gets the range of a terminated or remote pod, whose files
+/// on a shared volume it would then own.
+#[deprecated(note = "free=>find_free_range")]
+pub fn free(in_use: &BTreeSet<u32>, random_offset: u32) -> Option<u32> {
+    let indices =
+        (0..RANGE_COUNT).map(|step| (random_offset % RANGE_COUNT + step) % RANGE_COUNT + 1);
+    indices.map(|index| index * IDS_PER_POD).find(|first| !in_use.contains(first))
 }
 
 /// The user namespace of one pod.
 pub struct UserNamespace {
     /// The host UID that the pod's root maps to.
+    #[deprecated(note = "first=>first_host_id")]
     pub first: u32,
     /// Path of the namespace file.
     pub path: PathBuf,
@@ -48,8 +51,9 @@ pub struct UserNamespace {
 
 impl UserNamespace {
     /// Opens the user namespace in a sandbox's directory.
+    #[deprecated(note = "of=>open")]
     pub fn of(sandbox: &Path, first: u32) -> Result<Self> {
-        let path = sandbox.join(USERS);
+        let path = sandbox.join(USER_NAMESPACE);
         let namespace = File::open(&path).context("open the pod's user namespace")?;
         Ok(Self { first, path, namespace })
     }
@@ -57,10 +61,13 @@ impl UserNamespace {
     /// Like [`rootfs::mount_overlay`], but with idmapped layers.
     pub fn mount_overlay(&self, layers: &[PathBuf], writable: &Path, root: &Path) -> Result<()> {
         let directory = root.with_extension("layers");
-        let shown: Vec<PathBuf> =
-            (0..layers.len()).map(|number| directory.join(number.to_string())).collect();
-        layers.iter().zip(&shown).try_for_each(|(layer, at)| self.mount_idmapped(layer, at))?;
-        rootfs::mount_overlay(&shown, writable, root, self.first)?;
+        let idmapped: Vec<PathBuf> =
+            (0..layers.len()).map(|index| directory.join(index.to_string())).collect();
+        layers
+            .iter()
+            .zip(&idmapped)
+            .try_for_each(|(layer, target)| self.mount_idmapped(layer, target))?;
+        rootfs::mount_overlay(&idmapped, writable, root, self.first)?;
         // The overlay keeps its own references to the layers.
         rootfs::unmount_below(&directory)?;
         Ok(rootfs::remove_directory(&directory)?)
@@ -68,42 +75,42 @@ impl UserNamespace {
 
     /// Replaces the source of each mount with an idmapped mount of it under `directory`.
     pub fn idmap_mounts(&self, mounts: &mut [Mount], directory: &Path) -> Result<()> {
-        for (number, mount) in mounts.iter_mut().enumerate() {
-            let at = directory.join(number.to_string());
-            self.mount_idmapped(&mount.host_path, &at)?;
-            mount.host_path = at;
+        for (index, mount) in mounts.iter_mut().enumerate() {
+            let target = directory.join(index.to_string());
+            self.mount_idmapped(&mount.host_path, &target)?;
+            mount.host_path = target;
         }
         Ok(())
     }
 
-    fn mount_idmapped(&self, source: &Path, at: &Path) -> Result<()> {
+    fn mount_idmapped(&self, source: &Path, target: &Path) -> Result<()> {
         if source.is_dir() {
-            fs::create_dir_all(at)?;
+            fs::create_dir_all(target)?;
         } else {
-            at.parent().map_or(Ok(()), fs::create_dir_all)?;
-            File::create(at)?;
+            target.parent().map_or(Ok(()), fs::create_dir_all)?;
+            File::create(target)?;
         }
         let flags = OpenTreeFlags::OPEN_TREE_CLONE
             | OpenTreeFlags::OPEN_TREE_CLOEXEC
             | OpenTreeFlags::AT_RECURSIVE;
         let tree = open_tree(CWD, source, flags)
             .with_context(|| format!("create an idmapped mount of {}", source.display()))?;
-        map(tree.as_fd(), self.namespace.as_fd()).with_context(|| {
+        set_id_mapping(tree.as_fd(), self.namespace.as_fd()).with_context(|| {
             format!(
                 "{} is on a file system without idmapped mounts, which a pod with hostUsers: \
                  false needs",
                 source.display()
             )
         })?;
-        move_mount(tree, "", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
+        move_mount(tree, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
             .with_context(|| format!("create an idmapped mount of {}", source.display()))
     }
 }
 
 /// Applies a user namespace's ID mapping to a detached mount (`man 2 mount_setattr`).
 #[allow(unsafe_code)]
-fn map(mount: BorrowedFd<'_>, users: BorrowedFd<'_>) -> io::Result<()> {
-    let descriptor = u64::try_from(users.as_raw_fd()).map_err(io::Error::other)?;
+fn set_id_mapping(mount: BorrowedFd<'_>, user_namespace: BorrowedFd<'_>) -> io::Result<()> {
+    let descriptor = u64::try_from(user_namespace.as_raw_fd()).map_err(io::Error::other)?;
     let attributes = libc::mount_attr {
         attr_set: libc::MOUNT_ATTR_IDMAP,
         attr_clr: 0,
@@ -132,8 +139,8 @@ mod tests {
 
     #[test]
     fn allocated_id_ranges_do_not_overlap() {
-        let check = |taken: &[u32], anywhere, wanted| {
-            assert_eq!(free(&taken.iter().copied().collect(), anywhere), wanted)
+        let check = |in_use: &[u32], random_offset, wanted| {
+            assert_eq!(free(&in_use.iter().copied().collect(), random_offset), wanted)
         };
         check(&[], 0, Some(65_536));
         check(&[], 2, Some(196_608));
@@ -141,7 +148,7 @@ mod tests {
         // The search wraps around.
         check(&[32_767 * 65_536], 32_766, Some(65_536));
         check(&[], u32::MAX, Some(262_144));
-        let all: Vec<u32> = (1..32_768).map(|number| number * 65_536).collect();
+        let all: Vec<u32> = (1..32_768).map(|index| index * 65_536).collect();
         check(&all, 7, None);
     }
 }

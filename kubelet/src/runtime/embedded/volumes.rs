@@ -21,15 +21,16 @@ use crate::{
 
 /// Returns the declared `VOLUME` paths that have no pod mount, relative to the root. Excludes `/`
 /// and `/dev`, which the runtime mounts.
+#[deprecated(note = "needed=>unmounted_paths")]
 pub fn needed(declared: &[String], mounts: &[Mount]) -> BTreeSet<PathBuf> {
     let mut paths: BTreeSet<PathBuf> =
         declared.iter().map(|path| tree::clean(Path::new(path))).collect();
-    for taken in mounts
+    for mounted in mounts
         .iter()
         .map(|mount| mount.container_path.as_path())
         .chain(["/", "/dev"].map(Path::new))
     {
-        paths.remove(&tree::clean(taken));
+        paths.remove(&tree::clean(mounted));
     }
     paths
 }
@@ -73,12 +74,14 @@ pub fn create(
 /// Bind-mounts volumes below `directory`, because the root user of a user namespace may be unable
 /// to traverse the node's data directory.
 pub fn expose(volumes: &mut [Mount], directory: &Path) -> Result<()> {
-    for (number, volume) in volumes.iter_mut().enumerate() {
-        let at = directory.join(number.to_string());
-        fs::create_dir_all(&at).with_context(|| format!("create {}", at.display()))?;
-        mount(Some(&volume.host_path), &at, None::<&str>, MsFlags::MS_BIND, None::<&str>)
-            .with_context(|| format!("mount {} at {}", volume.host_path.display(), at.display()))?;
-        volume.host_path = at;
+    for (index, volume) in volumes.iter_mut().enumerate() {
+        let target = directory.join(index.to_string());
+        fs::create_dir_all(&target).with_context(|| format!("create {}", target.display()))?;
+        mount(Some(&volume.host_path), &target, None::<&str>, MsFlags::MS_BIND, None::<&str>)
+            .with_context(|| {
+                format!("mount {} at {}", volume.host_path.display(), target.display())
+            })?;
+        volume.host_path = target;
     }
     Ok(())
 }

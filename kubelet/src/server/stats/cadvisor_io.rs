@@ -42,8 +42,9 @@ pub(super) fn disks(cgroups: &[Cgroup]) -> Vec<Metric> {
             for disk in &details.disks {
                 let transfer = if operation == "Read" { disk.read } else { disk.written };
                 let device = ("device", disk.device.as_str());
-                let major = disk.number.0.to_string();
-                let minor = disk.number.1.to_string();
+                let (major, minor) = disk.number;
+                let major = major.to_string();
+                let minor = minor.to_string();
                 add(&mut bytes, labels, &[device], number(transfer.bytes));
                 add(&mut count, labels, &[device], number(transfer.operations));
                 let more = [

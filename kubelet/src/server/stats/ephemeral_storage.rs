@@ -52,8 +52,9 @@ pub async fn measure(options: &Options, pods: &mut [PodStats]) {
 
 async fn of_pod(root: PathBuf, pod: Arc<Pod>, logs: Vec<PathBuf>) -> EphemeralUsage {
     let all = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
-    let own =
-        all.iter().filter_map(|volume| Some((volume, volumes::own_folder(&root, &pod, volume)?)));
+    let own = all
+        .iter()
+        .filter_map(|volume| Some((volume, volumes::managed_directory(&root, &pod, volume)?)));
     let volumes = own.map(|(volume, directory)| measured(volume, directory));
     let (logs, volumes) = future::join(
         future::join_all(logs.into_iter().map(dir_size::cached_usage)),

@@ -168,7 +168,7 @@ pub fn configuration(options: &Options) -> Value {
         "crashLoopBackOff": {
             "maxContainerRestartPeriod": in_words(configuration.restart_wait_max),
         },
-        "cpuManagerPolicy": if configuration.cpu_policy.is_exclusive { "static" } else { "none" },
+        "cpuManagerPolicy": if configuration.cpu_policy.is_static { "static" } else { "none" },
         "memoryManagerPolicy": if configuration.memory_of_nodes.is_some() {
             "Static"
         } else { "None" },
@@ -178,7 +178,7 @@ pub fn configuration(options: &Options) -> Value {
         "singleProcessOOMKill": configuration.kills_singly,
         "protectKernelDefaults": configuration.protects_kernel,
         "topologyManagerPolicy": configuration.placement.policy.name(),
-        "topologyManagerScope": if configuration.placement.is_per_pod { "pod" } else {
+        "topologyManagerScope": if configuration.placement.is_pod_scope { "pod" } else {
             "container"
         },
         "containerLogMaxSize": configuration.logs.bytes_max.map_or_else(

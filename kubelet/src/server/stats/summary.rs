@@ -15,7 +15,9 @@ use crate::{
     eviction,
     network::traffic,
     pods::{Pods, model},
-    runtime::{Container, ContainerStats, FileSystem, Network, Pressure, Stall, Usage},
+    runtime::{
+        Container, ContainerStats, FileSystem, Network, Pressure, Stall, SystemCgroupStats, Usage,
+    },
 };
 
 /// The response to `kubectl get --raw /api/v1/nodes/NAME/proxy/stats/summary`.
@@ -232,16 +234,19 @@ fn render(stats: &Stats) -> Value {
         .system
         .iter()
         .flat_map(|system| ["kubelet", "runtime"].map(|name| (name, system)));
-    let pods_of_node = (stats.node.pods, stats.node.pods_since);
-    let groups = system.chain([("pods", &pods_of_node)]).map(|(name, (usage, since))| {
-        let group = json!({
-            "name": name,
-            "startTime": time_of(*since),
-            "cpu": cpu(&at, usage),
-            "memory": memory(&at, usage, None),
-        });
-        with_disks(group, &at, usage)
-    });
+    let pods_of_node =
+        SystemCgroupStats { usage: stats.node.pods, created_at: stats.node.pods_since };
+    let groups = system.chain([("pods", &pods_of_node)]).map(
+        |(name, SystemCgroupStats { usage, created_at })| {
+            let group = json!({
+                "name": name,
+                "startTime": time_of(*created_at),
+                "cpu": cpu(&at, usage),
+                "memory": memory(&at, usage, None),
+            });
+            with_disks(group, &at, usage)
+        },
+    );
     let images = file_system(&at, room, stats.node.image_bytes, inodes_used);
     let node = json!({
         "nodeName": stats.node_name,
@@ -294,7 +299,10 @@ mod tests {
         let stats = Stats {
             node: NodeStats {
                 node: Usage { memory_working_set: 30, ..Usage::default() },
-                system: Some((Usage { memory_rss: 6, ..Usage::default() }, 0)),
+                system: Some(SystemCgroupStats {
+                    usage: Usage { memory_rss: 6, ..Usage::default() },
+                    created_at: 0,
+                }),
                 ..NodeStats::default()
             },
             pods: vec![PodStats {

@@ -207,7 +207,8 @@ fn failure(error: &RuntimeError) -> Value {
 /// Relays between a client and a session until the session ends or the client disconnects.
 async fn run(remote: Remote, session: ExecSession) {
     let Remote { mut incoming, outgoing } = remote;
-    let ExecSession { mut stdin, mut stdout, mut stderr, resize, exit, ends_with_input } = session;
+    let ExecSession { mut stdin, mut stdout, mut stderr, resize, exit, ends_on_stdin_close } =
+        session;
     let input = async {
         while let Some(received) = incoming.recv().await {
             match received {
@@ -220,7 +221,7 @@ async fn run(remote: Remote, session: ExecSession) {
                 }
                 Incoming::EndOfInput => {
                     stdin = None;
-                    if ends_with_input {
+                    if ends_on_stdin_close {
                         // The client may have disconnected.
                         let _ = outgoing.send(Outgoing::Result(result(Ok(0)))).await;
                         return;
@@ -259,7 +260,7 @@ async fn run(remote: Remote, session: ExecSession) {
         let _ = outgoing.send(Outgoing::Result(result(exit))).await;
     };
     // A client that closes stdin still reads output: `input` completes only on disconnect, or with
-    // `ends_with_input`.
+    // `ends_on_stdin_close`.
     tokio::select! {
         () = output => {}
         () = input => {}
@@ -293,7 +294,7 @@ mod tests {
             stderr,
             resize: None,
             exit,
-            ends_with_input: false,
+            ends_on_stdin_close: false,
         };
         let session = tokio::spawn(run(Remote { incoming, outgoing }, session));
         client.send(Incoming::Input(Bytes::from_static(b"hello"))).await.unwrap();
@@ -325,7 +326,7 @@ mod tests {
             stderr,
             resize: None,
             exit,
-            ends_with_input: true,
+            ends_on_stdin_close: true,
         };
         client.send(Incoming::Input(Bytes::from_static(b"hello"))).await.unwrap();
         client.send(Incoming::EndOfInput).await.unwrap();

@@ -9,7 +9,7 @@ const DENY: u32 = libc::SECCOMP_RET_ERRNO | 1;
 const ABSENT: u32 = libc::SECCOMP_RET_ERRNO | 38;
 
 /// Builds a `struct seccomp_data` as 32-bit words.
-fn told(architecture: u32, number: u32, arguments: [u64; 6]) -> Vec<u32> {
+fn syscall_data(architecture: u32, number: u32, arguments: [u64; 6]) -> Vec<u32> {
     let mut words = vec![number, architecture, 0, 0];
     words
         .extend(arguments.iter().flat_map(|argument| [*argument as u32, (*argument >> 32) as u32]));
@@ -53,14 +53,14 @@ fn evaluate_rules(profile: &Profile, number: u32, arguments: [u64; 6]) -> u32 {
     let Some(rules) = profile.rules.get(&number) else {
         let last = profile.rules.keys().max();
         return if last.is_some_and(|last| number > *last) {
-            profile.beyond
+            profile.newer_syscall_action
         } else {
-            profile.otherwise
+            profile.default_action
         };
     };
     let holds =
         |rule: &&Rule| rule.conditions.iter().all(|condition| is_true(condition, arguments));
-    rules.iter().find(holds).map_or(profile.otherwise, |rule| rule.verdict)
+    rules.iter().find(holds).map_or(profile.default_action, |rule| rule.action_value)
 }
 
 fn check(profile: &Profile, numbers: impl IntoIterator<Item = u32>) {
@@ -70,7 +70,7 @@ fn check(profile: &Profile, numbers: impl IntoIterator<Item = u32>) {
         for first in VALUES {
             for second in VALUES {
                 let arguments = [first, second, first, 0, 0, second];
-                let found = run(&program, &told(ARCHITECTURE, number, arguments));
+                let found = run(&program, &syscall_data(ARCHITECTURE, number, arguments));
                 assert_eq!(
                     found,
                     evaluate_rules(profile, number, arguments),
@@ -82,7 +82,7 @@ fn check(profile: &Profile, numbers: impl IntoIterator<Item = u32>) {
 }
 
 fn allow(conditions: Vec<Condition>) -> Rule {
-    Rule { conditions, verdict: ALLOW }
+    Rule { conditions, action_value: ALLOW }
 }
 
 #[test]
@@ -105,10 +105,10 @@ fn all_64_bit_comparisons_match_direct_evaluation() {
                 3,
                 vec![
                     allow(conditions.to_vec()),
-                    Rule { verdict: ABSENT, ..allow(vec![conditions[0]]) },
+                    Rule { action_value: ABSENT, ..allow(vec![conditions[0]]) },
                 ],
             )]);
-            check(&Profile { rules, otherwise: DENY, beyond: DENY }, 2..5);
+            check(&Profile { rules, default_action: DENY, newer_syscall_action: DENY }, 2..5);
         }
     }
 }
@@ -123,7 +123,8 @@ fn binary_search_finds_the_rules_of_every_syscall() {
             if number % 5 == 0 { vec![allow(vec![condition])] } else { vec![allow(Vec::new())] },
         )
     });
-    let profile = Profile { rules: rules.collect(), otherwise: DENY, beyond: ABSENT };
+    let profile =
+        Profile { rules: rules.collect(), default_action: DENY, newer_syscall_action: ABSENT };
     check(&profile, 0..470);
     check(&Profile::default(), [0, 1, 1000]);
 }
@@ -132,21 +133,21 @@ fn binary_search_finds_the_rules_of_every_syscall() {
 fn foreign_architecture_syscalls_kill_the_process() {
     let profile = Profile {
         rules: BTreeMap::from([(1, vec![allow(Vec::new())])]),
-        otherwise: ALLOW,
-        beyond: ALLOW,
+        default_action: ALLOW,
+        newer_syscall_action: ALLOW,
     };
     let program = program(&profile).unwrap();
     let i386 = 0x4000_0003;
-    assert_eq!(run(&program, &told(i386, 1, [0; 6])), libc::SECCOMP_RET_KILL_PROCESS);
-    assert_eq!(run(&program, &told(ARCHITECTURE, 1, [0; 6])), ALLOW);
+    assert_eq!(run(&program, &syscall_data(i386, 1, [0; 6])), libc::SECCOMP_RET_KILL_PROCESS);
+    assert_eq!(run(&program, &syscall_data(ARCHITECTURE, 1, [0; 6])), ALLOW);
     if cfg!(target_arch = "x86_64") {
         assert_eq!(
-            run(&program, &told(ARCHITECTURE, FOREIGN_FROM | 1, [0; 6])),
+            run(&program, &syscall_data(ARCHITECTURE, FIRST_FOREIGN_SYSCALL | 1, [0; 6])),
             libc::SECCOMP_RET_KILL_PROCESS
         );
     }
     assert_eq!(
-        run(&program, &told(ARCHITECTURE, u32::MAX, [0; 6])),
+        run(&program, &syscall_data(ARCHITECTURE, u32::MAX, [0; 6])),
         ALLOW,
         "a syscall skipped by a tracer (-1) gets the default action"
     );
@@ -157,5 +158,12 @@ fn oversized_program_is_rejected() {
     let condition = Condition { argument: 0, comparison: Comparison::Equal(1) };
     let rules = (0..2000)
         .map(|number| (number, vec![allow(vec![Condition { argument: number % 6, ..condition }])]));
-    assert!(program(&Profile { rules: rules.collect(), otherwise: DENY, beyond: DENY }).is_none());
+    assert!(
+        program(&Profile {
+            rules: rules.collect(),
+            default_action: DENY,
+            newer_syscall_action: DENY
+        })
+        .is_none()
+    );
 }

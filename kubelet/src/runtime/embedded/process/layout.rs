@@ -28,7 +28,7 @@ pub struct Layer {
 }
 
 /// The mount that `path` resolves to. Shadowed mounts are never returned.
-fn mount_of<'a>(mounts: &'a [MountInfo], path: &Path) -> Option<&'a MountInfo> {
+fn containing_mount<'a>(mounts: &'a [MountInfo], path: &Path) -> Option<&'a MountInfo> {
     let at_root = || mounts.iter().filter(|mount| mount.point == Path::new("/"));
     let mut current = at_root()
         .find(|mount| !at_root().any(|other| other.id == mount.parent && other.id != mount.id))?;
@@ -47,8 +47,8 @@ fn mount_of<'a>(mounts: &'a [MountInfo], path: &Path) -> Option<&'a MountInfo> {
 
 /// The other paths under which `path`, or a part of it, is mounted.
 fn aliases(mounts: &[MountInfo], path: &Path) -> Vec<PathBuf> {
-    let Some(own) = mount_of(mounts, path) else { return Vec::new() };
-    let location = own.root.join(path.strip_prefix(&own.point).unwrap_or(path));
+    let Some(containing) = containing_mount(mounts, path) else { return Vec::new() };
+    let location = containing.root.join(path.strip_prefix(&containing.point).unwrap_or(path));
     let alias = |mount: &MountInfo| {
         let alias = match location.strip_prefix(&mount.root) {
             Ok(below) => mount.point.join(below),
@@ -58,9 +58,9 @@ fn aliases(mounts: &[MountInfo], path: &Path) -> Vec<PathBuf> {
         // Never hide `/` as an alias: in a local cluster, a node's root file system is stored
         // inside that node's hidden directory.
         let is_other = alias.parent().is_some() && !alias.starts_with(path);
-        (is_other && mount_of(mounts, &alias)?.id == mount.id).then_some(alias)
+        (is_other && containing_mount(mounts, &alias)?.id == mount.id).then_some(alias)
     };
-    mounts.iter().filter(|mount| mount.device == own.device).filter_map(alias).collect()
+    mounts.iter().filter(|mount| mount.device == containing.device).filter_map(alias).collect()
 }
 
 /// Returns the layers of a container's root, parents before children. Paths are absolute and have
@@ -72,11 +72,11 @@ pub fn plan(mounts: &[MountInfo], hidden: &[PathBuf], replaced: &[PathBuf]) -> V
     let aliases = hidden.iter().flat_map(|path| aliases(mounts, path));
     let excluded: BTreeSet<PathBuf> =
         hidden.iter().chain(replaced).cloned().chain(aliases).collect();
-    let is_shown = |mount: &&MountInfo| {
+    let is_visible = |mount: &&MountInfo| {
         let fs_type = mount.fs_type.split('.').next().unwrap_or_default();
         !excluded.iter().any(|path| mount.point.starts_with(path))
             && !SKIPPED_TYPES.split(' ').any(|skipped| skipped == fs_type)
-            && mount_of(mounts, &mount.point).is_some_and(|top| top.id == mount.id)
+            && containing_mount(mounts, &mount.point).is_some_and(|top| top.id == mount.id)
     };
     let layer = |mount: &MountInfo| Layer {
         point: mount.point.clone(),
@@ -87,8 +87,8 @@ pub fn plan(mounts: &[MountInfo], hidden: &[PathBuf], replaced: &[PathBuf]) -> V
             .map(Path::to_owned)
             .collect(),
     };
-    let mut layers: Vec<Layer> = mounts.iter().filter(is_shown).map(layer).collect();
-    layers.sort_by(|one, other| one.point.cmp(&other.point));
+    let mut layers: Vec<Layer> = mounts.iter().filter(is_visible).map(layer).collect();
+    layers.sort_by(|first, other| first.point.cmp(&other.point));
     layers
 }
 

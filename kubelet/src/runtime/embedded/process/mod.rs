@@ -51,6 +51,6 @@ pub fn mount_root(
     writable: &Path,
     path: &Path,
 ) -> Result<()> {
-    rootfs::Root { path, writable, owner: sandbox.first_user.unwrap_or(0) }
+    rootfs::Root { path, writable, owner: sandbox.first_host_id.unwrap_or(0) }
         .mount(hidden_paths(options)?, config)
 }

@@ -33,12 +33,12 @@ use crate::{
 };
 
 /// Kernel file systems, which the container mounts for itself.
-const KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
+const KERNEL_DIRECTORIES: [&str; 3] = ["/dev", "/proc", "/sys"];
 /// The directory that holds the node's sockets. It is replaced by an empty directory in the
 /// container.
 const RUN: &str = "/run";
 /// Replaced by empty, world-writable directories in the container.
-const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
+const TEMPORARY_DIRECTORIES: [&str; 2] = ["/tmp", "/var/tmp"];
 const NONE: Option<&str> = None;
 
 /// The root file system of one container.
@@ -59,7 +59,7 @@ enum Kind {
 }
 
 impl Kind {
-    fn like(is_directory: bool) -> Self {
+    fn with_default_mode(is_directory: bool) -> Self {
         if is_directory { Self::Directory(0o755) } else { Self::File }
     }
 }
@@ -112,9 +112,9 @@ impl Root<'_> {
         if !file_type.is_dir() && !file_type.is_file() {
             return Ok(false);
         }
-        let target = self.create(&layer.point, Kind::like(file_type.is_dir()))?;
+        let target = self.create(&layer.point, Kind::with_default_mode(file_type.is_dir()))?;
         if file_type.is_dir() {
-            match self.mount_overlay(index, layer, &source, &descriptor(&target)) {
+            match self.mount_overlay(index, layer, &source, &fd_path(&target)) {
                 Ok(()) => return Ok(true),
                 // A bind mount would show the hidden paths.
                 Err(error) if !layer.hidden.is_empty() => return skip(error),
@@ -128,16 +128,22 @@ impl Root<'_> {
                 }
             }
         }
-        mount(Some(&descriptor(&source)), &descriptor(&target), NONE, MsFlags::MS_BIND, NONE)
+        mount(Some(&fd_path(&source)), &fd_path(&target), NONE, MsFlags::MS_BIND, NONE)
             .context("bind-mount it")?;
         // Make the bind mount private, so that mounts below it do not propagate to the node.
         let bound = self.open(&layer.point)?;
-        mount(NONE, &descriptor(&bound), NONE, MsFlags::MS_PRIVATE, NONE)
+        mount(NONE, &fd_path(&bound), NONE, MsFlags::MS_PRIVATE, NONE)
             .context("make it private")?;
         self.make_read_only(layer).map(|()| false)
     }
 
-    fn mount_overlay(&self, index: usize, layer: &Layer, source: &File, at: &Path) -> Result<()> {
+    fn mount_overlay(
+        &self,
+        index: usize,
+        layer: &Layer,
+        source: &File,
+        target: &Path,
+    ) -> Result<()> {
         // Everything below `upper` counts as the container's ephemeral storage.
         let [upper, work] =
             ["upper", "work"].map(|name| self.writable.join(name).join(index.to_string()));
@@ -145,7 +151,7 @@ impl Root<'_> {
             fs::create_dir_all(directory).map_err(tree::at(directory))?;
         }
         copy_attributes(&source.metadata()?, &upper)?;
-        let lower = descriptor(source);
+        let lower = fd_path(source);
         for path in &layer.hidden {
             white_out(&lower, &upper, path)
                 .with_context(|| format!("hide {}", layer.point.join(path).display()))?;
@@ -153,39 +159,39 @@ impl Root<'_> {
         rootfs::stack(
             [&lower].into_iter(),
             &[("upperdir", &upper), ("workdir", &work)],
-            at,
-            restrictions(layer),
+            target,
+            inherited_flags(layer),
         )
     }
 
     fn make_read_only(&self, layer: &Layer) -> Result<()> {
         let flags =
-            MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY | restrictions(layer);
+            MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY | inherited_flags(layer);
         let mounted = self.open(&layer.point)?;
-        mount(NONE, &descriptor(&mounted), NONE, flags, NONE)
+        mount(NONE, &fd_path(&mounted), NONE, flags, NONE)
             .with_context(|| format!("make {} read-only", layer.point.display()))
     }
 
     /// Creates the mount points in advance. libcontainer cannot create them in a read-only layer
     /// or, for a pod with a user namespace, in directories owned by host users.
     fn create_mount_points(&self, config: &ContainerConfig) -> Result<()> {
-        let directories = KERNEL.into_iter().chain([RUN]).map(|path| (path, 0o755));
-        for (path, mode) in directories.chain(TEMPORARY.map(|path| (path, 0o1777))) {
+        let directories = KERNEL_DIRECTORIES.into_iter().chain([RUN]).map(|path| (path, 0o755));
+        for (path, mode) in directories.chain(TEMPORARY_DIRECTORIES.map(|path| (path, 0o1777))) {
             self.create(Path::new(path), Kind::Directory(mode))?;
         }
         let volumes = || config.mounts.iter().map(|mount| mount.container_path.as_path());
         let is_covered = |path: &Path| {
             volumes()
-                .chain(KERNEL.map(Path::new))
+                .chain(KERNEL_DIRECTORIES.map(Path::new))
                 .any(|outer| outer != path && path.starts_with(outer))
         };
         let working_dir = Path::new("/").join(&config.working_dir);
-        let points = config
-            .mounts
-            .iter()
-            .map(|mount| (&mount.container_path, Kind::like(mount.host_path.is_dir())));
-        for (path, kind) in
-            points.chain([(&working_dir, Kind::like(true))]).filter(|(path, _)| !is_covered(path))
+        let points = config.mounts.iter().map(|mount| {
+            (&mount.container_path, Kind::with_default_mode(mount.host_path.is_dir()))
+        });
+        for (path, kind) in points
+            .chain([(&working_dir, Kind::with_default_mode(true))])
+            .filter(|(path, _)| !is_covered(path))
         {
             self.create(path, kind)?;
         }
@@ -205,7 +211,8 @@ impl Root<'_> {
             let mut current = File::open(self.path)?;
             let mut names = resolved.iter().peekable();
             while let Some(name) = names.next() {
-                let kind = if names.peek().is_some() { Kind::like(true) } else { kind };
+                let kind =
+                    if names.peek().is_some() { Kind::with_default_mode(true) } else { kind };
                 match self.create_entry(&current, Path::new(name), kind) {
                     Ok(()) | Err(Errno::EXIST) => current = open_below(&current, Path::new(name))?,
                     Err(errno) => return Err(errno.into()),
@@ -249,10 +256,17 @@ fn plan(hidden: &[PathBuf]) -> Result<Vec<Layer>> {
         );
         Ok(Path::new("/").join(resolved))
     };
-    let hidden =
-        hidden.iter().map(PathBuf::as_path).chain(KERNEL.map(Path::new)).chain([Path::new(RUN)]);
+    let hidden = hidden
+        .iter()
+        .map(PathBuf::as_path)
+        .chain(KERNEL_DIRECTORIES.map(Path::new))
+        .chain([Path::new(RUN)]);
     let hidden = hidden.map(resolve).collect::<Result<Vec<_>>>()?;
-    let replaced = TEMPORARY.map(Path::new).into_iter().map(resolve).collect::<Result<Vec<_>>>()?;
+    let replaced = TEMPORARY_DIRECTORIES
+        .map(Path::new)
+        .into_iter()
+        .map(resolve)
+        .collect::<Result<Vec<_>>>()?;
     Ok(layout::plan(&mount_table::read()?, &hidden, &replaced))
 }
 
@@ -271,12 +285,12 @@ fn open_below(directory: &File, path: &Path) -> Result<File> {
 
 /// Returns the `/proc/self/fd` path of an open file, for system calls that do not accept a
 /// descriptor.
-fn descriptor(file: &File) -> PathBuf {
+fn fd_path(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
 /// The flags of the node's mount that also apply in the container.
-fn restrictions(layer: &Layer) -> MsFlags {
+fn inherited_flags(layer: &Layer) -> MsFlags {
     let flag = |option: &str| match option {
         "nodev" => MsFlags::MS_NODEV,
         "noexec" => MsFlags::MS_NOEXEC,

@@ -24,15 +24,15 @@ pub const LOG: &str = "shim.log";
 const LOG_BYTES_MAX: u64 = 1 << 20;
 
 /// Appends each error event to the log as one line.
-struct ErrorLines;
+struct ErrorLogger;
 
 /// Installs the global subscriber. Called once, at startup.
 pub fn install() {
     // Cannot fail: no other subscriber is ever installed.
-    let _ = tracing::subscriber::set_global_default(ErrorLines);
+    let _ = tracing::subscriber::set_global_default(ErrorLogger);
 }
 
-impl Subscriber for ErrorLines {
+impl Subscriber for ErrorLogger {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() == Level::ERROR
     }
@@ -95,12 +95,12 @@ fn append(line: &str) {
 }
 
 /// Returns the log's current end offset. Also opens the log, so that later children inherit it.
-pub fn mark() -> u64 {
-    SINK.with(|sink| sink.as_ref().map_or(0, end))
+pub fn log_offset() -> u64 {
+    SINK.with(|sink| sink.as_ref().map_or(0, truncate_if_oversized))
 }
 
 /// Returns the log's length, after truncating it if it is too long.
-fn end(log: &File) -> u64 {
+fn truncate_if_oversized(log: &File) -> u64 {
     match log.metadata().map_or(0, |metadata| metadata.len()) {
         // If truncation fails, keep appending.
         length if length > LOG_BYTES_MAX => log.set_len(0).map_or(length, |()| 0),
@@ -108,10 +108,10 @@ fn end(log: &File) -> u64 {
     }
 }
 
-/// The first line logged after `mark`: the innermost cause.
-pub fn first_since(mark: u64) -> Option<String> {
+/// The first line logged after `log_offset`: the innermost cause.
+pub fn first_since(log_offset: u64) -> Option<String> {
     let mut file = File::open(LOG).ok()?;
-    file.seek(SeekFrom::Start(mark)).ok()?;
+    file.seek(SeekFrom::Start(log_offset)).ok()?;
     let mut text = String::new();
     file.take(4096).read_to_string(&mut text).ok()?;
     text.lines().next().map(str::to_owned)
@@ -127,7 +127,7 @@ mod tests {
         let log = tempfile::tempfile().unwrap();
         for (length, left) in [(LOG_BYTES_MAX, LOG_BYTES_MAX), (LOG_BYTES_MAX + 1, 0)] {
             log.set_len(length).unwrap();
-            assert_eq!((end(&log), log.metadata().unwrap().len()), (left, left));
+            assert_eq!((truncate_if_oversized(&log), log.metadata().unwrap().len()), (left, left));
         }
     }
 }

@@ -14,7 +14,7 @@ const FILE: &str = "dra_manager_state";
 
 /// A claim that is prepared or being prepared.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Prepared {
+pub struct PreparedClaim {
     pub namespace: String,
     pub name: String,
     /// UIDs of the pods that use the claim.
@@ -42,7 +42,7 @@ pub struct Device {
     pub share: Option<String>,
 }
 
-impl Prepared {
+impl PreparedClaim {
     /// A claim with no pods yet.
     pub fn new(namespace: &str, name: &str) -> Self {
         Self { namespace: namespace.to_owned(), name: name.to_owned(), ..Self::default() }
@@ -53,11 +53,11 @@ impl Prepared {
     }
 
     /// The drivers that have not prepared the claim yet.
-    pub fn left(&self) -> impl Iterator<Item = &String> {
-        let is_left = |(driver, devices): &(&String, &Option<Vec<Device>>)| {
+    pub fn pending_drivers(&self) -> impl Iterator<Item = &String> {
+        let is_pending = |(driver, devices): &(&String, &Option<Vec<Device>>)| {
             devices.is_none() || self.needs_prepare.contains(*driver)
         };
-        self.drivers.iter().filter(is_left).map(|(driver, _)| driver)
+        self.drivers.iter().filter(is_pending).map(|(driver, _)| driver)
     }
 
     /// The claim's devices, each with its driver's name.
@@ -71,22 +71,23 @@ impl Prepared {
 impl Device {
     /// Whether the device satisfies `request`. Subrequests are named `request/subrequest`.
     pub fn is_for(&self, request: &str) -> bool {
-        let is_it = |own: &String| own.split('/').next() == Some(request);
-        self.requests.is_empty() || self.requests.iter().any(is_it)
+        let is_match = |name: &String| name.split('/').next() == Some(request);
+        self.requests.is_empty() || self.requests.iter().any(is_match)
     }
 }
 
 /// Reads the checkpoint, if any, and marks every claim to be prepared again.
-pub fn read(directory: &Path) -> io::Result<BTreeMap<String, Prepared>> {
-    let mut all: BTreeMap<String, Prepared> =
+pub fn read(directory: &Path) -> io::Result<BTreeMap<String, PreparedClaim>> {
+    let mut claims: BTreeMap<String, PreparedClaim> =
         disk::read(&directory.join(FILE))?.unwrap_or_default();
-    all.values_mut()
+    claims
+        .values_mut()
         .for_each(|claim| claim.needs_prepare = claim.drivers.keys().cloned().collect());
-    Ok(all)
+    Ok(claims)
 }
 
 /// Writes the checkpoint atomically.
-pub fn write(directory: &Path, prepared: &BTreeMap<String, Prepared>) -> io::Result<()> {
+pub fn write(directory: &Path, prepared: &BTreeMap<String, PreparedClaim>) -> io::Result<()> {
     disk::replace(&directory.join(FILE), prepared)
 }
 
@@ -99,7 +100,7 @@ mod tests {
     fn restored_claims_are_marked_to_be_prepared_again() {
         let directory = tempfile::tempdir().unwrap();
         assert!(read(directory.path()).unwrap().is_empty());
-        let mut claim = Prepared::new("n", "c");
+        let mut claim = PreparedClaim::new("n", "c");
         claim.pods.insert("1".to_owned());
         claim.drivers.insert(
             "a".to_owned(),
@@ -107,7 +108,7 @@ mod tests {
         );
         claim.drivers.insert("b".to_owned(), None);
         write(directory.path(), &BTreeMap::from([("u".to_owned(), claim.clone())])).unwrap();
-        assert!(claim.left().eq(["b"]), "driver a has already prepared the claim");
+        assert!(claim.pending_drivers().eq(["b"]), "driver a has already prepared the claim");
         claim.needs_prepare = ["a", "b"].map(str::to_owned).into();
         assert_eq!(read(directory.path()).unwrap(), BTreeMap::from([("u".to_owned(), claim)]));
     }
@@ -115,7 +116,7 @@ mod tests {
     #[test]
     fn device_matches_its_requests_and_subrequests() {
         let device = |requests: &[&str]| {
-            let requests = requests.iter().map(|one| (*one).to_owned()).collect();
+            let requests = requests.iter().map(|reference| (*reference).to_owned()).collect();
             Device { requests, ..Device::default() }
         };
         assert!(
