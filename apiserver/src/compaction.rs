@@ -36,14 +36,14 @@ pub async fn run(kv: Arc<dyn Kv>, interval: Duration, cancel: CancellationToken)
         match compact(kv.as_ref(), last).await {
             Ok(next) => last = next,
             // Retried in the next round.
-            Err(error) => tracing::warn!(error, "cannot compact the store"),
+            Err(error) => tracing::warn!(error = error.to_string(), "cannot compact the store"),
         }
     }
 }
 
 /// Runs one round. Only the server whose compare-and-swap on the round count succeeds compacts; the
 /// others read the new count.
-async fn compact(kv: &dyn Kv, last: Round) -> Result<Round, String> {
+async fn compact(kv: &dyn Kv, last: Round) -> Result<Round, Error> {
     let key = Bytes::from_static(KEY);
     let value = Bytes::from(last.revision.to_string());
     let put = pb::PutRequest { key: key.clone(), value, ..pb::PutRequest::default() };
@@ -62,9 +62,9 @@ async fn compact(kv: &dyn Kv, last: Round) -> Result<Round, String> {
     };
     let answer = match kv.txn(request).await {
         Err(Error::NoSpace) => {
-            return compact_full_store(kv, last, read).await.map_err(|error| error.to_string());
+            return compact_full_store(kv, last, read).await;
         }
-        answer => answer.map_err(|error| error.to_string())?,
+        answer => answer?,
     };
     let revision = answer.header.map_or(0, |header| header.revision);
     if !answer.succeeded {
@@ -76,7 +76,7 @@ async fn compact(kv: &dyn Kv, last: Round) -> Result<Round, String> {
     }
     if last.revision > 0 {
         let request = pb::CompactionRequest { revision: last.revision, physical: false };
-        kv.compact(request).await.map_err(|error| error.to_string())?;
+        kv.compact(request).await?;
         tracing::info!(revision = last.revision, "compacted the store");
     }
     Ok(Round { count: last.count + 1, revision })

@@ -37,8 +37,10 @@ const UNSAFE_DELETE_OPTION: &str = "ignoreStoreReadErrorWithClusterBreakingPoten
 const DISRUPTED_MAX: usize = 2000;
 /// Maximum eviction attempts for a pod that is modified concurrently.
 const ATTEMPTS_MAX: u32 = 20;
-/// Maximum attempts to decrement a budget on conflict, and the delay between them.
-const BUDGET_RETRY: (u32, Duration) = (3, Duration::from_millis(500));
+/// Maximum attempts to decrement a budget on conflict.
+const BUDGET_ATTEMPTS_MAX: u32 = 3;
+/// Delay between those attempts, before jitter.
+const BUDGET_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// `Retry-After` value when a budget's status is out of date.
 const PROCESSING_SECONDS: u32 = 10;
 
@@ -160,10 +162,10 @@ fn needs_no_budget(pod: &Value) -> bool {
 /// Decrements the pod's budget, retrying on conflict: a drain evicts all of a node's pods
 /// concurrently and treats 409 as a failure.
 async fn charge(server: &ApiServer, request: &Request<'_>, pod: &Value) -> Result<Charge, Status> {
-    for _ in 1..BUDGET_RETRY.0 {
+    for _ in 1..BUDGET_ATTEMPTS_MAX {
         match try_to_charge(server, request, pod).await {
             Err(status) if status.code == StatusCode::CONFLICT.as_u16() => {
-                tokio::time::sleep(BUDGET_RETRY.1.mul_f64(rand::random_range(0.5..1.1))).await;
+                tokio::time::sleep(BUDGET_RETRY_DELAY.mul_f64(rand::random_range(0.5..1.1))).await;
             }
             done => return done,
         }

@@ -67,9 +67,9 @@ impl Entry {
     /// Records the authorization decision and its reason.
     pub fn decided(&self, decision: &Decision) {
         let (decision, reason) = match decision {
-            Decision::Allowed(reason) => ("allow", reason),
-            Decision::Denied(reason) | Decision::Refused(reason) => ("forbid", reason),
-            Decision::Unknown(_) => {
+            Decision::Allow(reason) => ("allow", reason),
+            Decision::NoOpinion(reason) | Decision::Deny(reason) => ("forbid", reason),
+            Decision::Error(_) => {
                 return self.annotate("authorization.k8s.io/reason", "internal error");
             }
         };

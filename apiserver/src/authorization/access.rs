@@ -54,7 +54,7 @@ impl Access {
         attributes: &Attributes,
     ) -> Result<Decision, Status> {
         if user.is_in(user::GROUP_MASTERS) {
-            return Ok(Decision::Allowed(String::new()));
+            return Ok(Decision::Allow(String::new()));
         }
         let steps = self.chain.now();
         let mut undecided = Undecided::default();

@@ -119,13 +119,13 @@ impl Attributes {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// An authorizer allowed the request; holds a description of the matching rule.
-    Allowed(String),
-    /// No authorizer allowed the request ("no opinion"); holds the reason, which is usually empty.
-    Denied(String),
+    Allow(String),
+    /// No authorizer allowed or denied the request; holds the reason, which is usually empty.
+    NoOpinion(String),
     /// An authorizer explicitly denied the request, so later authorizers were skipped.
-    Refused(String),
+    Deny(String),
     /// No authorizer allowed the request, and at least one failed.
-    Unknown(Failure),
+    Error(Failure),
 }
 
 /// An authorizer failure.
@@ -141,7 +141,7 @@ pub struct Failure {
 impl Decision {
     #[must_use]
     pub fn is_allowed(&self) -> bool {
-        matches!(self, Self::Allowed(_))
+        matches!(self, Self::Allow(_))
     }
 
     /// Converts the decision to a result. An authorizer failure is not reported as Forbidden.
@@ -150,18 +150,20 @@ impl Decision {
     /// 403 if the request is denied, or 500 if an authorizer failed.
     pub fn or_refusal(self, user: &UserInfo, wanted: &Attributes) -> Result<(), Status> {
         match self {
-            Self::Allowed(_) => Ok(()),
-            Self::Denied(reason) | Self::Refused(reason) => Err(wanted.forbidden(user, &reason)),
-            Self::Unknown(failure) => Err(Status::internal_error(failure.error)),
+            Self::Allow(_) => Ok(()),
+            Self::NoOpinion(reason) | Self::Deny(reason) => Err(wanted.forbidden(user, &reason)),
+            Self::Error(failure) => Err(Status::internal_error(failure.error)),
         }
     }
 
-    /// Prepends an earlier authorizer's reason if this decision is also `Denied`.
+    /// Prepends an earlier authorizer's reason if this decision is also `NoOpinion`.
     #[must_use]
     pub fn after(self, refused: &str) -> Self {
         match self {
-            Self::Denied(own) if own.is_empty() => Self::Denied(refused.to_owned()),
-            Self::Denied(own) if !refused.is_empty() => Self::Denied(format!("{refused}\n{own}")),
+            Self::NoOpinion(own) if own.is_empty() => Self::NoOpinion(refused.to_owned()),
+            Self::NoOpinion(own) if !refused.is_empty() => {
+                Self::NoOpinion(format!("{refused}\n{own}"))
+            }
             decision => decision,
         }
     }

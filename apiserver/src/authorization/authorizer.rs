@@ -73,22 +73,23 @@ impl Authorizer {
     #[must_use]
     pub fn authorize_by(&self, rules: Rules, user: &UserInfo, request: &Attributes) -> Decision {
         if user.is_in(user::GROUP_MASTERS) {
-            return Decision::Allowed(String::new());
+            return Decision::Allow(String::new());
         }
         let by_roles = |roles: &Index| {
             if rules.roles {
                 roles.authorize(user, request)
             } else {
-                Decision::Denied(String::new())
+                Decision::NoOpinion(String::new())
             }
         };
         let roles = self.roles.read();
         let Some(node) = self.node(user).filter(|_| rules.nodes) else { return by_roles(&roles) };
         let reference = RoleRef { kind: "ClusterRole".to_owned(), name: NODE_ROLE.to_owned() };
         let common = roles.rules_of(&reference, "").unwrap_or_default();
-        let Decision::Denied(first) = node::authorize(&self.graph.read(), &common, node, request)
+        let Decision::NoOpinion(first) =
+            node::authorize(&self.graph.read(), &common, node, request)
         else {
-            return Decision::Allowed(String::new());
+            return Decision::Allow(String::new());
         };
         by_roles(&roles).after(&first)
     }
@@ -129,8 +130,8 @@ mod tests {
             resource: "services".into(),
             ..Attributes::default()
         };
-        assert!(matches!(authorizer.authorize(&node, &wanted), Decision::Allowed(_)));
+        assert!(matches!(authorizer.authorize(&node, &wanted), Decision::Allow(_)));
         authorizer.rules.nodes = false;
-        assert!(matches!(authorizer.authorize(&node, &wanted), Decision::Denied(_)));
+        assert!(matches!(authorizer.authorize(&node, &wanted), Decision::NoOpinion(_)));
     }
 }

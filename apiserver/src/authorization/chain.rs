@@ -89,14 +89,14 @@ impl AuthorizerChain {
     ) -> Arc<Self> {
         let metrics = Metrics::new(server);
         metrics.register(registry);
-        let steps =
+        let chain =
             Arc::new(Self { steps: RwLock::new(steps(&authorities.order, &metrics)), metrics });
         if let Some((path, text)) = authorities.file.clone() {
-            steps.metrics.reloads.in_force(&hash(&text));
+            chain.metrics.reloads.in_force(&hash(&text));
             let followed = WatchedFile { path, text, rules: authorities.rules() };
-            tokio::spawn(poll_file(followed, Arc::clone(&steps), shutdown));
+            tokio::spawn(poll_file(followed, Arc::clone(&chain), shutdown));
         }
-        steps
+        chain
     }
 
     /// Returns the current steps.
@@ -118,7 +118,7 @@ impl AuthorizerChain {
         wanted: &Attributes,
     ) -> bool {
         let first = |step: &Step| match step {
-            Step::BuiltIn(rules) => authorizer.authorize_by(*rules, user, wanted).is_allowed(),
+            Step::BuiltIn(enabled) => authorizer.authorize_by(*enabled, user, wanted).is_allowed(),
             Step::Webhook(_) => false,
         };
         self.steps.read().first().is_some_and(first)
@@ -134,12 +134,12 @@ fn steps(order: &[AuthorizerConfig], metrics: &Metrics) -> Arc<[Step]> {
                     .push(Step::Webhook(Box::new(Webhook::new(settings.clone(), metrics.clone()))));
                 continue;
             }
-            here => rules(std::slice::from_ref(here)),
+            built_in => rules(std::slice::from_ref(built_in)),
         };
         match steps.last_mut() {
-            Some(Step::BuiltIn(rules)) => {
-                *rules =
-                    Rules { nodes: rules.nodes || more.nodes, roles: rules.roles || more.roles }
+            Some(Step::BuiltIn(merged)) => {
+                merged.nodes |= more.nodes;
+                merged.roles |= more.roles;
             }
             _ => steps.push(Step::BuiltIn(more)),
         }
@@ -158,9 +158,9 @@ impl Undecided {
     /// Returns an authorizer's decision if it is final; otherwise records its reason or error.
     pub fn record(&mut self, verdict: Decision) -> Option<Decision> {
         match verdict {
-            Decision::Denied(reason) if reason.is_empty() => {}
-            Decision::Denied(reason) => self.reasons.push(reason),
-            Decision::Unknown(failure) if !failure.is_refusal => self.errors.push(failure.error),
+            Decision::NoOpinion(reason) if reason.is_empty() => {}
+            Decision::NoOpinion(reason) => self.reasons.push(reason),
+            Decision::Error(failure) if !failure.is_refusal => self.errors.push(failure.error),
             decision => return Some(decision),
         }
         None
@@ -170,12 +170,23 @@ impl Undecided {
     pub fn finish(self) -> Decision {
         let reason = self.reasons.join("\n");
         let error = match self.errors.as_slice() {
-            [] => return Decision::Denied(reason),
+            [] => return Decision::NoOpinion(reason),
             [one] => one.clone(),
             several => format!("[{}]", several.join(", ")),
         };
-        Decision::Unknown(Failure { error, reason, is_refusal: false })
+        Decision::Error(Failure { error, reason, is_refusal: false })
     }
+}
+
+/// A failure to apply a changed configuration file.
+#[derive(Debug, thiserror::Error)]
+enum ReloadError {
+    #[error(transparent)]
+    Read(std::io::Error),
+    #[error(transparent)]
+    Invalid(#[from] configuration::ConfigError),
+    #[error("the Node and RBAC authorizers cannot be added or removed without a restart")]
+    BuiltInChanged,
 }
 
 /// The configuration file and its last read contents.
@@ -187,24 +198,20 @@ struct WatchedFile {
 
 impl WatchedFile {
     /// Reloads the file and applies it if it changed.
-    async fn reload(&mut self, steps: &AuthorizerChain, now: Timestamp) -> Result<(), String> {
-        let read = tokio::fs::read(&self.path).await.map_err(|error| error.to_string());
-        if read.as_ref() == Ok(&self.text) {
+    async fn reload(&mut self, chain: &AuthorizerChain, now: Timestamp) -> Result<(), ReloadError> {
+        let text = tokio::fs::read(&self.path).await;
+        if text.as_ref().is_ok_and(|text| *text == self.text) {
             return Ok(());
         }
-        let order = read.and_then(|text| {
+        let order = text.map_err(ReloadError::Read).and_then(|text| {
             self.text = text;
-            let order = configuration::parse(&self.text).map_err(|error| error.to_string())?;
-            let is_known = rules(&order) == self.rules;
-            is_known.then_some(order).ok_or_else(|| {
-                "the Node and RBAC authorizers cannot be added or removed without a restart"
-                    .to_owned()
-            })
+            let order = configuration::parse(&self.text)?;
+            if rules(&order) == self.rules { Ok(order) } else { Err(ReloadError::BuiltInChanged) }
         });
-        steps.metrics.reloads.reloaded(order.is_ok(), now);
-        let fresh = self::steps(&order?, &steps.metrics);
-        *steps.steps.write() = fresh;
-        steps.metrics.reloads.in_force(&hash(&self.text));
+        chain.metrics.reloads.reloaded(order.is_ok(), now);
+        let new_steps = steps(&order?, &chain.metrics);
+        *chain.steps.write() = new_steps;
+        chain.metrics.reloads.in_force(&hash(&self.text));
         Ok(())
     }
 }
@@ -224,7 +231,7 @@ async fn poll_file(
                 let path = followed.path.display();
                 tracing::error!(
                     %path,
-                    error,
+                    error = error.to_string(),
                     "cannot reload the authorization configuration; keeping the previous one",
                 );
             }
@@ -357,13 +364,13 @@ mod tests {
         let mut undecided = Undecided::default();
         let failure = Failure { error: "no answer".to_owned(), ..Failure::default() };
         for decision in
-            [Decision::Denied("no such role".to_owned()), Decision::Unknown(failure.clone())]
+            [Decision::NoOpinion("no such role".to_owned()), Decision::Error(failure.clone())]
         {
             assert_eq!(undecided.record(decision), None);
         }
         assert_eq!(
             undecided.finish(),
-            Decision::Unknown(Failure { reason: "no such role".to_owned(), ..failure })
+            Decision::Error(Failure { reason: "no such role".to_owned(), ..failure })
         );
     }
 

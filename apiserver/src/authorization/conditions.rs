@@ -7,6 +7,7 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
+use anyhow::{anyhow, bail};
 use kontiki_cel::{
     Budget, Environment, NoTypes, Program, Type, TypeTable, Value as CelValue, from_json,
 };
@@ -68,20 +69,20 @@ impl Condition {
     ///
     /// # Errors
     /// The expression is invalid; the message matches Kubernetes'.
-    pub fn compile(expression: &str) -> Result<Self, String> {
+    pub fn compile(expression: &str) -> anyhow::Result<Self> {
         let program = Program::compile(expression, &ENVIRONMENT)
-            .map_err(|issues| format!("compilation failed: {issues}"))?;
-        program.instantiate().map_err(|error| format!("program instantiation failed: {error}"))?;
+            .map_err(|issues| anyhow!("compilation failed: {issues}"))?;
+        program.instantiate().map_err(|error| anyhow!("program instantiation failed: {error}"))?;
         if !matches!(program.type_(), Type::Bool) {
-            return Err(format!("must evaluate to bool but got {}", program.type_()));
+            bail!("must evaluate to bool but got {}", program.type_());
         }
         Ok(Self { expression: expression.to_owned(), program })
     }
 
-    fn holds(&self, variables: &BTreeMap<String, CelValue>) -> Result<bool, String> {
+    fn holds(&self, variables: &BTreeMap<String, CelValue>) -> anyhow::Result<bool> {
         let value = self.program.evaluate(variables, &mut Budget::new(Budget::PER_CALL));
         let value = value.map_err(|error| {
-            format!(
+            anyhow!(
                 "cel evaluation error: expression '{}' resulted in error: {error}",
                 self.expression
             )
@@ -92,20 +93,20 @@ impl Condition {
 
 /// Whether all conditions are true for a review's spec. A false condition takes precedence over
 /// evaluation errors.
-pub fn all_hold(conditions: &[Condition], spec: &Value) -> Result<bool, String> {
+pub fn all_hold(conditions: &[Condition], spec: &Value) -> anyhow::Result<bool> {
     let variables = BTreeMap::from([("request".to_owned(), from_json(spec, &Type::Dyn, &NoTypes))]);
     let mut errors = Vec::new();
     for condition in conditions {
         match condition.holds(&variables) {
             Ok(true) => {}
             Ok(false) => return Ok(false),
-            Err(error) => errors.push(error),
+            Err(error) => errors.push(format!("{error:#}")),
         }
     }
     match errors.as_slice() {
         [] => Ok(true),
-        [one] => Err(one.clone()),
-        several => Err(format!("[{}]", several.join(", "))),
+        [error] => bail!("{error}"),
+        errors => bail!("[{}]", errors.join(", ")),
     }
 }
 
@@ -123,7 +124,7 @@ mod tests {
                 .iter()
                 .map(|expression| Condition::compile(expression).unwrap())
                 .collect();
-            all_hold(&conditions, spec)
+            all_hold(&conditions, spec).map_err(|error| format!("{error:#}"))
         };
         let requirement = json!({ "key": "a", "operator": "In", "values": ["b"] });
         let pods = json!({
@@ -168,7 +169,7 @@ mod tests {
             ("request.user", "must evaluate to bool but got string"),
             ("object.metadata.name == 'a'", "compilation failed: "),
         ] {
-            let found = Condition::compile(expression).unwrap_err();
+            let found = Condition::compile(expression).unwrap_err().to_string();
             assert!(found.starts_with(why), "{expression}: {found}");
         }
     }

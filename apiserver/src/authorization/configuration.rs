@@ -279,7 +279,7 @@ impl Reader {
             } else {
                 match Condition::compile(expression) {
                     Ok(condition) => compiled.push(condition),
-                    Err(why) => self.invalid(&field, expression, why),
+                    Err(error) => self.invalid(&field, expression, format!("{error:#}")),
                 }
             }
         }

@@ -185,14 +185,14 @@ impl Index {
     #[must_use]
     pub fn authorize(&self, user: &UserInfo, request: &Attributes) -> Decision {
         if user.is_in(user::GROUP_MASTERS) {
-            return Decision::Allowed(String::new());
+            return Decision::Allow(String::new());
         }
         let holders = holders(user);
         let mut errors: Vec<String> = Vec::new();
         for grant in self.grants(&holders, &request.namespace) {
             match self.rules_of(&grant.binding.role_ref, grant.namespace) {
                 Some(rules) if rules.iter().any(|rule| rule.allows(request)) => {
-                    return Decision::Allowed(format!(
+                    return Decision::Allow(format!(
                         "RBAC: allowed by {}",
                         grant.describe(&holders)
                     ));
@@ -202,7 +202,7 @@ impl Index {
             }
         }
         errors.dedup();
-        Decision::Denied(match errors.as_slice() {
+        Decision::NoOpinion(match errors.as_slice() {
             [] => String::new(),
             [one] => format!("RBAC: {one}"),
             many => format!("RBAC: [{}]", many.join(", ")),

@@ -89,10 +89,10 @@ impl Metrics {
     /// Counts a webhook's final decision; "no opinion" is not counted.
     pub fn decided(&self, name: &str, decision: &Decision) {
         let decision = match decision {
-            Decision::Allowed(_) => "allowed",
-            Decision::Refused(_) => "denied",
-            Decision::Unknown(failure) if failure.is_refusal => "denied",
-            Decision::Denied(_) | Decision::Unknown(_) => return,
+            Decision::Allow(_) => "allowed",
+            Decision::Deny(_) => "denied",
+            Decision::Error(failure) if failure.is_refusal => "denied",
+            Decision::NoOpinion(_) | Decision::Error(_) => return,
         };
         self.decisions
             .get_or_create(&Decided { decision, name: name.to_owned(), r#type: TYPE })
@@ -111,10 +111,13 @@ impl Metrics {
         self.passed_over.get_or_create(&Asked { name: name.to_owned(), result }).inc();
     }
 
-    /// Counts a request that match conditions excluded or, if `is_known` is false, an evaluation
-    /// error.
-    pub fn record_skipped(&self, name: &str, is_known: bool) {
-        let family = if is_known { &self.exclusions } else { &self.errors };
-        family.get_or_create(&Matched { name: name.to_owned(), r#type: TYPE }).inc();
+    /// Counts a request that a webhook's match conditions excluded.
+    pub fn record_condition_exclusion(&self, name: &str) {
+        self.exclusions.get_or_create(&Matched { name: name.to_owned(), r#type: TYPE }).inc();
+    }
+
+    /// Counts a failure to evaluate a webhook's match conditions.
+    pub fn record_condition_error(&self, name: &str) {
+        self.errors.get_or_create(&Matched { name: name.to_owned(), r#type: TYPE }).inc();
     }
 }

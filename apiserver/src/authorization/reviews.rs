@@ -59,7 +59,7 @@ impl Selector {
     /// being checked.
     fn fields(&self) -> ParsedSelector<FieldSelector> {
         if !self.raw_selector.is_empty() {
-            return ParsedSelector::of_text(FieldSelector::parse(&self.raw_selector));
+            return ParsedSelector::of_text(FieldSelector::parse(&self.raw_selector).ok());
         }
         let term = |requirement: &Value| {
             let [value] = requirement["values"].as_array()?.as_slice() else { return None };
@@ -78,7 +78,7 @@ impl Selector {
     /// Parses a label selector, dropping invalid requirements.
     fn labels(&self) -> ParsedSelector<LabelSelector> {
         if !self.raw_selector.is_empty() {
-            return ParsedSelector::of_text(LabelSelector::parse(&self.raw_selector));
+            return ParsedSelector::of_text(LabelSelector::parse(&self.raw_selector).ok());
         }
         let expression = |requirement: &Value| {
             let selector = json!({ "matchExpressions": [requirement] });
@@ -111,10 +111,10 @@ struct ParsedSelector<S> {
 }
 
 impl<S: Default> ParsedSelector<S> {
-    fn of_text(parsed: Result<S, String>) -> Self {
+    fn of_text(parsed: Option<S>) -> Self {
         match parsed {
-            Ok(selector) => Self { selector, ignored: None },
-            Err(_) => Self { selector: S::default(), ignored: Some("ignored") },
+            Some(selector) => Self { selector, ignored: None },
+            None => Self { selector: S::default(), ignored: Some("ignored") },
         }
     }
 }
@@ -188,9 +188,9 @@ impl Query {
     pub fn answered(self, decision: Decision) -> Value {
         let mut status = json!({"allowed": decision.is_allowed()});
         let (reason, error, is_refusal) = match decision {
-            Decision::Allowed(reason) | Decision::Denied(reason) => (reason, None, false),
-            Decision::Refused(reason) => (reason, None, true),
-            Decision::Unknown(failure) => (failure.reason, Some(failure.error), failure.is_refusal),
+            Decision::Allow(reason) | Decision::NoOpinion(reason) => (reason, None, false),
+            Decision::Deny(reason) => (reason, None, true),
+            Decision::Error(failure) => (failure.reason, Some(failure.error), failure.is_refusal),
         };
         if is_refusal {
             status["denied"] = json!(true);

@@ -180,12 +180,14 @@ fn resource_matches(rule: &str, resource: &str, subresource: &str) -> bool {
     }
     // Access reviews may pass `resource/subresource` in the resource field.
     let (resource, subresource) = match resource.split_once('/') {
-        Some((resource, part)) if subresource.is_empty() => (resource, part),
+        Some(split) if subresource.is_empty() => split,
         _ => (resource, subresource),
     };
     match rule.split_once('/') {
         None => rule == resource && subresource.is_empty(),
-        Some((own, part)) => part == subresource && (own == "*" || own == resource),
+        Some((rule_resource, rule_subresource)) => {
+            rule_subresource == subresource && (rule_resource == "*" || rule_resource == resource)
+        }
     }
 }
 

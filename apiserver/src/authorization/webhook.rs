@@ -55,7 +55,7 @@ impl Webhook {
 
     /// The decision for a failure, according to the failure policy.
     fn failed(&self, error: String) -> Decision {
-        Decision::Unknown(Failure {
+        Decision::Error(Failure {
             error,
             reason: String::new(),
             is_refusal: self.settings.is_strict,
@@ -66,11 +66,16 @@ impl Webhook {
     pub async fn decide(&self, user: &UserInfo, request: &Attributes) -> Decision {
         let name = &self.settings.name;
         if !self.settings.conditions.is_empty() {
-            let holds = conditions::all_hold(&self.settings.conditions, &spec(user, request, "v1"));
-            if holds != Ok(true) {
-                self.metrics.record_skipped(name, holds.is_ok());
-                return holds
-                    .map_or_else(|error| self.failed(error), |_| Decision::Denied(String::new()));
+            match conditions::all_hold(&self.settings.conditions, &spec(user, request, "v1")) {
+                Ok(true) => {}
+                Ok(false) => {
+                    self.metrics.record_condition_exclusion(name);
+                    return Decision::NoOpinion(String::new());
+                }
+                Err(error) => {
+                    self.metrics.record_condition_error(name);
+                    return self.failed(format!("{error:#}"));
+                }
             }
         }
         let spec = spec(user, request, &self.settings.version);
@@ -130,11 +135,11 @@ fn read(status: &Value) -> Decision {
         (true, true) => {
             let error =
                 "webhook subject access review returned both allow and deny response".to_owned();
-            Decision::Unknown(Failure { error, reason, is_refusal: true })
+            Decision::Error(Failure { error, reason, is_refusal: true })
         }
-        (false, true) => Decision::Refused(reason),
-        (true, false) => Decision::Allowed(reason),
-        (false, false) => Decision::Denied(reason),
+        (false, true) => Decision::Deny(reason),
+        (true, false) => Decision::Allow(reason),
+        (false, false) => Decision::NoOpinion(reason),
     }
 }
 

@@ -6,19 +6,19 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-/// Identifies the cache state that was decoded.
-type Version = (u64, i64);
+use super::CacheVersion;
+
 type Objects = Arc<Vec<Arc<Value>>>;
 
 /// The most recently decoded objects and their version.
 #[derive(Default)]
-pub(super) struct Decoded(Mutex<Option<(Version, Objects)>>);
+pub(super) struct Decoded(Mutex<Option<(CacheVersion, Objects)>>);
 
 impl Decoded {
     /// Returns the objects for `version`, calling `decode` only if the cached version differs.
     pub(super) fn get(
         &self,
-        version: Version,
+        version: CacheVersion,
         decode: impl FnOnce() -> Vec<Arc<Value>>,
     ) -> Objects {
         let mut last = self.0.lock();
@@ -40,8 +40,9 @@ mod tests {
     #[test]
     fn unchanged_version_is_decoded_once() {
         let decoded = Decoded::default();
-        let get = |version: Version, number: i64| {
-            decoded.get(version, || vec![Arc::new(number.into())])[0].as_i64()
+        let get = |(event_count, window_start), value: i64| {
+            let version = CacheVersion { event_count, window_start };
+            decoded.get(version, || vec![Arc::new(value.into())])[0].as_i64()
         };
         assert_eq!(
             [get((1, 0), 1), get((1, 0), 2), get((2, 0), 3), get((2, 1), 4)],

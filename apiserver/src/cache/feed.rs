@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     notifications::{ChangeReceiver, Subscribers},
-    object::{CachedObject, decode_shared},
+    object::{CachedObject, DecodeError, decode_shared},
     pagination,
     resource::{ResourceCache, Update},
 };
@@ -152,7 +152,7 @@ impl Caches {
         cache: &ResourceCache,
         key: &str,
         pair: &mvccpb::KeyValue,
-    ) -> Result<CachedObject, String> {
+    ) -> Result<CachedObject, DecodeError> {
         // These kinds are numerous and nearly equal. The others stay in one buffer, which a
         // response does not have to copy.
         let templates = matches!(cache.resource.key, PODS | EVENTS).then_some(&self.templates);
@@ -177,7 +177,8 @@ impl Caches {
         }
         match self.decode(&cache, key, pair) {
             Ok(object) => Some((cache, Update::Put(Arc::new(object)))),
-            Err(why) => {
+            Err(error) => {
+                let why = error.to_string();
                 tracing::error!(key, error = why, "cannot read a stored object");
                 Some((cache, Update::Unreadable(key, why)))
             }
@@ -228,7 +229,8 @@ impl Caches {
                 self.encryption.unlock(&pair.value).await;
                 match self.decode(cache, key, &pair) {
                     Ok(object) => objects.push(object),
-                    Err(why) => {
+                    Err(error) => {
+                        let why = error.to_string();
                         tracing::error!(key, error = why, "cannot read a stored object");
                         unreadable.insert(key.into(), why);
                     }

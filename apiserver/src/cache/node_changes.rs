@@ -52,7 +52,8 @@ impl NodeChanges {
 
     /// Empties the log. It then covers only the changes after `revision`.
     pub(super) fn reset(&mut self, revision: i64) {
-        (self.entries, self.since) = (VecDeque::new(), revision);
+        self.entries = VecDeque::new();
+        self.since = revision;
     }
 
     /// Records an event under the object's new node and, if that differs, its previous node.

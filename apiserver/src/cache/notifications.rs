@@ -6,17 +6,14 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::ResourceCache;
+use super::{CacheVersion, ResourceCache};
 
 #[derive(Default)]
 pub(super) struct Subscribers(Mutex<Vec<Subscriber>>);
 
-/// See [`ResourceCache::version`].
-type Version = (u64, i64);
-
 struct Subscriber {
     /// Each subscribed cache, with its version at the last notification.
-    caches: Vec<(Arc<ResourceCache>, Option<Version>)>,
+    caches: Vec<(Arc<ResourceCache>, Option<CacheVersion>)>,
     wake: watch::Sender<()>,
 }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use kontiki_api::{
     custom::strategy::Served,
-    object::{Encoded, Header, SectionName, Templates},
+    object::{Encoded, Header, ObjectError, SectionName, Templates},
     protobuf::encode::{self as protobuf, Enveloped},
     registry::Resource,
     selector::{FieldSelector, LabelSelector},
@@ -237,6 +237,16 @@ impl CachedObject {
     }
 }
 
+/// A stored value that cannot become a cache entry.
+#[derive(Debug, thiserror::Error)]
+pub enum DecodeError {
+    /// Holds the encryption provider's message.
+    #[error("{0}")]
+    Decrypt(String),
+    #[error(transparent)]
+    Malformed(#[from] ObjectError),
+}
+
 /// Decodes stored bytes into a cache entry.
 ///
 /// # Errors
@@ -248,7 +258,7 @@ pub fn decode_object(
     key: &str,
     stored: &Bytes,
     revision: i64,
-) -> Result<CachedObject, String> {
+) -> Result<CachedObject, DecodeError> {
     decode_shared(encryption, resource, key, stored, revision, None, None)
 }
 
@@ -262,9 +272,9 @@ pub(super) fn decode_shared(
     revision: i64,
     templates: Option<&Mutex<Templates>>,
     previous: Option<&CachedObject>,
-) -> Result<CachedObject, String> {
-    let opened = encryption.open(resource, key, stored)?;
-    let whole = Encoded::from_stored(&opened.value, revision).map_err(|error| error.to_string())?;
+) -> Result<CachedObject, DecodeError> {
+    let opened = encryption.open(resource, key, stored).map_err(DecodeError::Decrypt)?;
+    let whole = Encoded::from_stored(&opened.value, revision)?;
     let split = templates.and_then(|templates| {
         whole.split(&mut templates.lock(), previous.map(|previous| &previous.encoded))
     });
@@ -276,8 +286,7 @@ pub(super) fn decode_shared(
         Some(_) => encoded.json_of(&[SectionName::Metadata, SectionName::Status]),
         None => encoded.json_of(&[SectionName::Metadata, SectionName::Spec, SectionName::Status]),
     };
-    let (header, parts) =
-        Header::decode(&json, strategy.selected_parts()).map_err(|error| error.to_string())?;
+    let (header, parts) = Header::decode(&json, strategy.selected_parts())?;
     let values =
         strategy.selectable_fields().iter().enumerate().map(|(position, path)| match same_spec {
             Some(previous) if path.starts_with("spec.") => {

@@ -95,6 +95,13 @@ pub enum WindowError {
     TooOld,
 }
 
+/// An opaque value that changes whenever any object of a [`ResourceCache`] changes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CacheVersion {
+    pub(super) event_count: u64,
+    pub(super) window_start: i64,
+}
+
 /// A position in a window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Window {
@@ -317,11 +324,13 @@ impl ResourceCache {
         self.len() == 0
     }
 
-    /// An opaque value that changes whenever any object changes.
     #[must_use]
-    pub fn version(&self) -> (u64, i64) {
+    pub fn version(&self) -> CacheVersion {
         let state = self.state.read();
-        (state.first + state.events.len() as u64, state.since)
+        CacheVersion {
+            event_count: state.first + state.events.len() as u64,
+            window_start: state.since,
+        }
     }
 
     fn push(&self, state: &mut State, event: Event) {

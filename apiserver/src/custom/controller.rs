@@ -113,7 +113,8 @@ impl Overview {
     /// them.
     fn settle(&mut self, definition: &Value, accepted: Names) -> bool {
         if let Some(known) = self.0.get_mut(meta::name(definition)) {
-            (known.accepted, known.is_settled) = (accepted, true);
+            known.accepted = accepted;
+            known.is_settled = true;
         }
         true
     }

@@ -6,6 +6,7 @@
 
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
+use anyhow::{Context, anyhow};
 use futures::{FutureExt, future::try_join_all};
 use kontiki_api::{
     custom::{definition::Definition, strategy::Served},
@@ -216,13 +217,17 @@ impl Storage {
             .find(|version| *version != wanted)
             .unwrap_or_default()
             .to_owned();
-        let refuse = |error: String| {
+        let refuse = |error: anyhow::Error| {
             let kind = &definition.names.kind;
-            Status::failure(500, "", format!("conversion webhook for {from}, Kind={kind} {error}"))
+            Status::failure(
+                500,
+                "",
+                format!("conversion webhook for {from}, Kind={kind} {error:#}"),
+            )
         };
         let webhook = &conversion["webhook"];
         let target = Target::of_client_config(&webhook["clientConfig"])
-            .map_err(|error| refuse(format!("failed: {error}")))?;
+            .map_err(|error| refuse(anyhow!("failed: {error:#}")))?;
         let others: Vec<&Value> =
             objects.iter().filter(|object| version_of(object) != wanted).collect();
         let mut converted = Vec::with_capacity(others.len());
@@ -246,11 +251,10 @@ impl Storage {
         target: &Target,
         wanted: &str,
         objects: &[&Value],
-    ) -> Result<Vec<Value>, String> {
-        let failed = |error: String| format!("failed: {error}");
+    ) -> anyhow::Result<Vec<Value>> {
         let review =
             review::build_request(webhook, &uuid::Uuid::new_v4().to_string(), wanted, objects)
-                .map_err(failed)?;
+                .context("failed")?;
         let answer = outbound::post_json(
             self,
             target,
@@ -260,7 +264,7 @@ impl Storage {
             DEADLINE,
         )
         .await;
-        review::converted(&review, &answer.map_err(failed)?)
+        review::converted(&review, &answer.map_err(|error| anyhow!("failed: {error:#}"))?)
     }
 }
 
@@ -311,7 +315,7 @@ mod tests {
                 "kind": "ConversionReview",
                 "response": response,
             });
-            review::converted(&request, &answer)
+            review::converted(&request, &answer).map_err(|error| format!("{error:#}"))
         };
         let success = json!({"status": "Success"});
         let object = |metadata: Value| {

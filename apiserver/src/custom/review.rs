@@ -2,6 +2,7 @@
 //!
 //! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definition-versioning/#webhook-request-and-response>
 
+use anyhow::{Context, Result, bail};
 use kontiki_api::{
     object::{meta, validate_maps},
     patch::go_type,
@@ -38,7 +39,7 @@ pub fn build_request(
     uid: &str,
     wanted: &str,
     objects: &[&Value],
-) -> Result<Value, String> {
+) -> Result<Value> {
     let read = webhook["conversionReviewVersions"]
         .as_array()
         .into_iter()
@@ -47,7 +48,7 @@ pub fn build_request(
     let version = read
         .into_iter()
         .find(|version| VERSIONS.contains(version))
-        .ok_or("no supported conversion review versions")?;
+        .context("no supported conversion review versions")?;
     Ok(json!({
         "kind": "ConversionReview",
         "apiVersion": format!("apiextensions.k8s.io/{version}"),
@@ -60,35 +61,32 @@ pub fn build_request(
 ///
 /// # Errors
 /// The response is invalid. The message continues the sentence "conversion webhook for ...".
-pub fn converted(review: &Value, answer: &Value) -> Result<Vec<Value>, String> {
+pub fn converted(review: &Value, answer: &Value) -> Result<Vec<Value>> {
     let request = &review["request"];
     let uid = request["uid"].as_str().unwrap_or_default();
     let wanted = request["desiredAPIVersion"].as_str().unwrap_or_default();
     let requested = request["objects"].as_array().map(Vec::as_slice).unwrap_or_default();
-    check_response(review, answer, uid).map_err(|why| format!("failed: {why}"))?;
+    check_response(review, answer, uid).context("failed")?;
     let objects = answer["response"]["convertedObjects"].as_array().cloned().unwrap_or_default();
     if objects.len() != requested.len() {
-        return Err(format!("returned {} objects, expected {}", objects.len(), requested.len()));
+        bail!("returned {} objects, expected {}", objects.len(), requested.len());
     }
     let is_list = requested.len() > 1;
     let restore = |(index, (object, original)): (usize, (Value, &Value))| {
         let at =
             |what: &str| if is_list { format!("{what} at index {index}") } else { what.to_owned() };
-        check_kind(wanted, &object, original).map_err(|why| {
+        check_kind(wanted, &object, original).with_context(|| {
             format!(
-                "returned invalid {}object at index {index}: {why}",
+                "returned invalid {}object at index {index}",
                 if is_list { "converted " } else { "" }
             )
         })?;
-        check_identity(&object, original).map_err(|why| {
-            format!(
-                "returned invalid {}: {why}",
-                at(if is_list { "converted object" } else { "object" })
-            )
+        check_identity(&object, original).with_context(|| {
+            format!("returned invalid {}", at(if is_list { "converted object" } else { "object" }))
         })?;
-        restored(object, original).map_err(|why| {
+        restored(object, original).with_context(|| {
             format!(
-                "returned invalid {}: {why}",
+                "returned invalid {}",
                 at(if is_list { "metadata in object" } else { "metadata" })
             )
         })
@@ -98,7 +96,7 @@ pub fn converted(review: &Value, answer: &Value) -> Result<Vec<Value>, String> {
 
 /// Checks that the response matches the request and reports success. For v1beta1, only success is
 /// checked.
-fn check_response(review: &Value, answer: &Value, uid: &str) -> Result<(), String> {
+fn check_response(review: &Value, answer: &Value, uid: &str) -> Result<()> {
     let response = &answer["response"];
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     if review["apiVersion"] == "apiextensions.k8s.io/v1" {
@@ -107,53 +105,51 @@ fn check_response(review: &Value, answer: &Value, uid: &str) -> Result<(), Strin
             let kind = text(&answer["kind"]);
             let version = if version.is_empty() { "/" } else { &version };
             let wanted = "apiextensions.k8s.io/v1, Kind=ConversionReview";
-            return Err(format!(
-                "expected webhook response of {wanted}, got {version}, Kind={kind}"
-            ));
+            bail!("expected webhook response of {wanted}, got {version}, Kind={kind}");
         }
         let found = text(&response["uid"]);
         if response.is_object() && found != uid {
-            return Err(format!("expected response.uid={uid:?}, got {found:?}"));
+            bail!("expected response.uid={uid:?}, got {found:?}");
         }
     }
     if !response.is_object() {
-        return Err("no response provided".to_owned());
+        bail!("no response provided");
     }
     match (text(&response["result"]["status"]).as_str(), text(&response["result"]["message"])) {
         ("Success", _) => Ok(()),
         (status, message) if message.is_empty() => {
-            Err(format!("response.result.status was '{status}', not 'Success'"))
+            bail!("response.result.status was '{status}', not 'Success'")
         }
-        (_, message) => Err(message),
+        (_, message) => bail!(message),
     }
 }
 
-fn check_kind(wanted: &str, object: &Value, original: &Value) -> Result<(), String> {
+fn check_kind(wanted: &str, object: &Value, original: &Value) -> Result<()> {
     for (what, field, expected) in [
         ("groupVersion", "apiVersion", wanted),
         ("kind", "kind", original["kind"].as_str().unwrap_or_default()),
     ] {
         let found = object[field].as_str().unwrap_or_default();
         if found != expected {
-            return Err(format!("invalid {what} (expected {expected}, received {found})"));
+            bail!("invalid {what} (expected {expected}, received {found})");
         }
     }
     Ok(())
 }
 
-fn check_identity(object: &Value, original: &Value) -> Result<(), String> {
+fn check_identity(object: &Value, original: &Value) -> Result<()> {
     for (what, field) in [("name", "name"), ("namespace", "namespace"), ("UID", "uid")] {
         let was = meta::text(original, field);
         let is = meta::text(object, field);
         if was != is {
-            return Err(format!("must have the same {what}: {was} != {is}"));
+            bail!("must have the same {what}: {was} != {is}");
         }
     }
     Ok(())
 }
 
 /// Restores the original metadata, except for labels and annotations, which the webhook may change.
-fn restored(mut object: Value, original: &Value) -> Result<Value, String> {
+fn restored(mut object: Value, original: &Value) -> Result<Value> {
     let changed = object["metadata"].take();
     object["metadata"] = original["metadata"].clone();
     for field in ["labels", "annotations"] {
@@ -162,16 +158,13 @@ fn restored(mut object: Value, original: &Value) -> Result<Value, String> {
             continue;
         };
         let Some(entries) = value.as_object() else {
-            return Err(format!(
-                "invalid metadata.{field} of type {} in converted object",
-                go_type(value)
-            ));
+            bail!("invalid metadata.{field} of type {} in converted object", go_type(value));
         };
         if let Some((name, other)) = entries.iter().find(|(_, value)| !value.is_string()) {
-            return Err(format!(
+            bail!(
                 "metadata.{field}[{name}] must be a string, but is {} in converted object",
                 go_type(other)
-            ));
+            );
         }
         if meta::get(original, field) != Some(value) {
             let mut errors = Vec::new();
@@ -179,8 +172,8 @@ fn restored(mut object: Value, original: &Value) -> Result<Value, String> {
             let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
             match errors.as_slice() {
                 [] => {}
-                [one] => return Err(one.clone()),
-                several => return Err(format!("[{}]", several.join(", "))),
+                [error] => bail!("{error}"),
+                several => bail!("[{}]", several.join(", ")),
             }
         }
         meta::set(&mut object, field, value.clone());
@@ -213,7 +206,7 @@ mod tests {
         let made = json!({"apiVersion": "g/v2", "kind": "K", "metadata": {"name": "x"}});
         let plain =
             json!({"response": {"result": {"status": "Success"}, "convertedObjects": [made]}});
-        assert_eq!(converted(&asked(&json!(["v1beta1"]), &[&object]), &plain), Ok(vec![made]));
+        assert_eq!(converted(&asked(&json!(["v1beta1"]), &[&object]), &plain).unwrap(), vec![made]);
         assert!(converted(&asked(&json!(["v1"]), &[&object]), &plain).is_err());
     }
 }

@@ -11,7 +11,7 @@ use kontiki_api::{
 };
 use parking_lot::RwLock;
 
-use crate::cache::{CachedObject, ResourceCache};
+use crate::cache::{CacheVersion, CachedObject, ResourceCache};
 
 /// Holds the current [`Table`] and rebuilds it when CRDs change.
 #[derive(Default)]
@@ -24,7 +24,7 @@ pub struct CustomResources {
 #[derive(Default)]
 pub struct Table {
     /// Version of the CRD cache from which the table was built.
-    pub(crate) changes: (u64, i64),
+    pub(crate) changes: CacheVersion,
     definitions: BTreeMap<String, CrdEntry>,
     by_path: HashMap<String, &'static Resource>,
     revisions: HashMap<&'static str, Vec<i64>>,

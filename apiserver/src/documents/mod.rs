@@ -77,7 +77,7 @@ enum Basis {
     /// The revisions of one group's CRDs. Changes in other groups do not invalidate the document.
     Group(&'static str, Vec<i64>),
     /// The version of the CRD cache, and the aggregated APIs.
-    Everything((u64, i64), Arc<aggregation::Table>),
+    Everything(crate::cache::CacheVersion, Arc<aggregation::Table>),
 }
 
 impl Basis {

@@ -36,8 +36,17 @@ pub struct LevelSpec {
     pub lendable: u32,
     /// Borrowing limit as a percentage of the nominal seats; `None` means no limit.
     pub borrowing: Option<u32>,
-    /// Queue count, hand size and queue length limit. With `None`, excess requests are rejected.
-    pub queuing: Option<(usize, usize, usize)>,
+    /// With `None`, excess requests are rejected.
+    pub queuing: Option<Queuing>,
+}
+
+/// A priority level's `limitResponse.queuing`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Queuing {
+    pub queues: usize,
+    /// Number of queues that shuffle sharding assigns to each flow.
+    pub hand_size: usize,
+    pub queue_length_limit: usize,
 }
 
 /// All FlowSchemas, in precedence order, and all priority levels.
@@ -74,8 +83,7 @@ struct SchemaSpec {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 struct Distinguisher {
-    #[serde(rename = "type")]
-    by: String,
+    r#type: String,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -243,12 +251,12 @@ impl Configuration {
             };
         };
         let level = schema.spec.priority_level_configuration.name.clone();
-        let flow = match schema.spec.distinguisher_method.as_ref().map(|method| method.by.as_str())
-        {
-            Some("ByUser") => user.name.clone(),
-            Some("ByNamespace") => info.namespace.clone(),
-            _ => String::new(),
-        };
+        let flow =
+            match schema.spec.distinguisher_method.as_ref().map(|method| method.r#type.as_str()) {
+                Some("ByUser") => user.name.clone(),
+                Some("ByNamespace") => info.namespace.clone(),
+                _ => String::new(),
+            };
         let level_uid = self.levels.get(&level).map(|level| level.uid.clone()).unwrap_or_default();
         Class {
             schema: schema.metadata.name.clone(),
@@ -276,12 +284,10 @@ fn level(object: &Value) -> LevelSpec {
         shares: number(&part["nominalConcurrencyShares"]).unwrap_or(if exempt { 0 } else { 30 }),
         lendable: number(&part["lendablePercent"]).unwrap_or(0),
         borrowing: number(&part["borrowingLimitPercent"]),
-        queuing: queues.then(|| {
-            (
-                size("queues", 64).max(1),
-                size("handSize", 8).max(1),
-                size("queueLengthLimit", 50).max(1),
-            )
+        queuing: queues.then(|| Queuing {
+            queues: size("queues", 64).max(1),
+            hand_size: size("handSize", 8).max(1),
+            queue_length_limit: size("queueLengthLimit", 50).max(1),
         }),
     }
 }

@@ -3,19 +3,61 @@
 use kontiki_api::resources::{FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS, ResourceKey};
 use serde_json::{Value, json};
 
-/// Name, shares, lendable percent, and (queues, hand size). A level without queues rejects excess
-/// requests.
-type LimitedLevel = (&'static str, u32, u32, Option<(u32, u32)>);
+use super::config::Queuing;
+
+/// A default priority level of type `Limited`.
+struct LimitedLevel {
+    name: &'static str,
+    shares: u32,
+    lendable_percent: u32,
+    /// With `None`, excess requests are rejected.
+    queuing: Option<Queuing>,
+}
+
+const fn queuing(queues: usize, hand_size: usize) -> Queuing {
+    Queuing { queues, hand_size, queue_length_limit: 50 }
+}
+
 const LEVELS: [LimitedLevel; 7] = [
-    ("catch-all", 5, 0, None),
-    ("system", 30, 33, Some((64, 6))),
-    ("node-high", 40, 25, Some((64, 6))),
-    ("leader-election", 10, 0, Some((16, 4))),
-    ("workload-high", 40, 50, Some((128, 6))),
-    ("workload-low", 100, 90, Some((128, 6))),
-    ("global-default", 20, 50, Some((128, 6))),
+    LimitedLevel { name: "catch-all", shares: 5, lendable_percent: 0, queuing: None },
+    LimitedLevel {
+        name: "system",
+        shares: 30,
+        lendable_percent: 33,
+        queuing: Some(queuing(64, 6)),
+    },
+    LimitedLevel {
+        name: "node-high",
+        shares: 40,
+        lendable_percent: 25,
+        queuing: Some(queuing(64, 6)),
+    },
+    LimitedLevel {
+        name: "leader-election",
+        shares: 10,
+        lendable_percent: 0,
+        queuing: Some(queuing(16, 4)),
+    },
+    LimitedLevel {
+        name: "workload-high",
+        shares: 40,
+        lendable_percent: 50,
+        queuing: Some(queuing(128, 6)),
+    },
+    LimitedLevel {
+        name: "workload-low",
+        shares: 100,
+        lendable_percent: 90,
+        queuing: Some(queuing(128, 6)),
+    },
+    LimitedLevel {
+        name: "global-default",
+        shares: 20,
+        lendable_percent: 50,
+        queuing: Some(queuing(128, 6)),
+    },
 ];
-const QUEUE_LENGTH: u32 = 50;
+
 /// Names of the FlowSchemas and priority levels that always exist.
 const MANDATORY: [&str; 2] = ["exempt", "catch-all"];
 
@@ -50,18 +92,22 @@ fn exempt_level() -> Value {
     object(&PRIORITY_LEVEL_CONFIGURATIONS, "exempt", spec)
 }
 
-fn limited_level((name, shares, lendable, queuing): &LimitedLevel) -> Value {
+fn limited_level(level: &LimitedLevel) -> Value {
+    let LimitedLevel { name, shares, lendable_percent, queuing } = level;
     let response = match queuing {
-        Some((queues, hand)) => {
-            let queuing =
-                json!({ "queues": queues, "handSize": hand, "queueLengthLimit": QUEUE_LENGTH });
+        Some(Queuing { queues, hand_size, queue_length_limit }) => {
+            let queuing = json!({
+                "queues": queues,
+                "handSize": hand_size,
+                "queueLengthLimit": queue_length_limit,
+            });
             json!({ "type": "Queue", "queuing": queuing })
         }
         None => json!({ "type": "Reject" }),
     };
     let limited = json!({
         "nominalConcurrencyShares": shares,
-        "lendablePercent": lendable,
+        "lendablePercent": lendable_percent,
         "limitResponse": response,
     });
     object(&PRIORITY_LEVEL_CONFIGURATIONS, name, json!({ "type": "Limited", "limited": limited }))

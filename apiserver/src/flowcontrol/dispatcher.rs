@@ -278,7 +278,8 @@ mod tests {
         let gate = Dispatcher::new(600, &mut Registry::default());
         let mut configuration = Configuration::default();
         for level in configuration.levels.values_mut() {
-            (level.shares, level.borrowing) = (u32::MAX, Some(u32::MAX));
+            level.shares = u32::MAX;
+            level.borrowing = Some(u32::MAX);
         }
         gate.configure(configuration);
         let state = gate.state.lock();

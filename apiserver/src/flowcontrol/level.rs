@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use super::config::LevelSpec;
+use super::config::{LevelSpec, Queuing};
 
 /// Estimated request duration in seconds, charged at dispatch and corrected on completion.
 const ESTIMATED_SERVICE_SECONDS: f64 = 0.003;
@@ -63,11 +63,12 @@ pub struct Level {
 impl Level {
     /// Applies a new spec. Queued requests stay queued.
     pub fn set(&mut self, spec: LevelSpec, nominal: u32) {
-        let queues = spec.queuing.map_or(0, |(queues, ..)| queues);
+        let queues = spec.queuing.map_or(0, |queuing| queuing.queues);
         while self.queues.len() < queues {
             self.queues.push(Queue::default());
         }
-        (self.spec, self.nominal) = (spec, nominal);
+        self.spec = spec;
+        self.nominal = nominal;
     }
 
     /// Idle seats that other levels may currently borrow.
@@ -102,17 +103,18 @@ impl Level {
 
     /// Adds a request to the least loaded queue in its flow's hand and returns that queue's index.
     pub fn enqueue(&mut self, request: Waiting, flow: u64) -> Result<usize, Refusal> {
-        let Some((queues, hand, length)) = self.spec.queuing else {
+        let Some(Queuing { queues, hand_size, queue_length_limit }) = self.spec.queuing else {
             return Err(Refusal::ConcurrencyLimit);
         };
         let load = |queue: &Queue| {
             queue.waiting.iter().map(|waiting| waiting.seats).sum::<u32>() + queue.executing
         };
-        let chosen =
-            deal(flow, queues, hand).into_iter().min_by_key(|index| load(&self.queues[*index]));
+        let chosen = deal(flow, queues, hand_size)
+            .into_iter()
+            .min_by_key(|index| load(&self.queues[*index]));
         let Some(chosen) = chosen else { return Err(Refusal::ConcurrencyLimit) };
         let queue = &mut self.queues[chosen];
-        if queue.waiting.len() >= length {
+        if queue.waiting.len() >= queue_length_limit {
             return Err(Refusal::QueueFull);
         }
         if queue.waiting.is_empty() && queue.executing == 0 {
@@ -163,11 +165,11 @@ impl Level {
     }
 }
 
-/// Shuffle sharding: picks `hand` distinct queues from the flow's hash.
-fn deal(flow: u64, queues: usize, hand: usize) -> Vec<usize> {
+/// Shuffle sharding: picks `hand_size` distinct queues from the flow's hash.
+fn deal(flow: u64, queues: usize, hand_size: usize) -> Vec<usize> {
     let mut entropy = flow;
-    let mut dealt: Vec<usize> = Vec::with_capacity(hand);
-    for index in 0..hand.min(queues) {
+    let mut dealt: Vec<usize> = Vec::with_capacity(hand_size);
+    for index in 0..hand_size.min(queues) {
         let left = (queues - index) as u64;
         let mut card = usize::try_from(entropy % left).unwrap_or(0);
         entropy /= left;
@@ -192,7 +194,10 @@ mod tests {
     fn level(nominal: u32, queues: usize) -> Level {
         let mut level = Level::default();
         level.set(
-            LevelSpec { queuing: Some((queues, 2.min(queues), 3)), ..LevelSpec::default() },
+            LevelSpec {
+                queuing: Some(Queuing { queues, hand_size: 2.min(queues), queue_length_limit: 3 }),
+                ..LevelSpec::default()
+            },
             nominal,
         );
         level
@@ -200,12 +205,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn shuffle_sharding_picks_distinct_queues(flow: u64, queues in 1_usize..200, hand in 1_usize..12) {
-            let mut dealt = deal(flow, queues, hand);
+        fn shuffle_sharding_picks_distinct_queues(flow: u64, queues in 1_usize..200, hand_size in 1_usize..12) {
+            let mut dealt = deal(flow, queues, hand_size);
             prop_assert!(dealt.iter().all(|card| *card < queues));
             dealt.sort_unstable();
             dealt.dedup();
-            prop_assert_eq!(dealt.len(), hand.min(queues));
+            prop_assert_eq!(dealt.len(), hand_size.min(queues));
         }
 
         #[test]
@@ -230,7 +235,13 @@ mod tests {
     fn light_flow_is_dispatched_before_heavy_flow() {
         // One queue for each flow.
         let mut level = Level::default();
-        level.set(LevelSpec { queuing: Some((64, 1, 3)), ..LevelSpec::default() }, 1);
+        level.set(
+            LevelSpec {
+                queuing: Some(Queuing { queues: 64, hand_size: 1, queue_length_limit: 3 }),
+                ..LevelSpec::default()
+            },
+            1,
+        );
         let greedy = 1;
         let modest = 2;
         for id in 0..3 {

@@ -65,7 +65,7 @@ async fn report_health(handle: Handle, reporter: HealthReporter) {
     let server = handle.server();
     let mut last = None;
     while !server.shutdown.is_cancelled() {
-        let ready = health::readiness(server).iter().all(|(_, problem)| problem.is_none());
+        let ready = health::readiness(server).iter().all(|check| check.error.is_none());
         if last != Some(ready) {
             let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
             for service in ["", "kontiki.api.v1.Resources", "kontiki.api.v1.Pods"] {

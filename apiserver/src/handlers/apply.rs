@@ -21,7 +21,7 @@ use serde_json::{Map, Value};
 use super::{
     options::{self, WriteOptions},
     ownership,
-    write::{self, Owners, Part},
+    write::{self, FieldManagement, Part},
     yaml,
 };
 use crate::{
@@ -166,7 +166,8 @@ pub async fn apply(
     let mut attempt = 1;
     loop {
         let onto = |old: &Value| merge(Some(old)).map(|object| resource.to_stored(object));
-        let changed = write::change_with(server, call, resource, part, Owners::Applied, onto).await;
+        let changed =
+            write::change_with(server, call, resource, part, FieldManagement::Apply, onto).await;
         match changed {
             Err(status) if write::is_missing(&status, call, resource) && part == Part::Main => {}
             changed => return changed,
@@ -187,7 +188,7 @@ pub async fn apply(
                 &why,
             ));
         }
-        match write::create_object(server, call, resource, object, Owners::Applied).await {
+        match write::create_object(server, call, resource, object, FieldManagement::Apply).await {
             // The object was created concurrently; retry as an update.
             Err(status) if status.reason == "AlreadyExists" && attempt < CREATE_ATTEMPTS => {
                 attempt += 1

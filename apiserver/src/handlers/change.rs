@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::{
     hooks::{Hooks, on_remove},
     ownership,
-    write::{Owners, Part, dedup_owners, refuse},
+    write::{FieldManagement, Part, Stage, dedup_owner_references, refuse},
 };
 use crate::{
     admission::Request,
@@ -29,7 +29,7 @@ pub(super) struct Change<'a> {
     pub server: &'a ApiServer,
     pub resource: &'static Resource,
     pub part: Part,
-    pub owners: Owners<'a>,
+    pub owners: FieldManagement<'a>,
     pub request: &'a Request<'a>,
 }
 
@@ -59,7 +59,7 @@ impl Change<'_> {
         object::before_update(&mut new, old);
         // Update `managedFields` first, so that fields set by admission have no manager.
         let mut errors = match self.owners {
-            Owners::Written(manager) => ownership::updated(
+            FieldManagement::Update { manager } => ownership::updated(
                 self.resource,
                 self.part,
                 old,
@@ -67,16 +67,18 @@ impl Change<'_> {
                 manager,
                 Timestamp::now(),
             ),
-            Owners::Applied => Vec::new(),
+            FieldManagement::Apply => Vec::new(),
         };
         let admission = &self.server.admission;
         admission.mutate(self.request, &mut new, old).await?;
-        dedup_owners(&mut new, true).into_iter().for_each(|warning| self.request.warn(warning));
+        dedup_owner_references(&mut new, Stage::AfterAdmission)
+            .into_iter()
+            .for_each(|warning| self.request.warn(warning));
         hooks.complete(&mut new, Some(old))?;
-        let owners = meta::remove(&mut new, "managedFields");
+        let managed_fields = meta::remove(&mut new, "managedFields");
         errors.extend(self.prepare(&mut new, old));
-        match owners {
-            Some(owners) => meta::set(&mut new, "managedFields", owners),
+        match managed_fields {
+            Some(managed_fields) => meta::set(&mut new, "managedFields", managed_fields),
             None => drop(meta::remove(&mut new, "managedFields")),
         }
         errors.extend(self.resource.strategy.validate_version(&new, Some(old)));

@@ -80,16 +80,13 @@ pub fn answer(
 
 fn statuses(server: &ApiServer) -> Vec<Value> {
     let leader = server.options.kv.leadership().borrow().leader_id.is_some();
-    let store = component("etcd-0", if leader { Ok("ok") } else { Err("the store has no leader") });
+    let store = component("etcd-0", (!leader).then_some("the store has no leader"));
     let leases = registry::of(&LEASES);
     let led = LEADER_LEASES.into_iter().map(|(name, lease)| {
         let lease =
             leases.and_then(|leases| server.storage.get_cached(leases, NAMESPACE, lease).ok());
         let alive = lease.is_some_and(|lease| is_held(&lease.encoded.value(), Timestamp::now()));
-        component(
-            name,
-            if alive { Ok("ok") } else { Err("the component's Lease is not being renewed") },
-        )
+        component(name, (!alive).then_some("the component's Lease is not being renewed"))
     });
     led.chain(std::iter::once(store)).collect()
 }
@@ -101,10 +98,11 @@ fn is_held(lease: &Value, now: Timestamp) -> bool {
     now.duration_since(renewed) <= SignedDuration::from_secs(seconds)
 }
 
-fn component(name: &str, health: Result<&str, &str>) -> Value {
-    let condition = match health {
-        Ok(message) => json!({ "type": "Healthy", "status": "True", "message": message }),
-        Err(error) => {
+/// The status of a component, which is healthy unless there is an `error`.
+fn component(name: &str, error: Option<&str>) -> Value {
+    let condition = match error {
+        None => json!({ "type": "Healthy", "status": "True", "message": "ok" }),
+        Some(error) => {
             json!({ "type": "Healthy", "status": "False", "message": "", "error": error })
         }
     };

@@ -15,8 +15,24 @@ use crate::{
     service::{ApiServer, Call},
 };
 
-/// A check's name, and its error if it failed.
-pub type Check = (&'static str, Option<String>);
+/// The result of one health check.
+#[derive(Clone, Debug)]
+pub struct Check {
+    pub name: &'static str,
+    /// `None` if the check passed.
+    pub error: Option<String>,
+}
+
+impl Check {
+    fn passed(name: &'static str) -> Self {
+        Self { name, error: None }
+    }
+
+    /// A check that fails with `error` unless `is_healthy`.
+    fn new(name: &'static str, is_healthy: bool, error: &str) -> Self {
+        Self { name, error: (!is_healthy).then(|| error.to_owned()) }
+    }
+}
 
 /// The condition under which a post-start hook counts as finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,14 +80,14 @@ const START: [(&str, Needs); 31] = [
     ("poststarthook/apiservice-openapiv3-controller", Needs::Nothing),
 ];
 
-fn unless(good: bool, problem: &str) -> Option<String> {
-    (!good).then(|| problem.to_owned())
-}
-
 /// The checks common to all health endpoints.
 fn basics(server: &ApiServer) -> [Check; 3] {
     let leader = server.options.kv.leadership().borrow().leader_id.is_some();
-    [("ping", None), ("log", None), ("etcd", unless(leader, "the store has no leader"))]
+    [
+        Check::passed("ping"),
+        Check::passed("log"),
+        Check::new("etcd", leader, "the store has no leader"),
+    ]
 }
 
 fn start(server: &ApiServer) -> impl Iterator<Item = Check> {
@@ -83,7 +99,7 @@ fn start(server: &ApiServer) -> impl Iterator<Item = Check> {
             Needs::Cache => synced,
             Needs::Bootstrap => bootstrapped,
         };
-        (name, unless(is_done, "not finished"))
+        Check::new(name, is_done, "not finished")
     })
 }
 
@@ -92,7 +108,11 @@ fn is_synced(server: &ApiServer) -> bool {
 }
 
 fn encryption(server: &ApiServer) -> Option<Check> {
-    server.options.encryption.health().map(|health| ("kms-providers", health.err()))
+    server
+        .options
+        .encryption
+        .health()
+        .map(|health| Check { name: "kms-providers", error: health.err() })
 }
 
 /// The Secrets that a server cannot decrypt or decode.
@@ -122,7 +142,7 @@ pub fn unreadable_secrets(server: &ApiServer) -> Option<UnreadableSecrets> {
 /// The `/livez` checks. Post-start hooks always pass, so that a server is not restarted while it is
 /// starting.
 pub fn liveness(server: &ApiServer) -> Vec<Check> {
-    basics(server).into_iter().chain(START.map(|(name, _)| (name, None))).collect()
+    basics(server).into_iter().chain(START.map(|(name, _)| Check::passed(name))).collect()
 }
 
 /// The `/healthz` checks.
@@ -133,13 +153,15 @@ pub fn health(server: &ApiServer) -> Vec<Check> {
 /// The `/readyz` checks.
 pub fn readiness(server: &ApiServer) -> Vec<Check> {
     let [ping, log, store] = basics(server);
-    let readiness = ("etcd-readiness", store.1.clone());
-    let cache = ("informer-sync", unless(is_synced(server), "the watch cache has not synced yet"));
+    let readiness = Check { name: "etcd-readiness", ..store.clone() };
+    let cache =
+        Check::new("informer-sync", is_synced(server), "the watch cache has not synced yet");
     let is_ending =
         server.shutdown.is_cancelled() || server.options.settings.leaving.is_cancelled();
-    let shutdown = ("shutdown", unless(!is_ending, "process is shutting down"));
+    let shutdown = Check::new("shutdown", !is_ending, "process is shutting down");
     let unreadable = unreadable_secrets(server).filter(|secrets| secrets.is_majority);
-    let secrets = ("secrets-decryption", unreadable.map(|secrets| secrets.message));
+    let secrets =
+        Check { name: "secrets-decryption", error: unreadable.map(|secrets| secrets.message) };
     let first =
         [ping, log, store, readiness].into_iter().chain(encryption(server)).chain([secrets, cache]);
     first.chain(start(server)).chain([shutdown]).collect()
@@ -160,8 +182,8 @@ pub fn slis(server: &ApiServer) -> String {
     for (kind, checks) in
         [("healthz", health(server)), ("livez", liveness(server)), ("readyz", readiness(server))]
     {
-        for (name, problem) in checks {
-            let (value, status) = if problem.is_none() { (1, "success") } else { (0, "error") };
+        for Check { name, error } in checks {
+            let (value, status) = if error.is_none() { (1, "success") } else { (0, "error") };
             text += &format!("kubernetes_healthcheck{{name=\"{name}\",type=\"{kind}\"}} {value}\n");
             *tally.entry((kind, name, status)).or_default() += 1;
         }
@@ -192,12 +214,11 @@ pub fn answer(call: &Call, checks: &[Check], path: &[&str]) -> Result<Response<B
         return Ok(plain(code, text));
     }
     let name = path.join("/");
-    let (_, problem) =
-        checks.iter().find(|(known, _)| *known == name).ok_or_else(Status::no_such_path)?;
-    Ok(match problem {
+    let check = checks.iter().find(|check| check.name == name).ok_or_else(Status::no_such_path)?;
+    Ok(match &check.error {
         None => plain(StatusCode::OK, "ok".to_owned()),
-        Some(problem) => {
-            plain(StatusCode::INTERNAL_SERVER_ERROR, format!("internal server error: {problem}\n"))
+        Some(error) => {
+            plain(StatusCode::INTERNAL_SERVER_ERROR, format!("internal server error: {error}\n"))
         }
     })
 }
@@ -220,8 +241,8 @@ fn render_checks(
 ) -> (bool, String) {
     let mut text = String::new();
     let mut is_well = true;
-    for (check, problem) in checks {
-        text += &match problem {
+    for Check { name: check, error } in checks {
+        text += &match error {
             _ if excluded.contains(check) => format!("[+]{check} excluded: ok\n"),
             None => format!("[+]{check} ok\n"),
             Some(_) => {
@@ -232,7 +253,7 @@ fn render_checks(
     }
     let mut unknown: Vec<String> = excluded
         .iter()
-        .filter(|name| !checks.iter().any(|(check, _)| check == *name))
+        .filter(|name| !checks.iter().any(|check| check.name == **name))
         .map(|name| format!("{name:?}"))
         .collect();
     unknown.sort();
@@ -259,7 +280,7 @@ mod tests {
 
     #[test]
     fn failed_check_is_reported_and_can_be_excluded() {
-        let checks = [("ping", None), ("etcd", Some("secret".to_owned()))];
+        let checks = [Check::passed("ping"), Check::new("etcd", false, "secret")];
         let failed = "[+]ping ok\n[-]etcd failed: reason withheld\nreadyz check failed\n";
         assert_eq!(render_checks("readyz", &checks, &[], false), (false, failed.to_owned()));
         assert_eq!(render_checks("readyz", &checks, &["etcd"], false), (true, "ok".to_owned()));

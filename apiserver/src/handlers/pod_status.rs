@@ -16,7 +16,7 @@ use super::{
     encode,
     hooks::{Hooks, unexpected_conflict},
     reduced_pod::reduce,
-    write::{Owners, Part},
+    write::{FieldManagement, Part},
 };
 use crate::{
     admission::{Operation, Request},
@@ -42,7 +42,7 @@ pub(super) async fn try_change(
     server: &ApiServer,
     call: &Call,
     resource: &'static Resource,
-    owners: Owners<'_>,
+    owners: FieldManagement<'_>,
     mut compute: impl FnMut(&Value) -> Result<Value, Status>,
 ) -> Result<Option<Response<Body>>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;

@@ -42,17 +42,25 @@ const COLUMNS: &[Column] = &[
 ];
 
 /// JSON pointers to a workload's desired and observed replica counts.
-fn replica_paths(resource: &Resource) -> (String, String) {
+struct ReplicaPaths {
+    spec: String,
+    status: String,
+}
+
+fn replica_paths(resource: &Resource) -> ReplicaPaths {
     let scale = resource.strategy.custom().and_then(|served| served.version().scale.clone());
     scale.map_or_else(
-        || ("/spec/replicas".to_owned(), "/status/replicas".to_owned()),
-        |scale| (scale.spec_replicas, scale.status_replicas),
+        || ReplicaPaths {
+            spec: "/spec/replicas".to_owned(),
+            status: "/status/replicas".to_owned(),
+        },
+        |scale| ReplicaPaths { spec: scale.spec_replicas, status: scale.status_replicas },
     )
 }
 
 /// The dotted path of the desired replica count, for managed fields.
 fn owned_path(resource: &Resource) -> String {
-    replica_paths(resource).0.trim_start_matches('/').replace('/', ".")
+    replica_paths(resource).spec.trim_start_matches('/').replace('/', ".")
 }
 
 /// Sets a value at a JSON pointer, creating intermediate objects.
@@ -69,7 +77,7 @@ fn set_at(object: &mut Value, pointer: &str, value: Value) {
 
 /// The `Scale` of a workload.
 fn scale_of(resource: &Resource, object: &Value) -> Value {
-    let (wanted, real) = replica_paths(resource);
+    let paths = replica_paths(resource);
     let mut metadata = Map::new();
     for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
         if let Some(value) = meta::get(object, field) {
@@ -79,9 +87,9 @@ fn scale_of(resource: &Resource, object: &Value) -> Value {
     let count =
         |pointer: &str| object.at(pointer).and_then(Value::as_i64).filter(|count| *count != 0);
     let mut spec = Map::new();
-    spec.extend(count(&wanted).map(|count| ("replicas".to_owned(), count.into())));
+    spec.extend(count(&paths.spec).map(|count| ("replicas".to_owned(), count.into())));
     let mut status = Map::new();
-    status.insert("replicas".into(), count(&real).unwrap_or(0).into());
+    status.insert("replicas".into(), count(&paths.status).unwrap_or(0).into());
     let selector = selector_of(resource, object);
     if !selector.is_empty() {
         status.insert("selector".into(), selector.into());
@@ -153,7 +161,7 @@ pub async fn answer(
     if call.info.verb == "get" {
         let accepted = negotiate::accept(&call.headers, resource)?;
         let object = server.storage.get(resource, namespace, name).await?.encoded.value();
-        let wanted = replica_paths(resource).0;
+        let wanted = replica_paths(resource).spec;
         if resource.strategy.custom().is_some() && object.at(&wanted).is_none_or(Value::is_null) {
             // An autoscaler would read a missing count as zero, which disables scaling.
             let path = wanted.replace('/', ".");
@@ -322,7 +330,7 @@ fn scaled(
         let error = FieldError::invalid("spec.replicas", &json!(replicas), detail);
         return Err(Status::invalid("autoscaling", "Scale", &name, &[error]));
     }
-    let (wanted, _) = replica_paths(resource);
+    let wanted = replica_paths(resource).spec;
     let old = resource.strategy.custom().map(|_| object.clone());
     if object.at(&wanted).and_then(Value::as_i64) != Some(replicas) {
         set_at(&mut object, &wanted, json!(replicas));

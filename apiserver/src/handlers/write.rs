@@ -70,11 +70,11 @@ impl Part {
 
 /// How a write updates `managedFields`.
 #[derive(Clone, Copy, Debug)]
-pub enum Owners<'a> {
+pub enum FieldManagement<'a> {
     /// This field manager takes ownership of the changed fields.
-    Written(&'a str),
+    Update { manager: &'a str },
     /// Server-side apply has already computed `managedFields`.
-    Applied,
+    Apply,
 }
 
 pub async fn create(
@@ -90,7 +90,14 @@ pub async fn create(
         resource.strategy.set_defaults(&mut object);
         // Retry with a new generated name on a conflict.
         let is_last = !meta::name(&object).is_empty() || attempt == NAME_ATTEMPTS;
-        match create_object(server, call, resource, object, Owners::Written(&options.manager)).await
+        match create_object(
+            server,
+            call,
+            resource,
+            object,
+            FieldManagement::Update { manager: &options.manager },
+        )
+        .await
         {
             Err(status) if !is_last && status.reason == "AlreadyExists" => attempt += 1,
             created => return created,
@@ -104,7 +111,7 @@ pub async fn create_object(
     call: &Call,
     resource: &'static Resource,
     mut object: Value,
-    owners: Owners<'_>,
+    owners: FieldManagement<'_>,
 ) -> Result<Response<Body>, Status> {
     if resource.strategy.custom().is_some_and(|served| served.definition.is_terminating) {
         let why = "create not allowed while custom resource definition is terminating";
@@ -120,20 +127,22 @@ pub async fn create_object(
     let names_version =
         meta::resource_version(&object).parse::<u64>().is_ok_and(|version| version != 0);
     let has_version = call.info.verb == "create" && names_version;
-    call.warnings.extend(dedup_owners(&mut object, false));
+    call.warnings.extend(dedup_owner_references(&mut object, Stage::BeforeAdmission));
     object::forget_system_fields(&mut object);
     let mut object = resource.to_stored(object);
     let strategy = resource.stored().strategy;
     let mut errors = match owners {
-        Owners::Written(manager) => ownership::created(resource, &mut object, manager, now),
-        Owners::Applied => Vec::new(),
+        FieldManagement::Update { manager } => {
+            ownership::created(resource, &mut object, manager, now)
+        }
+        FieldManagement::Apply => Vec::new(),
     };
     let requested = meta::name(&object).to_owned();
     let base = meta::text(&object, "generateName").to_owned();
     let mut request = Request::of(call, resource, Operation::Create, &requested)?;
     request.generate_name = &base;
     server.admission.mutate(&request, &mut object, &Value::Null).await?;
-    call.warnings.extend(dedup_owners(&mut object, true));
+    call.warnings.extend(dedup_owner_references(&mut object, Stage::AfterAdmission));
     check_namespace(&mut object, resource, &call.info.namespace)?;
     object::before_create(&mut object, &uuid::Uuid::new_v4().to_string(), rand::random(), now);
     let name = meta::name(&object).to_owned();
@@ -166,7 +175,7 @@ pub async fn create_object(
         object,
         guard,
         &mut hooks,
-        matches!(owners, Owners::Written(_)),
+        matches!(owners, FieldManagement::Update { .. }),
     )
     .await;
     let encoded =
@@ -180,10 +189,20 @@ pub async fn create_object(
     )
 }
 
+/// The position of a step of a write, relative to mutating admission.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Stage {
+    BeforeAdmission,
+    AfterAdmission,
+}
+
 /// Removes duplicate `ownerReferences` and returns a warning if there were any.
-pub(super) fn dedup_owners(object: &mut Value, is_admitted: bool) -> Option<String> {
+pub(super) fn dedup_owner_references(object: &mut Value, stage: Stage) -> Option<String> {
     let twice = object::dedup_owners(object);
-    let when = if is_admitted { " after mutating admission happens" } else { "" };
+    let when = match stage {
+        Stage::BeforeAdmission => "",
+        Stage::AfterAdmission => " after mutating admission happens",
+    };
     (!twice.is_empty()).then(|| {
         format!(
             ".metadata.ownerReferences contains duplicate entries{when}; API server dedups owner \
@@ -306,13 +325,13 @@ pub async fn update(
         check_namespace(&mut sent, resource, &call.info.namespace)?;
         check_name(&sent, call)?;
         resource.strategy.set_defaults(&mut sent);
-        call.warnings.extend(dedup_owners(&mut sent, false));
+        call.warnings.extend(dedup_owner_references(&mut sent, Stage::BeforeAdmission));
         Ok::<_, Status>(sent)
     };
     // Decode up front so that body errors take precedence. Only retries and create-on-update decode
     // again.
     let mut first = Some(read()?);
-    let owners = Owners::Written(&options.manager);
+    let owners = FieldManagement::Update { manager: &options.manager };
     let mut sent = |_: &Value| Ok(resource.to_stored(first.take().map_or_else(read, Ok)?));
     if resource.key == PODS
         && part == Part::Status
@@ -345,7 +364,7 @@ async fn create_by_update(
     call: &Call,
     resource: &'static Resource,
     object: Value,
-    owners: Owners<'_>,
+    owners: FieldManagement<'_>,
 ) -> Result<Response<Body>, Status> {
     let attributes = Attributes { verb: "create".into(), ..Attributes::of_request(&call.info) };
     server.access.authorize(&call.user, &attributes).await?;
@@ -367,7 +386,7 @@ pub async fn patch(
     }
     let patch_type = patch_type(call, resource)?;
     let options = options::of_write(call, "PatchOptions", false)?;
-    let owners = Owners::Written(&options.manager);
+    let owners = FieldManagement::Update { manager: &options.manager };
     let patched = |old: &Value| {
         let patched =
             resource.patch(patch_type, &resource.as_served(old), &call.body, options.validation)?;
@@ -417,7 +436,7 @@ pub async fn change_with(
     call: &Call,
     resource: &'static Resource,
     part: Part,
-    owners: Owners<'_>,
+    owners: FieldManagement<'_>,
     mut compute: impl FnMut(&Value) -> Result<Value, Status>,
 ) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
@@ -448,7 +467,7 @@ pub async fn change_with(
             Err(status) => transaction.commit(Err(status)).await,
         };
         if has_owners
-            && matches!(owners, Owners::Written(_))
+            && matches!(owners, FieldManagement::Update { .. })
             && committed.as_ref().is_err_and(is_too_large)
         {
             has_owners = false;

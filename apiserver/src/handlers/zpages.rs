@@ -47,7 +47,7 @@ pub fn paths(server: &ApiServer, groups: &Value) -> Vec<String> {
         ("readyz", health::readiness(server)),
     ] {
         paths.push(format!("/{endpoint}"));
-        paths.extend(checks.iter().map(|(check, _)| format!("/{endpoint}/{check}")));
+        paths.extend(checks.iter().map(|check| format!("/{endpoint}/{}", check.name)));
     }
     paths.sort();
     paths

@@ -144,7 +144,8 @@ async fn serve_http(
     let calls = conversation.calls.clone();
     let leaving = conversation.leaving.clone();
     let service = service_fn(move |request| {
-        let (conversation, turn) = (Arc::clone(&conversation), conversation.calls.begin());
+        let conversation = Arc::clone(&conversation);
+        let turn = conversation.calls.begin();
         // Boxed because hyper moves the future several times.
         Box::pin(async move {
             Ok::<_, Infallible>(TrackedBody::wrap(turn, conversation.answer(request).await))

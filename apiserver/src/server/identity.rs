@@ -41,11 +41,16 @@ impl TlsSource {
     }
 }
 
+/// The common name and `notBefore` of a leaf certificate, unverified.
+struct Subject {
+    common_name: String,
+    not_before: Timestamp,
+}
+
 /// The certificate chain from a connection's handshake, which may be empty.
 pub(super) struct ClientIdentity {
     chain: Vec<CertificateDer<'static>>,
-    /// The leaf's common name and `notBefore`, unverified.
-    subject: Option<(String, Timestamp)>,
+    subject: Option<Subject>,
     connected: UnixTime,
     tls: watch::Receiver<Tls>,
     revocations: watch::Receiver<Revocations>,
@@ -71,7 +76,7 @@ impl ClientIdentity {
     }
 
     fn earliest_not_before(&self) -> Option<Timestamp> {
-        self.revocations.borrow().earliest_not_before(&self.subject.as_ref()?.0)
+        self.revocations.borrow().earliest_not_before(&self.subject.as_ref()?.common_name)
     }
 
     /// Verifies the chain against the current CAs and revocations. A revoked certificate counts as
@@ -79,7 +84,7 @@ impl ClientIdentity {
     pub(super) fn verify(&mut self) -> Peer {
         self.earliest = self.earliest_not_before();
         let clients = self.tls.borrow().clients.clone();
-        match self.subject.as_ref().map(|(_, not_before)| *not_before).zip(self.earliest) {
+        match self.subject.as_ref().map(|subject| subject.not_before).zip(self.earliest) {
             Some((not_before, earliest)) if not_before < earliest => {
                 Peer { user: None, is_untrusted: true, ..clients.peer(&self.chain, self.connected) }
             }
@@ -116,13 +121,12 @@ impl ClientIdentity {
     }
 }
 
-fn subject(leaf: &CertificateDer<'_>) -> Option<(String, Timestamp)> {
+fn subject(leaf: &CertificateDer<'_>) -> Option<Subject> {
     let (_, parsed) = X509Certificate::from_der(leaf).ok()?;
     let name = parsed.subject().iter_common_name().next()?.as_str().ok()?.to_owned();
-    Some((
-        name,
-        Timestamp::from_second(parsed.validity().not_before.timestamp()).unwrap_or(Timestamp::MIN),
-    ))
+    let not_before =
+        Timestamp::from_second(parsed.validity().not_before.timestamp()).unwrap_or(Timestamp::MIN);
+    Some(Subject { common_name: name, not_before })
 }
 
 #[cfg(test)]
@@ -186,7 +190,8 @@ mod tests {
 
         let mut early = connect("erin", UnixTime::since_unix_epoch(Duration::ZERO));
         assert!(early.verify().user.is_none(), "the certificate is not valid yet");
-        let cutoff = early.subject.as_ref().unwrap().1 - jiff::SignedDuration::from_secs(1);
+        let cutoff =
+            early.subject.as_ref().unwrap().not_before - jiff::SignedDuration::from_secs(1);
         list.send_modify(|list| list.insert(Revocation::new("erin", None, cutoff)));
         assert!(
             early.verify().user.is_some(),

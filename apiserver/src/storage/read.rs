@@ -324,7 +324,7 @@ impl Storage {
                     &pair.value,
                     pair.mod_revision,
                 );
-                let object = decoded.map_err(|why| unreadable(&key, &why))?;
+                let object = decoded.map_err(|error| unreadable(&key, &error.to_string()))?;
                 if !object.selected(resource, &options.labels, &options.fields) {
                     continue;
                 }

@@ -35,9 +35,14 @@ pub struct FaultyStore {
     /// Pauses watch delivery while true. `None` if this store cannot lag.
     lags: Option<watch::Sender<bool>>,
     others: Mutex<Option<ConcurrentAction>>,
-    /// State of `forestall`: the key substring to match, and the remaining number of write
-    /// conflicts to inject.
-    forestalled: Mutex<(&'static str, usize)>,
+    forestalled: Mutex<InjectedConflicts>,
+}
+
+/// The write conflicts that are still to be injected.
+#[derive(Default)]
+struct InjectedConflicts {
+    key_substring: &'static str,
+    remaining: usize,
 }
 
 /// A concurrent action to run around the next request for a key.
@@ -100,13 +105,14 @@ impl FaultyStore {
     /// Makes the next `times` transactions on keys containing `part` lose a race to an identical
     /// transaction.
     pub fn forestall(&self, part: &'static str, times: usize) {
-        *self.forestalled.lock() = (part, times);
+        *self.forestalled.lock() = InjectedConflicts { key_substring: part, remaining: times };
     }
 
     fn is_forestalled(&self, key: &[u8]) -> bool {
         let mut forestalled = self.forestalled.lock();
-        let is_meant = forestalled.1 > 0 && String::from_utf8_lossy(key).contains(forestalled.0);
-        forestalled.1 -= usize::from(is_meant);
+        let is_meant = forestalled.remaining > 0
+            && String::from_utf8_lossy(key).contains(forestalled.key_substring);
+        forestalled.remaining -= usize::from(is_meant);
         is_meant
     }
 

@@ -58,7 +58,7 @@ impl CelAuthorizer {
             let verdict = judge();
             let Some((user, wanted)) = self.answers.lock().open.take() else { return verdict };
             let failed = |status: Status| {
-                Decision::Unknown(Failure { error: status.message, ..Failure::default() })
+                Decision::Error(Failure { error: status.message, ..Failure::default() })
             };
             let decision = context.access.decide(&user, &wanted).await.unwrap_or_else(failed);
             self.answers.lock().known.push(((user, wanted), decision));
@@ -251,14 +251,14 @@ impl Host for Answer {
         match (function, arguments) {
             ("allowed", []) => Ok(CelValue::Bool(self.0.is_allowed())),
             ("reason", []) => Ok(CelValue::text(match &self.0 {
-                Decision::Allowed(reason)
-                | Decision::Denied(reason)
-                | Decision::Refused(reason) => reason,
-                Decision::Unknown(failure) => &failure.reason,
+                Decision::Allow(reason) | Decision::NoOpinion(reason) | Decision::Deny(reason) => {
+                    reason
+                }
+                Decision::Error(failure) => &failure.reason,
             })),
-            ("errored", []) => Ok(CelValue::Bool(matches!(self.0, Decision::Unknown(_)))),
+            ("errored", []) => Ok(CelValue::Bool(matches!(self.0, Decision::Error(_)))),
             ("error", []) => Ok(CelValue::text(match &self.0 {
-                Decision::Unknown(failure) => &failure.error,
+                Decision::Error(failure) => &failure.error,
                 _ => "",
             })),
             _ => Err(EvalError::no_such_overload()),

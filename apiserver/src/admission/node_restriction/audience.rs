@@ -57,11 +57,11 @@ pub async fn check(
     };
     let node = &request.user.name;
     let why = match context.access.decide(request.user, &wanted).await? {
-        Decision::Allowed(_) => return Ok(()),
-        Decision::Denied(_) | Decision::Refused(_) => {
+        Decision::Allow(_) => return Ok(()),
+        Decision::NoOpinion(_) | Decision::Deny(_) => {
             format!("{node} is not authorized to request tokens for this audience")
         }
-        Decision::Unknown(failure) => {
+        Decision::Error(failure) => {
             format!(
                 "error authorizing {node} to request tokens for this audience: {}",
                 failure.error

@@ -90,9 +90,9 @@ async fn refusal(
     wanted: Attributes,
 ) -> Result<Option<String>, Status> {
     Ok(match context.access.decide(user, &wanted).await? {
-        Decision::Allowed(_) => None,
-        Decision::Denied(reason) | Decision::Refused(reason) => Some(format!("{reason}, <nil>")),
-        Decision::Unknown(failure) => Some(format!("{}, {}", failure.reason, failure.error)),
+        Decision::Allow(_) => None,
+        Decision::NoOpinion(reason) | Decision::Deny(reason) => Some(format!("{reason}, <nil>")),
+        Decision::Error(failure) => Some(format!("{}, {}", failure.reason, failure.error)),
     })
 }
 

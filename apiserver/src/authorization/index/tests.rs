@@ -73,8 +73,8 @@ fn bindings_apply_to_their_subjects_within_their_scope() {
     let bob = UserInfo::authenticated("bob", [""; 0]);
     let builder = UserInfo::service_account("a", "builder", "1");
     let root = UserInfo::authenticated("root", ["system:masters"]);
-    let allowed = |text: &str| Decision::Allowed(text.to_owned());
-    let denied = |text: &str| Decision::Denied(text.to_owned());
+    let allowed = |text: &str| Decision::Allow(text.to_owned());
+    let denied = |text: &str| Decision::NoOpinion(text.to_owned());
     let everyone = allowed(
         r#"RBAC: allowed by ClusterRoleBinding "everyone" of ClusterRole "pods" to Group "readers""#,
     );

@@ -49,10 +49,11 @@ struct Source {
     targets: Box<[Key]>,
 }
 
+/// The references of a bound PersistentVolume, each as namespace and name.
 #[derive(Debug, Default)]
-struct Volume {
-    claim: (String, String),
-    secrets: Vec<(String, String)>,
+pub(super) struct Volume {
+    pub claim: (String, String),
+    pub secrets: Vec<(String, String)>,
 }
 
 /// Tracks which objects each node may access.
@@ -151,11 +152,11 @@ impl Graph {
                 }
             }
         }
-        let Some((claim, secrets)) = object.and_then(references::of_volume) else { return };
-        for secret in &secrets {
+        let Some(volume) = object.and_then(references::of_volume) else { return };
+        for secret in &volume.secrets {
             self.by_secret.entry(secret.clone()).or_default().insert(name.to_owned());
         }
-        self.volumes.insert(name.to_owned(), Volume { claim, secrets });
+        self.volumes.insert(name.to_owned(), volume);
     }
 
     /// Whether the graph has a path from the node to the object.

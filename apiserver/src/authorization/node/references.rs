@@ -3,7 +3,7 @@
 use kontiki_api::object::Pointer;
 use serde_json::Value;
 
-use super::graph::{Kind, Vertex};
+use super::graph::{Kind, Vertex, Volume};
 
 const MIRROR: &str = "kubernetes.io/config.mirror";
 
@@ -87,8 +87,7 @@ fn volume_secrets(source: &Value) -> impl Iterator<Item = (&str, &str)> {
 
 /// The claim that a volume is bound to, and the secrets that mounting it needs; `None` while it is
 /// not bound.
-#[expect(clippy::type_complexity, reason = "two names, each of namespace and name")]
-pub(super) fn of_volume(volume: &Value) -> Option<((String, String), Vec<(String, String)>)> {
+pub(super) fn of_volume(volume: &Value) -> Option<Volume> {
     let claim = volume.at("/spec/claimRef").filter(|claim| claim.is_object())?;
     let claim = (text(claim, "/namespace").to_owned(), text(claim, "/name").to_owned());
     let secrets = volume_secrets(&volume["spec"]).map(|(namespace, name)| {
@@ -96,5 +95,5 @@ pub(super) fn of_volume(volume: &Value) -> Option<((String, String), Vec<(String
         (namespace.to_owned(), name.to_owned())
     });
     let secrets = secrets.collect();
-    Some((claim, secrets))
+    Some(Volume { claim, secrets })
 }

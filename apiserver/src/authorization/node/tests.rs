@@ -71,7 +71,11 @@ fn ask(
         ..Attributes::default()
     };
     let rule = PolicyRule::resources(&["get", "list", "watch"], &[""], &["services"]);
-    check(graph, &[&rule], "n", &request)
+    match authorize(graph, &[&rule], "n", &request) {
+        Decision::Allow(_) => Ok(()),
+        Decision::NoOpinion(reason) => Err(reason),
+        other => panic!("unexpected decision: {other:?}"),
+    }
 }
 
 #[test]
@@ -224,7 +228,7 @@ fn node_with_empty_name_cannot_list_nodes_or_unscheduled_pods() {
             fields,
             ..Attributes::default()
         };
-        let refusal = Decision::Denied(r#"unknown node for user "system:node:""#.to_owned());
+        let refusal = Decision::NoOpinion(r#"unknown node for user "system:node:""#.to_owned());
         assert_eq!(authorize(&graph(), &[], "", &request), refusal, "{resource}");
     }
 }

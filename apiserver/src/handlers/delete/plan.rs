@@ -54,7 +54,7 @@ pub(super) fn next(
         object["status"]["phase"] = json!("Terminating");
     }
     let grace = resource.strategy.grace_period_seconds(&object, options.grace_period_seconds);
-    let (seconds, deadline) = match (left, grace.unwrap_or(0)) {
+    let (grace_seconds, deadline) = match (left, grace.unwrap_or(0)) {
         (Some(left), _) => {
             shortened_grace(&object, left, options.grace_period_seconds.unwrap_or(0), now)
         }
@@ -62,29 +62,32 @@ pub(super) fn next(
             (seconds, now.checked_add(SignedDuration::from_secs(seconds)).unwrap_or(now))
         }
     };
-    let waits =
-        |list: Option<&Value>| list.and_then(Value::as_array).is_some_and(|list| !list.is_empty());
-    let begins = !meta::is_deleting(&object);
-    // `spec.finalizers` blocks deletion only for a Namespace, whose first delete always just marks
-    // it as terminating.
-    let is_emptied =
-        resource.key != NAMESPACES || !(begins || waits(object.at("/spec/finalizers")));
-    let is_gone = seconds == 0 && is_emptied && !waits(meta::get(&object, "finalizers"));
+    let is_first_delete = !meta::is_deleting(&object);
+    let has_finalizers = is_non_empty(meta::get(&object, "finalizers"));
+    // A Namespace's first delete only marks it. It then waits for `spec.finalizers`.
+    let namespace_must_wait = resource.key == NAMESPACES
+        && (is_first_delete || is_non_empty(object.at("/spec/finalizers")));
+
+    let remove_now = grace_seconds == 0 && !has_finalizers && !namespace_must_wait;
     // Kinds with graceful deletion get a `deletionTimestamp` even when they are removed
     // immediately.
-    if (begins || left.is_some()) && (!is_gone || grace.is_some()) {
-        mark_deleted(resource, &mut object, seconds, deadline);
+    if (is_first_delete || left.is_some()) && (!remove_now || grace.is_some()) {
+        mark_deleted(resource, &mut object, grace_seconds, deadline);
     }
-    if is_gone {
+    if remove_now {
         let guard = on_remove(resource, &object);
         return Ok(Outcome::Remove(object, guard));
     }
-    let guard = if begins && resource.key == NAMESPACES {
+    let guard = if is_first_delete && resource.key == NAMESPACES {
         namespace::end(&object)
     } else {
         Guard::default()
     };
     Ok(Outcome::Store(object, guard))
+}
+
+fn is_non_empty(list: Option<&Value>) -> bool {
+    list.and_then(Value::as_array).is_some_and(|list| !list.is_empty())
 }
 
 /// Sets the deletion timestamp and grace period. Starting a deletion increments the generation.

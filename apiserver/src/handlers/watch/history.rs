@@ -9,7 +9,7 @@ use kontiki_store::{error::Error as StoreError, kv::Kv};
 
 use super::{Ended, Watch};
 use crate::{
-    cache::{Change, ChangedKey, Event, Interest, Subscription, decode_object},
+    cache::{Change, ChangedKey, DecodeError, Event, Interest, Subscription, decode_object},
     storage::keys,
 };
 
@@ -147,7 +147,7 @@ impl Watch {
         match self.decode(event) {
             Ok(Some(event)) => self.write_event(&event, 1).await,
             Ok(None) => Ok(()),
-            Err(why) => self.end_with(&Status::internal_error(why)).await,
+            Err(error) => self.end_with(&Status::internal_error(error.to_string())).await,
         }
     }
 
@@ -156,7 +156,7 @@ impl Watch {
     /// # Errors
     /// The object cannot be decrypted or decoded. The client must relist, which reports the error
     /// too.
-    fn decode(&self, event: &mvccpb::Event) -> Result<Option<Event>, String> {
+    fn decode(&self, event: &mvccpb::Event) -> Result<Option<Event>, DecodeError> {
         let Some(pair) = &event.kv else { return Ok(None) };
         let Ok(key) = std::str::from_utf8(&pair.key) else { return Ok(None) };
         let object = |pair: &mvccpb::KeyValue| {

@@ -86,10 +86,8 @@ pub async fn run(
     let accepted = negotiate::accept_stream(&call.headers, resource)?;
     let options = Options::of(resource, info, server.options.settings.watch_life)?;
     let cache = server.storage.caches.of(resource).ok_or_else(Status::no_such_path)?;
-    let place = (
-        limit::take(&server.watches, &call.user.name)?,
-        server.counters.long_running(info, &call.headers),
-    );
+    let slot = limit::take(&server.watches, &call.user.name)?;
+    let long_running = server.counters.long_running(info, &call.headers);
     let socket = websocket::offered(call)?;
     let namespace = info.namespace_of(resource);
     let grpc = call.grpc.filter(|_| accepted.form == Form::Object).map(EventWriter::new);
@@ -150,7 +148,7 @@ pub async fn run(
     let mut cut_off = server.storage.cut_off.clone();
     let start = options.start;
     let body = watch.outbox.clone().into_body(async move {
-        let _place = place;
+        let _guards = (slot, long_running);
         tokio::select! {
             () = shutdown.cancelled() => {}
             () = async {
@@ -181,7 +179,8 @@ impl Watch {
             }
             Start::After(version) => {
                 Box::pin(self.reject_future_revision(version)).await?;
-                (self.reached, self.known) = (version, version);
+                self.reached = version;
+                self.known = version;
                 self.cache.subscribe(self.interest.clone(), version).ok()
             }
         };
