@@ -33,11 +33,11 @@ pub struct Call {
     /// The client's address.
     pub peer: Option<IpAddr>,
     /// The audit event, if the request is audited.
-    pub entry: Option<Arc<audit::Entry>>,
+    pub audit_entry: Option<Arc<audit::Entry>>,
     /// Warnings for the response.
     pub warnings: Warnings,
     /// The deadline; streaming sessions have none.
-    pub until: Option<Instant>,
+    pub deadline: Option<Instant>,
     /// Set for a gRPC call: the encoding of the objects in the response.
     pub grpc: Option<Encoding>,
     /// Set for a list or watch of an informer in this process.
@@ -78,9 +78,9 @@ impl Call {
             unread_body: Mutex::default(),
             upgrade: Mutex::default(),
             peer,
-            entry: None,
+            audit_entry: None,
             warnings: Warnings::default(),
-            until: None,
+            deadline: None,
             grpc: None,
             handoff: None,
             lifetime: None,
@@ -99,7 +99,7 @@ impl Call {
     /// Spawns the task that serves an upgraded connection after the response, until its token is
     /// invalid. The audit event completes when the task ends.
     pub fn spawn_session(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let entry = self.entry.clone();
+        let entry = self.audit_entry.clone();
         let lifetime = self.lifetime.clone();
         let task = Box::pin(task);
         tokio::spawn(async move {
@@ -113,7 +113,7 @@ impl Call {
 
     /// Records the response's Status in the audit event.
     pub fn record_status(&self, status: &Status) {
-        if let Some(entry) = &self.entry {
+        if let Some(entry) = &self.audit_entry {
             entry.record_status(status);
         }
     }
@@ -129,8 +129,8 @@ impl Call {
 
     /// Whether the `dryRun` query parameter is set.
     pub fn dry_run_option(&self) -> Result<bool, FieldError> {
-        let given: Vec<&str> = self.info.every("dryRun").collect();
-        check_dry_run(&given).map(|()| !given.is_empty())
+        let values: Vec<&str> = self.info.every("dryRun").collect();
+        check_dry_run(&values).map(|()| !values.is_empty())
     }
 
     /// Whether the request is a dry run.
@@ -150,9 +150,9 @@ impl Call {
 }
 
 /// Validates the values of a `dryRun` option.
-pub fn check_dry_run(given: &[&str]) -> Result<(), FieldError> {
-    if given.iter().all(|value| *value == "All") {
+pub fn check_dry_run(values: &[&str]) -> Result<(), FieldError> {
+    if values.iter().all(|value| *value == "All") {
         return Ok(());
     }
-    Err(FieldError::not_supported("dryRun", &given.into(), &["All"]))
+    Err(FieldError::not_supported("dryRun", &values.into(), &["All"]))
 }

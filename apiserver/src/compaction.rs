@@ -12,7 +12,7 @@ use kontiki_store::{error::Error, kv::Kv};
 use tokio_util::sync::CancellationToken;
 
 /// Key that counts the rounds and holds the last revision.
-const KEY: &[u8] = b"compact_rev_key";
+const COMPACTION_KEY: &[u8] = b"compact_rev_key";
 
 /// The last compaction round that this server observed: its number and the store revision at that
 /// time.
@@ -44,11 +44,11 @@ pub async fn run(kv: Arc<dyn Kv>, interval: Duration, cancel: CancellationToken)
 /// Runs one round. Only the server whose compare-and-swap on the round count succeeds compacts; the
 /// others read the new count.
 async fn compact(kv: &dyn Kv, last: Round) -> Result<Round, Error> {
-    let key = Bytes::from_static(KEY);
+    let key = Bytes::from_static(COMPACTION_KEY);
     let value = Bytes::from(last.revision.to_string());
     let put = pb::PutRequest { key: key.clone(), value, ..pb::PutRequest::default() };
     let get = pb::RangeRequest { key: key.clone(), ..pb::RangeRequest::default() };
-    let read = get.clone();
+    let range_request = get.clone();
     let request = pb::TxnRequest {
         compare: vec![pb::Compare {
             result: pb::compare::CompareResult::Equal as i32,
@@ -60,19 +60,22 @@ async fn compact(kv: &dyn Kv, last: Round) -> Result<Round, Error> {
         success: vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }],
         failure: vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(get)) }],
     };
-    let answer = match kv.txn(request).await {
+    let txn_response = match kv.txn(request).await {
         Err(Error::NoSpace) => {
-            return compact_full_store(kv, last, read).await;
+            return compact_full_store(kv, last, range_request).await;
         }
-        answer => answer?,
+        txn_response => txn_response?,
     };
-    let revision = answer.header.map_or(0, |header| header.revision);
-    if !answer.succeeded {
-        let found = answer.responses.into_iter().find_map(|response| match response.response {
-            Some(pb::response_op::Response::ResponseRange(range)) => range.kvs.into_iter().next(),
-            _ => None,
-        });
-        return Ok(Round { count: found.map_or(0, |kv| kv.version), revision });
+    let revision = txn_response.header.map_or(0, |header| header.revision);
+    if !txn_response.succeeded {
+        let stored =
+            txn_response.responses.into_iter().find_map(|response| match response.response {
+                Some(pb::response_op::Response::ResponseRange(range)) => {
+                    range.kvs.into_iter().next()
+                }
+                _ => None,
+            });
+        return Ok(Round { count: stored.map_or(0, |kv| kv.version), revision });
     }
     if last.revision > 0 {
         let request = pb::CompactionRequest { revision: last.revision, physical: false };
@@ -87,7 +90,7 @@ async fn compact(kv: &dyn Kv, last: Round) -> Result<Round, Error> {
 async fn compact_full_store(
     kv: &dyn Kv,
     last: Round,
-    read: pb::RangeRequest,
+    range_request: pb::RangeRequest,
 ) -> Result<Round, Error> {
     if last.revision > 0 {
         match kv.compact(pb::CompactionRequest { revision: last.revision, physical: false }).await {
@@ -100,9 +103,9 @@ async fn compact_full_store(
             Err(error) => return Err(error),
         }
     }
-    let found = kv.range(read).await?;
-    let count = found.kvs.first().map_or(0, |kv| kv.version);
-    Ok(Round { count, revision: found.header.map_or(0, |header| header.revision) })
+    let stored = kv.range(range_request).await?;
+    let count = stored.kvs.first().map_or(0, |kv| kv.version);
+    Ok(Round { count, revision: stored.header.map_or(0, |header| header.revision) })
 }
 
 #[cfg(test)]
@@ -137,10 +140,10 @@ mod tests {
         // A server with a stale round count updates it and does not compact.
         let other = compact(&store, Round::default()).await.unwrap();
         assert_eq!(other.count, first.count);
-        let kept = put(&store, "2").await;
+        let retained = put(&store, "2").await;
         let second = compact(&store, first).await.unwrap();
         assert_eq!(second.count, 2);
-        assert!(!is_readable(&store, old).await && is_readable(&store, kept).await);
+        assert!(!is_readable(&store, old).await && is_readable(&store, retained).await);
         assert_eq!(
             compact(&store, first).await.unwrap().count,
             2,
@@ -151,12 +154,12 @@ mod tests {
     #[tokio::test]
     async fn compaction_runs_when_store_is_out_of_space() {
         let store = FaultyStore::default();
-        let old = put(&store.whole, "1").await;
+        let old = put(&store.inner, "1").await;
         let first = compact(&store, Round::default()).await.unwrap();
-        let kept = put(&store.whole, "2").await;
+        let retained = put(&store.inner, "2").await;
         store.is_full.store(true, Ordering::Relaxed);
         let second = compact(&store, first).await.unwrap();
-        assert!(!is_readable(&store.whole, old).await && is_readable(&store.whole, kept).await);
+        assert!(!is_readable(&store.inner, old).await && is_readable(&store.inner, retained).await);
         assert_eq!(
             compact(&store, first).await,
             Ok(second),

@@ -34,7 +34,7 @@ impl Component {
         Self { address, metrics: Arc::new(Mutex::new(metrics)) }
     }
 
-    pub(crate) async fn answer(
+    pub(crate) async fn handle(
         &self,
         server: &ApiServer,
         user: &UserInfo,
@@ -58,16 +58,17 @@ impl Component {
         info: &RequestInfo,
         headers: &HeaderMap,
     ) -> Result<Response<Body>, Status> {
-        let wanted = Attributes::of_path(&info.verb, &info.path);
+        let attributes = Attributes::non_resource(&info.verb, &info.path);
         match Impersonation::of(headers)? {
-            Some(other) => {
-                let way = server.authorize_impersonation(user, &other, &wanted).await?;
-                server.access.authorize(&way.user, &wanted).await?;
+            Some(impersonation) => {
+                let mode =
+                    server.authorize_impersonation(user, &impersonation, &attributes).await?;
+                server.access.authorize(&mode.user, &attributes).await?;
             }
-            None => server.access.authorize(user, &wanted).await?,
+            None => server.access.authorize(user, &attributes).await?,
         }
-        let page = kontiki_metrics::text(&self.metrics.lock());
-        let text = page.map_err(|error| Status::internal_error(error.to_string()))?;
+        let encoded = kontiki_metrics::text(&self.metrics.lock());
+        let text = encoded.map_err(|error| Status::internal_error(error.to_string()))?;
         let media = HeaderValue::from_static(kontiki_metrics::MEDIA_TYPE);
         Ok(response::with_body(StatusCode::OK, media, response::full(text.into())))
     }
@@ -89,34 +90,40 @@ mod tests {
         metrics.register("scheduler_pending_pods", "Pods that wait", Gauge::<i64>::default());
         let component = Component::new(([127, 0, 0, 1], 10259).into(), metrics);
         let handle = testing::server().await;
-        let ask_as = async |user: &UserInfo, other: Option<&'static str>, path: &'static str| {
-            let info = RequestInfo::parse(&Method::GET, &Uri::from_static(path));
-            let name = |other| {
-                (http::HeaderName::from_static("impersonate-user"), HeaderValue::from_static(other))
-            };
-            let headers = other.map(name).into_iter().collect();
-            let answer = component.answer(handle.server(), user, &info, &headers).await;
-            let code = answer.status().as_u16();
-            (
-                code,
-                String::from_utf8(answer.into_body().collect().await.unwrap().to_bytes().to_vec())
+        let get_as =
+            async |user: &UserInfo, impersonation: Option<&'static str>, path: &'static str| {
+                let info = RequestInfo::parse(&Method::GET, &Uri::from_static(path));
+                let name = |impersonation| {
+                    (
+                        http::HeaderName::from_static("impersonate-user"),
+                        HeaderValue::from_static(impersonation),
+                    )
+                };
+                let headers = impersonation.map(name).into_iter().collect();
+                let response = component.handle(handle.server(), user, &info, &headers).await;
+                let code = response.status().as_u16();
+                (
+                    code,
+                    String::from_utf8(
+                        response.into_body().collect().await.unwrap().to_bytes().to_vec(),
+                    )
                     .unwrap(),
-            )
-        };
-        let ask = async |user: &UserInfo, path| ask_as(user, None, path).await;
-        let nobody = UserInfo::anonymous();
+                )
+            };
+        let get = async |user: &UserInfo, path| get_as(user, None, path).await;
+        let anonymous = UserInfo::anonymous();
         let admin = UserInfo::authenticated("admin", ["system:masters"]);
-        assert_eq!(ask(&nobody, "/healthz").await, (200, "ok".to_owned()));
-        assert_eq!(ask(&nobody, "/metrics").await.0, 403);
-        let (code, page) = ask(&admin, "/metrics").await;
-        assert!(code == 200 && page.contains("scheduler_pending_pods 0"), "{page}");
+        assert_eq!(get(&anonymous, "/healthz").await, (200, "ok".to_owned()));
+        assert_eq!(get(&anonymous, "/metrics").await.0, 403);
+        let (code, encoded) = get(&admin, "/metrics").await;
+        assert!(code == 200 && encoded.contains("scheduler_pending_pods 0"), "{encoded}");
         assert_eq!(
-            ask_as(&admin, Some("ann"), "/metrics").await.0,
+            get_as(&admin, Some("ann"), "/metrics").await.0,
             403,
             "the request is authorized as the impersonated user"
         );
         assert_eq!(
-            ask(&admin, "/api/v1/pods").await.0,
+            get(&admin, "/api/v1/pods").await.0,
             404,
             "the component does not serve API objects"
         );

@@ -31,7 +31,7 @@ pub enum OriginError {
         "{0:?} does not pin to start/end of host in the origin header; write it like \
          //example\\.com(:|$)"
     )]
-    Loose(String),
+    Unanchored(String),
 }
 
 /// The origins that are allowed; by default none.
@@ -43,17 +43,22 @@ impl Origins {
     ///
     /// # Errors
     /// An expression is invalid, or is not anchored to the start and end of the host name.
+    #[deprecated(note = "matching=>from_patterns")]
     pub fn matching(expressions: &[String]) -> Result<Self, OriginError> {
         let compile = |text: &String| {
-            let is_pinned =
+            let is_anchored =
                 (text.contains('^') || text.contains("//")) && text.contains(['$', ':']);
-            if is_pinned { Ok(Regex::new(text)?) } else { Err(OriginError::Loose(text.clone())) }
+            if is_anchored {
+                Ok(Regex::new(text)?)
+            } else {
+                Err(OriginError::Unanchored(text.clone()))
+            }
         };
         expressions.iter().map(compile).collect::<Result<_, _>>().map(Self)
     }
 
     /// The request's `Origin` header, if that origin is allowed.
-    pub(crate) fn of(&self, request: &HeaderMap) -> Option<HeaderValue> {
+    pub(crate) fn allowed_origin(&self, request: &HeaderMap) -> Option<HeaderValue> {
         let origin = request.get(header::ORIGIN)?;
         let text = origin.to_str().ok()?;
         self.0.iter().any(|allowed| allowed.is_match(text)).then(|| origin.clone())
@@ -61,7 +66,7 @@ impl Origins {
 }
 
 /// Adds the CORS headers that let `origin` read the response.
-pub(crate) fn allow(answer: &mut HeaderMap, origin: HeaderValue) {
-    answer.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-    answer.extend(CORS_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
+pub(crate) fn add_headers(headers: &mut HeaderMap, origin: HeaderValue) {
+    headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+    headers.extend(CORS_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
 }

@@ -193,32 +193,40 @@ struct LifecycleCheck<'a> {
     handle: &'a Handle,
     resource: &'static Resource,
     /// Failed expectations, collected so that one run reports all of them.
-    problems: RefCell<Vec<String>>,
+    failures: RefCell<Vec<String>>,
 }
 
 impl LifecycleCheck<'_> {
-    fn of<'a>(handle: &'a Handle, key: &ResourceKey) -> LifecycleCheck<'a> {
+    fn new<'a>(handle: &'a Handle, key: &ResourceKey) -> LifecycleCheck<'a> {
         LifecycleCheck {
             handle,
             resource: registry::of(key).unwrap(),
-            problems: RefCell::default(),
+            failures: RefCell::default(),
         }
     }
 
-    fn expect(&self, good: bool, what: impl FnOnce() -> String) {
-        if !good {
-            self.problems.borrow_mut().push(format!("{:?} {}", self.resource, what()));
+    fn expect(&self, holds: bool, message: impl FnOnce() -> String) {
+        if !holds {
+            self.failures.borrow_mut().push(format!("{:?} {}", self.resource, message()));
         }
     }
 
-    async fn ask(&self, method: Method, path: &str, body: &Value, wanted: StatusCode) -> Value {
-        let (code, answer) =
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: &Value,
+        expected_code: StatusCode,
+    ) -> Value {
+        let (code, response) =
             call(self.handle, &UserInfo::apiserver(), method.clone(), path, body).await;
-        self.expect(code == wanted, || format!("{method} {path}: {code} {}", answer["message"]));
-        answer
+        self.expect(code == expected_code, || {
+            format!("{method} {path}: {code} {}", response["message"])
+        });
+        response
     }
 
-    async fn live(&self) {
+    async fn run(&self) {
         let key = self.resource.key;
         let namespace = if key.namespaced { "default" } else { "" };
         let collection = key.path(namespace, "");
@@ -227,7 +235,7 @@ impl LifecycleCheck<'_> {
         sent["kind"] = json!(key.kind);
         sent["apiVersion"] = json!(key.api_version());
         sent["metadata"] = json!({ "name": name(self.resource), "labels": { "stage": "created" } });
-        let created = self.ask(Method::POST, &collection, &sent, StatusCode::CREATED).await;
+        let created = self.send(Method::POST, &collection, &sent, StatusCode::CREATED).await;
         if created["kind"] == "Status" {
             return;
         }
@@ -235,37 +243,40 @@ impl LifecycleCheck<'_> {
             created["kind"] == key.kind && created["apiVersion"] == key.api_version(),
             || "another kind".to_owned(),
         );
-        let read = self.ask(Method::GET, &object, &Value::Null, StatusCode::OK).await;
+        let read = self.send(Method::GET, &object, &Value::Null, StatusCode::OK).await;
         self.expect(read == created, || format!("created {created} but reads {read}"));
         let selected = format!("{collection}?labelSelector=stage%3Dcreated");
-        let list = self.ask(Method::GET, &selected, &Value::Null, StatusCode::OK).await;
+        let list = self.send(Method::GET, &selected, &Value::Null, StatusCode::OK).await;
         let count = list["items"].as_array().map_or(0, Vec::len);
         self.expect(list["kind"] == format!("{}List", key.kind) && count == 1, || {
             format!("listed {list}")
         });
         let mut changed = read.clone();
         changed["metadata"]["labels"]["stage"] = json!("updated");
-        let updated = self.ask(Method::PUT, &object, &changed, StatusCode::OK).await;
+        let updated = self.send(Method::PUT, &object, &changed, StatusCode::OK).await;
         // Some kinds increment their generation when labels change.
         let is_label_counted = self.resource.strategy.counted_metadata() == Some("labels");
-        for (field, same) in
+        for (field, is_unchanged) in
             [("resourceVersion", false), ("generation", !is_label_counted), ("uid", true)]
         {
             let before = &read["metadata"][field];
             let after = &updated["metadata"][field];
-            self.expect((before == after) == same, || format!("update: {field} {before} {after}"));
+            self.expect((before == after) == is_unchanged, || {
+                format!("update: {field} {before} {after}")
+            });
         }
         let patch = json!({"metadata": {"annotations": {"a": "b"}}});
-        let patched = self.ask(Method::PATCH, &object, &patch, StatusCode::OK).await;
+        let patched = self.send(Method::PATCH, &object, &patch, StatusCode::OK).await;
         self.expect(patched["metadata"]["annotations"]["a"] == "b", || "is not patched".to_owned());
-        let is_object =
-            |part: &&Subresource| part.kind == key.kind && part.verbs.contains(&"patch");
-        for part in self.resource.subresources.iter().filter(is_object) {
-            let path = format!("{object}/{}", part.name);
-            let part = self.ask(Method::GET, &path, &Value::Null, StatusCode::OK).await;
-            self.ask(Method::PUT, &path, &part, StatusCode::OK).await;
+        let is_object = |subresource: &&Subresource| {
+            subresource.kind == key.kind && subresource.verbs.contains(&"patch")
+        };
+        for subresource in self.resource.subresources.iter().filter(is_object) {
+            let path = format!("{object}/{}", subresource.name);
+            let subresource = self.send(Method::GET, &path, &Value::Null, StatusCode::OK).await;
+            self.send(Method::PUT, &path, &subresource, StatusCode::OK).await;
         }
-        self.ask(
+        self.send(
             Method::DELETE,
             &object,
             &json!({"gracePeriodSeconds": 0, "propagationPolicy": "Background"}),
@@ -280,7 +291,7 @@ impl LifecycleCheck<'_> {
             resources::VOLUME_ATTRIBUTES_CLASSES,
         ];
         if !protected.contains(&key) {
-            self.ask(Method::GET, &object, &Value::Null, StatusCode::NOT_FOUND).await;
+            self.send(Method::GET, &object, &Value::Null, StatusCode::NOT_FOUND).await;
         }
     }
 }
@@ -288,45 +299,46 @@ impl LifecycleCheck<'_> {
 #[tokio::test]
 async fn every_kind_supports_create_read_update_and_delete() {
     let handle = server().await;
-    let accounts = LifecycleCheck::of(&handle, &resources::SERVICE_ACCOUNTS);
+    let service_accounts = LifecycleCheck::new(&handle, &resources::SERVICE_ACCOUNTS);
     let default = json!({ "metadata": { "name": "default" } });
-    accounts
-        .ask(
+    service_accounts
+        .send(
             Method::POST,
             "/api/v1/namespaces/default/serviceaccounts",
             &default,
             StatusCode::CREATED,
         )
         .await;
-    let mut problems = accounts.problems.into_inner();
+    let mut failures = service_accounts.failures.into_inner();
     // Controllers update these kinds right after creation. `custom::tests` and `policy::status`
     // test their lifecycles.
     let changed =
         [resources::CUSTOM_RESOURCE_DEFINITIONS, resources::VALIDATING_ADMISSION_POLICIES];
-    let own = |resource: &&Resource| resource.is_stored() && !changed.contains(&resource.key);
-    for resource in registry::all().iter().filter(own) {
-        let life = LifecycleCheck::of(&handle, &resource.key);
-        life.live().await;
-        problems.extend(life.problems.into_inner());
+    let is_tested = |resource: &&Resource| resource.is_stored() && !changed.contains(&resource.key);
+    for resource in registry::all().iter().filter(is_tested) {
+        let check = LifecycleCheck::new(&handle, &resource.key);
+        check.run().await;
+        failures.extend(check.failures.into_inner());
     }
-    assert!(problems.is_empty(), "{}", problems.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[tokio::test]
 async fn core_and_events_api_serve_the_same_event() {
     let handle = server().await;
-    let life = LifecycleCheck::of(&handle, &resources::EVENTS_V1);
-    let mut event = body(life.resource);
+    let check = LifecycleCheck::new(&handle, &resources::EVENTS_V1);
+    let mut event = body(check.resource);
     event["metadata"] = json!({ "name": "e" });
-    life.ask(
-        Method::POST,
-        "/apis/events.k8s.io/v1/namespaces/default/events",
-        &event,
-        StatusCode::CREATED,
-    )
-    .await;
-    let core = life
-        .ask(Method::GET, "/api/v1/namespaces/default/events/e", &Value::Null, StatusCode::OK)
+    check
+        .send(
+            Method::POST,
+            "/apis/events.k8s.io/v1/namespaces/default/events",
+            &event,
+            StatusCode::CREATED,
+        )
+        .await;
+    let core = check
+        .send(Method::GET, "/api/v1/namespaces/default/events/e", &Value::Null, StatusCode::OK)
         .await;
     assert_eq!((&core["message"], &core["reportingComponent"]), (&json!("m"), &json!("a/b")));
     for (path, count) in [
@@ -334,14 +346,15 @@ async fn core_and_events_api_serve_the_same_event() {
         ("/apis/events.k8s.io/v1/events?fieldSelector=reportingController%3Dother", 0),
         ("/api/v1/events?fieldSelector=reportingComponent%3Da/b", 1),
     ] {
-        let list = life.ask(Method::GET, path, &Value::Null, StatusCode::OK).await;
+        let list = check.send(Method::GET, path, &Value::Null, StatusCode::OK).await;
         assert_eq!(list["items"].as_array().unwrap().len(), count, "{path}");
     }
-    let list =
-        life.ask(Method::GET, "/apis/events.k8s.io/v1/events", &Value::Null, StatusCode::OK).await;
+    let list = check
+        .send(Method::GET, "/apis/events.k8s.io/v1/events", &Value::Null, StatusCode::OK)
+        .await;
     assert_eq!(list["items"][0]["note"], "m");
-    let patched = life
-        .ask(
+    let patched = check
+        .send(
             Method::PATCH,
             "/apis/events.k8s.io/v1/namespaces/default/events/e",
             &json!({"series": {"count": 2,
@@ -350,12 +363,13 @@ async fn core_and_events_api_serve_the_same_event() {
         )
         .await;
     assert_eq!((&patched["series"]["count"], &patched["note"]), (&json!(2), &json!("m")));
-    life.ask(
-        Method::GET,
-        "/api/v1/events?fieldSelector=regarding.kind%3DPod",
-        &Value::Null,
-        StatusCode::BAD_REQUEST,
-    )
-    .await;
-    assert_eq!(life.problems.into_inner(), Vec::<String>::new());
+    check
+        .send(
+            Method::GET,
+            "/api/v1/events?fieldSelector=regarding.kind%3DPod",
+            &Value::Null,
+            StatusCode::BAD_REQUEST,
+        )
+        .await;
+    assert_eq!(check.failures.into_inner(), Vec::<String>::new());
 }

@@ -26,15 +26,16 @@ use crate::{
     negotiate,
     response::Body,
     service::{ApiServer, Call},
-    storage::{Guard, Outcome, Written},
+    storage::{KeyClaims, Mutation, WriteResult},
 };
 
-const REFUSED: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
+const BUDGET_VIOLATION_MESSAGE: &str =
+    "Cannot evict pod as it would violate the pod's disruption budget.";
 /// The `DeleteOptions` field for unsafe deletion, which evictions must not set.
 const UNSAFE_DELETE_OPTION: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
 /// Maximum entries in a budget's `status.disruptedPods`: evictions that the disruption controller
 /// has not observed yet.
-const DISRUPTED_MAX: usize = 2000;
+const DISRUPTED_PODS_MAX: usize = 2000;
 /// Maximum eviction attempts for a pod that is modified concurrently.
 const ATTEMPTS_MAX: u32 = 20;
 /// Maximum attempts to decrement a budget on conflict.
@@ -42,7 +43,7 @@ const BUDGET_ATTEMPTS_MAX: u32 = 3;
 /// Delay between those attempts, before jitter.
 const BUDGET_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// `Retry-After` value when a budget's status is out of date.
-const PROCESSING_SECONDS: u32 = 10;
+const STALE_BUDGET_RETRY_SECONDS: u32 = 10;
 
 /// Handles a POST to `pods/eviction`.
 pub async fn evict(
@@ -76,7 +77,7 @@ pub async fn evict(
     }
     // A dry run requested in `deleteOptions` must not decrement the budget or mark the pod either.
     let is_dry_run =
-        eviction["deleteOptions"]["dryRun"].as_array().is_some_and(|words| !words.is_empty());
+        eviction["deleteOptions"]["dryRun"].as_array().is_some_and(|values| !values.is_empty());
     let mut request = Request::of(call, pods, Operation::Create, name)?;
     request.dry_run |= is_dry_run;
     server.admission.admit(&request, &mut eviction, &Value::Null).await?;
@@ -91,7 +92,7 @@ pub async fn evict(
     call.record_status(&status);
     let status =
         serde_json::to_value(&status).map_err(|error| Status::internal_error(error.to_string()))?;
-    encode::value_in(StatusCode::CREATED, &status, &accepted)
+    encode::value_response(StatusCode::CREATED, &status, &accepted)
 }
 
 /// Deletes the pod if its budget allows it. If the budget is bypassed, the deletion is conditional
@@ -107,50 +108,56 @@ async fn evict_with_retries(
         // Check the client's preconditions first, so that their failure is not retried as a
         // concurrent modification.
         check_preconditions(&pod, options)?;
-        let is_spared = match needs_no_budget(&pod) {
+        let bypasses_budget = match needs_no_budget(&pod) {
             true => !meta::is_deleting(&pod) && text(&pod, "/status/phase") == "Pending",
-            false => charge(server, request, &pod).await? == Charge::Spared,
+            false => decrement_budget(server, request, &pod).await? == BudgetEffect::Bypassed,
         };
         let mut options = options.clone();
-        let is_pinned = is_spared
+        let adds_precondition = bypasses_budget
             && !request.dry_run
             && text(&options, "/preconditions/resourceVersion").is_empty();
-        if is_pinned {
+        if adds_precondition {
             options["preconditions"]["resourceVersion"] = json!(meta::resource_version(&pod));
         }
-        match remove(server, request, pods, &mut options).await {
-            Err(status) if is_pinned && status.code == StatusCode::CONFLICT.as_u16() => {}
-            done => return done,
+        match mark_and_delete(server, request, pods, &mut options).await {
+            Err(status) if adds_precondition && status.code == StatusCode::CONFLICT.as_u16() => {}
+            result => return result,
         }
     }
-    Err(too_many(
+    Err(too_many_requests(
         format!("The pod {} was modified during every eviction attempt.", request.name),
-        PROCESSING_SECONDS,
+        STALE_BUDGET_RETRY_SECONDS,
     ))
 }
 
 /// Sets the pod's `DisruptionTarget` condition and deletes the pod.
-async fn remove(
+async fn mark_and_delete(
     server: &ApiServer,
     request: &Request<'_>,
     pods: &'static Resource,
     options: &mut Value,
 ) -> Result<(), Status> {
     if !request.dry_run {
-        mark(server, request, pods, options).await?;
+        set_disruption_target(server, request, pods, options).await?;
     }
     // Admission already ran for the eviction.
-    delete::admitted(server, pods, (request.namespace, request.name), options, request.dry_run)
-        .await
+    delete::delete_admitted(
+        server,
+        pods,
+        (request.namespace, request.name),
+        options,
+        request.dry_run,
+    )
+    .await
 }
 
 /// The effect of an eviction on the pod's budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Charge {
+enum BudgetEffect {
     /// The budget was decremented, or no budget covers the pod.
-    Paid,
+    Decremented,
     /// The budget was bypassed because the pod is not ready.
-    Spared,
+    Bypassed,
 }
 
 /// Evicting a pending, finished or terminating pod is not a disruption.
@@ -161,26 +168,30 @@ fn needs_no_budget(pod: &Value) -> bool {
 
 /// Decrements the pod's budget, retrying on conflict: a drain evicts all of a node's pods
 /// concurrently and treats 409 as a failure.
-async fn charge(server: &ApiServer, request: &Request<'_>, pod: &Value) -> Result<Charge, Status> {
-    for _ in 1..BUDGET_ATTEMPTS_MAX {
-        match try_to_charge(server, request, pod).await {
-            Err(status) if status.code == StatusCode::CONFLICT.as_u16() => {
-                tokio::time::sleep(BUDGET_RETRY_DELAY.mul_f64(rand::random_range(0.5..1.1))).await;
-            }
-            done => return done,
-        }
-    }
-    try_to_charge(server, request, pod).await
-}
-
-async fn try_to_charge(
+async fn decrement_budget(
     server: &ApiServer,
     request: &Request<'_>,
     pod: &Value,
-) -> Result<Charge, Status> {
+) -> Result<BudgetEffect, Status> {
+    for _ in 1..BUDGET_ATTEMPTS_MAX {
+        match try_decrement_budget(server, request, pod).await {
+            Err(status) if status.code == StatusCode::CONFLICT.as_u16() => {
+                tokio::time::sleep(BUDGET_RETRY_DELAY.mul_f64(rand::random_range(0.5..1.1))).await;
+            }
+            result => return result,
+        }
+    }
+    try_decrement_budget(server, request, pod).await
+}
+
+async fn try_decrement_budget(
+    server: &ApiServer,
+    request: &Request<'_>,
+    pod: &Value,
+) -> Result<BudgetEffect, Status> {
     let budgets = lookup::list(&server.storage, &POD_DISRUPTION_BUDGETS, request.namespace);
     let mut matching = budgets.iter().filter(|budget| covers(budget, pod));
-    let Some(budget) = matching.next() else { return Ok(Charge::Paid) };
+    let Some(budget) = matching.next() else { return Ok(BudgetEffect::Decremented) };
     if matching.next().is_some() {
         let message = "This pod has more than one PodDisruptionBudget, which the eviction \
                        subresource does not support.";
@@ -191,19 +202,19 @@ async fn try_to_charge(
     let mut transaction =
         server.storage.begin(resource, request.namespace, meta::name(budget)).await?;
     loop {
-        let decided = charged(transaction.object(), pod, now);
-        let decided = match decided {
+        let updated = check_and_decrement(transaction.object(), pod, now);
+        let updated = match updated {
             Ok(Some(_)) if request.dry_run => Ok(transaction.object().clone()),
             Ok(Some(changed)) => Ok(changed),
-            Ok(None) => return Ok(Charge::Spared),
+            Ok(None) => return Ok(BudgetEffect::Bypassed),
             Err(status) => Err(status),
         };
         if transaction
-            .commit(decided.map(|budget| Outcome::Store(budget, Guard::default())))
+            .commit(updated.map(|budget| Mutation::Store(budget, KeyClaims::default())))
             .await?
             .is_some()
         {
-            return Ok(Charge::Paid);
+            return Ok(BudgetEffect::Decremented);
         }
     }
 }
@@ -225,81 +236,90 @@ fn is_ready(pod: &Value) -> bool {
 
 /// Returns the budget after one more disruption, `None` if the pod may bypass the budget, or the
 /// reason for rejecting the eviction.
-fn charged(budget: &Value, pod: &Value, now: Timestamp) -> Result<Option<Value>, Status> {
+fn check_and_decrement(
+    budget: &Value,
+    pod: &Value,
+    now: Timestamp,
+) -> Result<Option<Value>, Status> {
     let name = meta::name(budget);
-    let number = |field: &str| budget["status"][field].as_i64().unwrap_or(0);
+    let status_count = |field: &str| budget["status"][field].as_i64().unwrap_or(0);
     if !is_ready(pod) {
-        let always = text(budget, "/spec/unhealthyPodEvictionPolicy") == "AlwaysAllow";
-        let healthy =
-            number("currentHealthy") >= number("desiredHealthy") && number("desiredHealthy") > 0;
-        if always || healthy {
+        let always_allow = text(budget, "/spec/unhealthyPodEvictionPolicy") == "AlwaysAllow";
+        let healthy = status_count("currentHealthy") >= status_count("desiredHealthy")
+            && status_count("desiredHealthy") > 0;
+        if always_allow || healthy {
             return Ok(None);
         }
     }
-    if number("observedGeneration") < meta::generation(budget) {
+    if status_count("observedGeneration") < meta::generation(budget) {
         let message =
             format!("The disruption budget {name} is still being processed by the server.");
-        return Err(too_many(message, PROCESSING_SECONDS));
+        return Err(too_many_requests(message, STALE_BUDGET_RETRY_SECONDS));
     }
-    let forbidden = |why: &str| Status::forbidden("policy", "poddisruptionbudget", name, why);
-    if number("disruptionsAllowed") < 0 {
+    let forbidden = |reason: &str| Status::forbidden("policy", "poddisruptionbudget", name, reason);
+    if status_count("disruptionsAllowed") < 0 {
         return Err(forbidden("pdb disruptions allowed is negative"));
     }
     let mut disrupted = budget["status"]["disruptedPods"].as_object().cloned().unwrap_or_default();
-    if disrupted.len() > DISRUPTED_MAX {
+    if disrupted.len() > DISRUPTED_PODS_MAX {
         return Err(forbidden(
             "DisruptedPods map too big - too many evictions not confirmed by PDB controller",
         ));
     }
-    if number("disruptionsAllowed") == 0 {
-        return Err(too_many(shortage(budget), 0));
+    if status_count("disruptionsAllowed") == 0 {
+        return Err(too_many_requests(violation_cause(budget), 0));
     }
     disrupted.insert(meta::name(pod).to_owned(), json!(meta::time(now)));
     let mut after = budget.clone();
-    let left = number("disruptionsAllowed") - 1;
-    after["status"]["disruptionsAllowed"] = json!(left);
+    let remaining = status_count("disruptionsAllowed") - 1;
+    after["status"]["disruptionsAllowed"] = json!(remaining);
     after["status"]["disruptedPods"] = Value::Object(disrupted);
-    if left == 0 {
+    if remaining == 0 {
         set_condition(&mut after, "DisruptionAllowed", "False", "InsufficientPods", "", now);
     }
     Ok(Some(after))
 }
 
-fn shortage(budget: &Value) -> String {
+fn violation_cause(budget: &Value) -> String {
     let name = meta::name(budget);
     let conditions = budget["status"]["conditions"].as_array().into_iter().flatten();
-    let mut refusals = conditions.filter(|condition| {
+    let mut blocking = conditions.filter(|condition| {
         condition["type"] == "DisruptionAllowed" && condition["status"] == "False"
     });
     let reported =
-        refusals.next().map(|refusal| (text(refusal, "/reason"), text(refusal, "/message")));
+        blocking.next().map(|blocked| (text(blocked, "/reason"), text(blocked, "/message")));
     let reported = reported.filter(|(_, message)| !message.is_empty());
-    let not_now = format!("The disruption budget {name} does not allow evicting pods currently");
-    let number = |field: &str| budget["status"][field].as_i64().unwrap_or(0);
-    let needs = number("desiredHealthy");
-    let has = number("currentHealthy");
+    let prefix = format!("The disruption budget {name} does not allow evicting pods currently");
+    let status_count = |field: &str| budget["status"][field].as_i64().unwrap_or(0);
+    let desired_healthy = status_count("desiredHealthy");
+    let current_healthy = status_count("currentHealthy");
     match reported {
-        Some(("SyncFailed", why)) => format!("{not_now} because it failed sync: {why}"),
-        _ if has <= needs => format!(
-            "The disruption budget {name} needs {needs} healthy pods and has {has} currently"
+        Some(("SyncFailed", detail)) => format!("{prefix} because it failed sync: {detail}"),
+        _ if current_healthy <= desired_healthy => format!(
+            "The disruption budget {name} needs {desired_healthy} healthy pods and has \
+             {current_healthy} currently"
         ),
-        Some((reason, why)) => format!("{not_now} ({reason}): {why}"),
-        None => not_now,
+        Some((reason, detail)) => format!("{prefix} ({reason}): {detail}"),
+        None => prefix,
     }
 }
 
-fn too_many(cause: String, seconds: u32) -> Status {
-    Status::too_many_requests(REFUSED, seconds).with_cause("DisruptionBudget", cause, "")
+fn too_many_requests(cause: String, seconds: u32) -> Status {
+    Status::too_many_requests(BUDGET_VIOLATION_MESSAGE, seconds).with_cause(
+        "DisruptionBudget",
+        cause,
+        "",
+    )
 }
 
 /// Returns 409 if the pod does not match the UID or resourceVersion precondition.
 fn check_preconditions(pod: &Value, options: &Value) -> Result<(), Status> {
-    let conflict = |what: &str, wanted: &str, found: &str, happened: &str| {
-        let why = format!(
-            "the {what} in the precondition ({wanted}) does not match the {what} in record \
-             ({found}). The object might have been {happened}"
+    let conflict = |field: &str, expected: &str, actual: &str, explanation: &str| {
+        let message = format!(
+            "the {field} in the precondition ({expected}) does not match the {field} in record \
+             ({actual}). The object might have been {explanation}"
         );
-        Err(Status::conflict("", "Pod", meta::name(pod), &why))
+        Err(Status::conflict("", "Pod", meta::name(pod), &message))
     };
     let uid = text(options, "/preconditions/uid");
     let version = text(options, "/preconditions/resourceVersion");
@@ -314,7 +334,7 @@ fn check_preconditions(pod: &Value, options: &Value) -> Result<(), Status> {
 
 /// Sets the pod's `DisruptionTarget` condition, and advances any resourceVersion precondition in
 /// `options` to that write.
-async fn mark(
+async fn set_disruption_target(
     server: &ApiServer,
     request: &Request<'_>,
     pods: &'static Resource,
@@ -331,10 +351,10 @@ async fn mark(
             "Eviction API: evicting",
             now,
         );
-        Ok(Outcome::Store(pod, Guard::default()))
+        Ok(Mutation::Store(pod, KeyClaims::default()))
     };
-    let written = server.storage.change(pods, request.namespace, request.name, change).await?;
-    if let Written::Stored(marked) = written
+    let written = server.storage.update_with(pods, request.namespace, request.name, change).await?;
+    if let WriteResult::Stored(marked) = written
         && !text(options, "/preconditions/resourceVersion").is_empty()
     {
         options["preconditions"]["resourceVersion"] = json!(marked.resource_version().to_string());
@@ -364,45 +384,57 @@ mod tests {
 
     #[test]
     fn evictions_decrement_budget_until_exhausted() {
-        let free = budget(json!({
+        let available = budget(json!({
             "observedGeneration": 1,
             "disruptionsAllowed": 1,
             "currentHealthy": 3,
             "desiredHealthy": 2,
         }));
-        assert!(covers(&free, &pod("True")));
-        let after = charged(&free, &pod("True"), Timestamp::UNIX_EPOCH).unwrap().unwrap();
+        assert!(covers(&available, &pod("True")));
+        let after =
+            check_and_decrement(&available, &pod("True"), Timestamp::UNIX_EPOCH).unwrap().unwrap();
         assert_eq!(after["status"]["disruptionsAllowed"], 0);
         assert_eq!(after["status"]["conditions"][0]["reason"], "InsufficientPods");
         assert_eq!(after["status"]["disruptedPods"], json!({"p": "1970-01-01T00:00:00Z"}));
-        let refused = charged(&after, &pod("True"), Timestamp::UNIX_EPOCH).unwrap_err();
-        assert_eq!((refused.code, refused.message.as_str()), (429, REFUSED));
-        let cause = &refused.details.unwrap().causes[0];
+        let rejected =
+            check_and_decrement(&after, &pod("True"), Timestamp::UNIX_EPOCH).unwrap_err();
+        assert_eq!((rejected.code, rejected.message.as_str()), (429, BUDGET_VIOLATION_MESSAGE));
+        let cause = &rejected.details.unwrap().causes[0];
         assert_eq!(cause.reason, "DisruptionBudget");
         assert_eq!(cause.message, "The disruption budget b does not allow evicting pods currently");
     }
 
     #[test]
     fn unready_pod_bypasses_budget_if_healthy_or_always_allowed() {
-        let well = budget(json!({
+        let healthy = budget(json!({
             "observedGeneration": 1,
             "disruptionsAllowed": 0,
             "currentHealthy": 2,
             "desiredHealthy": 2,
         }));
-        assert_eq!(charged(&well, &pod("False"), Timestamp::UNIX_EPOCH).unwrap(), None);
-        let mut ill = budget(json!({
+        assert_eq!(
+            check_and_decrement(&healthy, &pod("False"), Timestamp::UNIX_EPOCH).unwrap(),
+            None
+        );
+        let mut unhealthy = budget(json!({
             "observedGeneration": 1,
             "disruptionsAllowed": 0,
             "currentHealthy": 1,
             "desiredHealthy": 2,
         }));
-        assert_eq!(charged(&ill, &pod("False"), Timestamp::UNIX_EPOCH).unwrap_err().code, 429);
-        ill["spec"]["unhealthyPodEvictionPolicy"] = json!("AlwaysAllow");
-        assert_eq!(charged(&ill, &pod("False"), Timestamp::UNIX_EPOCH).unwrap(), None);
-        let unseen = budget(json!({"disruptionsAllowed": 1}));
-        let refused = charged(&unseen, &pod("True"), Timestamp::UNIX_EPOCH).unwrap_err();
-        assert_eq!(refused.details.unwrap().retry_after_seconds, 10);
+        assert_eq!(
+            check_and_decrement(&unhealthy, &pod("False"), Timestamp::UNIX_EPOCH).unwrap_err().code,
+            429
+        );
+        unhealthy["spec"]["unhealthyPodEvictionPolicy"] = json!("AlwaysAllow");
+        assert_eq!(
+            check_and_decrement(&unhealthy, &pod("False"), Timestamp::UNIX_EPOCH).unwrap(),
+            None
+        );
+        let unobserved = budget(json!({"disruptionsAllowed": 1}));
+        let rejected =
+            check_and_decrement(&unobserved, &pod("True"), Timestamp::UNIX_EPOCH).unwrap_err();
+        assert_eq!(rejected.details.unwrap().retry_after_seconds, 10);
     }
 
     #[test]

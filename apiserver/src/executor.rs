@@ -26,12 +26,12 @@ use crate::response::{Body, BodyError};
 #[derive(Clone, Debug, Default)]
 pub struct RequestExecutor(Arc<Counts>);
 
-/// Cumulative request counts. Invariant: `begun >= answered >= ended`.
+/// Cumulative request counts. Invariant: `started >= responded >= finished`.
 #[derive(Debug, Default)]
 struct Counts {
-    begun: AtomicUsize,
-    answered: AtomicUsize,
-    ended: AtomicUsize,
+    started: AtomicUsize,
+    responded: AtomicUsize,
+    finished: AtomicUsize,
     /// See [`RequestExecutor::should_yield`].
     has_streamed: AtomicBool,
 }
@@ -40,21 +40,21 @@ struct Counts {
 /// until the guard is dropped.
 #[derive(Debug)]
 pub struct RequestGuard {
-    calls: RequestExecutor,
-    is_answered: bool,
+    executor: RequestExecutor,
+    has_responded: bool,
 }
 
 impl RequestExecutor {
     /// Registers a new request.
     #[must_use]
-    pub fn begin(&self) -> RequestGuard {
-        self.0.begun.fetch_add(1, Ordering::Relaxed);
-        RequestGuard { calls: self.clone(), is_answered: false }
+    pub fn start_request(&self) -> RequestGuard {
+        self.0.started.fetch_add(1, Ordering::Relaxed);
+        RequestGuard { executor: self.clone(), has_responded: false }
     }
 
-    fn is_alone(&self) -> bool {
-        let answered = self.0.answered.load(Ordering::Relaxed);
-        self.0.begun.load(Ordering::Relaxed).saturating_sub(answered) <= 1
+    fn has_no_concurrent_request(&self) -> bool {
+        let responded = self.0.responded.load(Ordering::Relaxed);
+        self.0.started.load(Ordering::Relaxed).saturating_sub(responded) <= 1
     }
 
     /// Whether one of several open responses has streamed data since the last call. The others
@@ -63,16 +63,16 @@ impl RequestExecutor {
     #[must_use]
     pub fn should_yield(&self) -> bool {
         self.0.has_streamed.swap(false, Ordering::Relaxed)
-            && self.0.begun.load(Ordering::Relaxed) > self.0.ended.load(Ordering::Relaxed) + 1
+            && self.0.started.load(Ordering::Relaxed) > self.0.finished.load(Ordering::Relaxed) + 1
     }
 
-    /// Returns once no request has been active for `time`. There is no per-request timer, so this
-    /// can take up to twice as long.
-    pub async fn idle(&self, time: Duration) {
+    /// Returns once no request has been active for `timeout`. There is no per-request timer, so
+    /// this can take up to twice as long.
+    pub async fn wait_until_idle(&self, timeout: Duration) {
         loop {
-            let ended = self.0.ended.load(Ordering::Relaxed);
-            tokio::time::sleep(time).await;
-            if self.0.begun.load(Ordering::Relaxed) == ended {
+            let finished = self.0.finished.load(Ordering::Relaxed);
+            tokio::time::sleep(timeout).await;
+            if self.0.started.load(Ordering::Relaxed) == finished {
                 return;
             }
         }
@@ -80,17 +80,17 @@ impl RequestExecutor {
 }
 
 impl RequestGuard {
-    fn answer(&mut self) {
-        if !std::mem::replace(&mut self.is_answered, true) {
-            self.calls.0.answered.fetch_add(1, Ordering::Relaxed);
+    fn mark_responded(&mut self) {
+        if !std::mem::replace(&mut self.has_responded, true) {
+            self.executor.0.responded.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        self.answer();
-        self.calls.0.ended.fetch_add(1, Ordering::Relaxed);
+        self.mark_responded();
+        self.executor.0.finished.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -101,10 +101,10 @@ pub struct TrackedBody {
 }
 
 impl TrackedBody {
-    /// Marks the request as answered and moves its guard into the response body.
-    pub fn wrap(mut turn: RequestGuard, answer: Response<Body>) -> Response<Self> {
-        turn.answer();
-        answer.map(|body| Self { body, guard: turn })
+    /// Records that the response is ready, and moves the request's guard into its body.
+    pub fn wrap(mut guard: RequestGuard, response: Response<Body>) -> Response<Self> {
+        guard.mark_responded();
+        response.map(|body| Self { body, guard })
     }
 }
 
@@ -118,7 +118,7 @@ impl http_body::Body for TrackedBody {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let frame = Pin::new(&mut self.body).poll_frame(context);
         if frame.is_ready() && self.body.size_hint().exact().is_none() {
-            self.guard.calls.0.has_streamed.store(true, Ordering::Relaxed);
+            self.guard.executor.0.has_streamed.store(true, Ordering::Relaxed);
         }
         frame
     }
@@ -138,15 +138,15 @@ pub async fn move_to_own_task() {
 }
 
 impl<T: Future<Output = ()> + Send + 'static> Executor<T> for RequestExecutor {
-    fn execute(&self, call: T) {
-        if !self.is_alone() {
-            tokio::spawn(call);
+    fn execute(&self, request: T) {
+        if !self.has_no_concurrent_request() {
+            tokio::spawn(request);
             return;
         }
-        let mut call = Box::pin(call);
+        let mut request = Box::pin(request);
         // A no-op waker is safe here: the spawned task polls the future again with a real one.
-        if call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-            tokio::spawn(call);
+        if request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+            tokio::spawn(request);
         }
     }
 }
@@ -159,29 +159,29 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn lone_request_runs_inline_and_concurrent_requests_are_spawned() {
-        let turns = RequestExecutor::default();
-        let answer = |from: oneshot::Receiver<()>, to: oneshot::Sender<()>| {
-            let turn = turns.begin();
+    async fn single_request_runs_inline_and_concurrent_requests_are_spawned() {
+        let executor = RequestExecutor::default();
+        let request = |from: oneshot::Receiver<()>, to: oneshot::Sender<()>| {
+            let guard = executor.start_request();
             async move {
                 let _ = from.await;
-                drop(turn);
+                drop(guard);
                 let _ = to.send(());
             }
         };
-        let (go, waits) = oneshot::channel();
+        let (go, go_receiver) = oneshot::channel();
         let (done, mut ended) = oneshot::channel();
         go.send(()).ok();
-        turns.execute(answer(waits, done));
+        executor.execute(request(go_receiver, done));
         assert!(ended.try_recv().is_ok(), "a request that does not wait completes inline");
 
-        let (go, waits) = oneshot::channel();
+        let (go, go_receiver) = oneshot::channel();
         let (done, ended) = oneshot::channel();
-        turns.execute(answer(waits, done));
-        let (second_go, second_waits) = oneshot::channel();
+        executor.execute(request(go_receiver, done));
+        let (second_go, second_go_receiver) = oneshot::channel();
         let (second_done, mut second_ended) = oneshot::channel();
         second_go.send(()).ok();
-        turns.execute(answer(second_waits, second_done));
+        executor.execute(request(second_go_receiver, second_done));
         assert!(
             second_ended.try_recv().is_err(),
             "a concurrent request is spawned on its own task"
@@ -193,16 +193,18 @@ mod tests {
 
     #[tokio::test]
     async fn connection_is_idle_only_after_response_is_sent() {
-        let turns = RequestExecutor::default();
-        let time = Duration::from_millis(10);
-        let idle = async |longest: u32| {
-            tokio::time::timeout(time * longest, turns.idle(time)).await.is_ok()
+        let executor = RequestExecutor::default();
+        let timeout = Duration::from_millis(10);
+        let idle = async |multiple: u32| {
+            tokio::time::timeout(timeout * multiple, executor.wait_until_idle(timeout))
+                .await
+                .is_ok()
         };
-        let turn = turns.begin();
+        let guard = executor.start_request();
         assert!(!idle(5).await, "the connection is active while a request executes");
-        let answer = TrackedBody::wrap(turn, Response::new(crate::response::full(Bytes::new())));
+        let response = TrackedBody::wrap(guard, Response::new(crate::response::full(Bytes::new())));
         assert!(!idle(5).await, "the connection is active while the response is sent");
-        drop(answer);
+        drop(response);
         assert!(idle(1000).await);
     }
 }

@@ -21,16 +21,17 @@ use tokio::net::{TcpStream, UnixStream};
 pub struct PassedConnection {
     client: TcpStream,
     /// The Unix connection that delivered the descriptor. Closing it notifies the forwarder.
-    _receipt: UnixStream,
+    _unix_stream: UnixStream,
 }
 
 impl PassedConnection {
-    /// Receives a client's file descriptor over the Unix connection `from`.
-    pub async fn receive(from: UnixStream) -> Result<Self> {
-        let client = from.async_io(Interest::READABLE, || descriptor(&from)).await?;
+    /// Receives a client's file descriptor over the Unix connection `unix_stream`.
+    pub async fn receive(unix_stream: UnixStream) -> Result<Self> {
+        let client =
+            unix_stream.async_io(Interest::READABLE, || receive_descriptor(&unix_stream)).await?;
         let client = std::net::TcpStream::from(client);
         client.set_nonblocking(true)?;
-        Ok(Self { client: TcpStream::from_std(client)?, _receipt: from })
+        Ok(Self { client: TcpStream::from_std(client)?, _unix_stream: unix_stream })
     }
 
     /// The underlying TCP stream.
@@ -40,12 +41,17 @@ impl PassedConnection {
     }
 }
 
-fn descriptor(from: &UnixStream) -> Result<OwnedFd> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut beside = RecvAncillaryBuffer::new(&mut space);
+fn receive_descriptor(unix_stream: &UnixStream) -> Result<OwnedFd> {
+    let mut ancillary_space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut ancillary = RecvAncillaryBuffer::new(&mut ancillary_space);
     // `SCM_RIGHTS` must accompany at least one byte of data.
-    recvmsg(from, &mut [IoSliceMut::new(&mut [0])], &mut beside, RecvFlags::CMSG_CLOEXEC)?;
-    let descriptor = beside.drain().find_map(|message| match message {
+    recvmsg(
+        unix_stream,
+        &mut [IoSliceMut::new(&mut [0])],
+        &mut ancillary,
+        RecvFlags::CMSG_CLOEXEC,
+    )?;
+    let descriptor = ancillary.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
         _ => None,
     });
@@ -107,34 +113,38 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (accepted, _) = listener.accept().await.unwrap();
-        let (mut ours, theirs) = UnixStream::pair().unwrap();
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut beside = SendAncillaryBuffer::new(&mut space);
+        let (mut forwarder, server) = UnixStream::pair().unwrap();
+        let mut ancillary_space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut ancillary = SendAncillaryBuffer::new(&mut ancillary_space);
         let descriptors = [accepted.as_fd()];
-        assert!(beside.push(SendAncillaryMessage::ScmRights(&descriptors)));
-        sendmsg(&ours, &[IoSlice::new(&[0])], &mut beside, SendFlags::empty()).unwrap();
+        assert!(ancillary.push(SendAncillaryMessage::ScmRights(&descriptors)));
+        sendmsg(&forwarder, &[IoSlice::new(&[0])], &mut ancillary, SendFlags::empty()).unwrap();
         drop(accepted);
 
-        let mut handed = PassedConnection::receive(theirs).await.unwrap();
-        assert_eq!(handed.client().peer_addr().ok(), client.local_addr().ok());
+        let mut passed = PassedConnection::receive(server).await.unwrap();
+        assert_eq!(passed.client().peer_addr().ok(), client.local_addr().ok());
         client.write_all(b"question").await.unwrap();
         let mut received = [0; 8];
-        handed.read_exact(&mut received).await.unwrap();
-        handed.write_all(b"answer").await.unwrap();
-        drop(handed);
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.unwrap();
-        assert_eq!((&received, answer.as_str()), (b"question", "answer"));
-        assert_eq!(ours.read(&mut [0]).await.unwrap(), 0, "the sender of the connection sees EOF");
+        passed.read_exact(&mut received).await.unwrap();
+        passed.write_all(b"answer").await.unwrap();
+        drop(passed);
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        assert_eq!((&received, response.as_str()), (b"question", "answer"));
+        assert_eq!(
+            forwarder.read(&mut [0]).await.unwrap(),
+            0,
+            "the sender of the connection sees EOF"
+        );
     }
 
     #[tokio::test]
     async fn handover_without_descriptor_is_rejected() {
-        let (mut ours, theirs) = UnixStream::pair().unwrap();
-        ours.write_all(b"x").await.unwrap();
-        assert!(PassedConnection::receive(theirs).await.is_err());
-        let (ours, theirs) = UnixStream::pair().unwrap();
-        drop(ours);
-        assert!(PassedConnection::receive(theirs).await.is_err());
+        let (mut forwarder, server) = UnixStream::pair().unwrap();
+        forwarder.write_all(b"x").await.unwrap();
+        assert!(PassedConnection::receive(server).await.is_err());
+        let (forwarder, server) = UnixStream::pair().unwrap();
+        drop(forwarder);
+        assert!(PassedConnection::receive(server).await.is_err());
     }
 }

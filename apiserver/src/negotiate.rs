@@ -9,14 +9,14 @@ use http::{HeaderMap, HeaderValue, header};
 use kontiki_api::{protobuf, registry::Resource, status::Status};
 
 /// Supported response media types, in order of preference.
-const OFFERED: [&str; 3] = ["application/json", "application/yaml", protobuf::MEDIA_TYPE];
+const MEDIA_TYPES: [&str; 3] = ["application/json", "application/yaml", protobuf::MEDIA_TYPE];
 /// Supported media types of a watch.
-const OFFERED_STREAMS: [&str; 2] =
+const STREAM_MEDIA_TYPES: [&str; 2] =
     ["application/json;stream=watch", "application/vnd.kubernetes.protobuf;stream=watch"];
 
 /// The representation selected by the `as` parameter of `Accept`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Form {
+pub enum Representation {
     /// The object itself.
     #[default]
     Object,
@@ -40,9 +40,9 @@ impl Encoding {
     #[must_use]
     pub fn media_type(self) -> HeaderValue {
         HeaderValue::from_static(match self {
-            Self::Json => OFFERED[0],
-            Self::Yaml => OFFERED[1],
-            Self::Protobuf => OFFERED[2],
+            Self::Json => MEDIA_TYPES[0],
+            Self::Yaml => MEDIA_TYPES[1],
+            Self::Protobuf => MEDIA_TYPES[2],
         })
     }
 }
@@ -50,7 +50,7 @@ impl Encoding {
 /// The result of content negotiation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Accepted {
-    pub form: Form,
+    pub representation: Representation,
     pub encoding: Encoding,
     /// Whether JSON is pretty-printed.
     pub pretty: bool,
@@ -60,7 +60,9 @@ impl Accepted {
     /// Whether the object's cached JSON can be sent unchanged.
     #[must_use]
     pub fn is_plain(&self) -> bool {
-        self.form == Form::Object && self.encoding == Encoding::Json && !self.pretty
+        self.representation == Representation::Object
+            && self.encoding == Encoding::Json
+            && !self.pretty
     }
 }
 
@@ -69,8 +71,8 @@ impl Accepted {
 /// # Errors
 /// 406 if no listed media type is supported.
 pub fn accept(headers: &HeaderMap, resource: &Resource) -> Result<Accepted, Status> {
-    let offered = |entry: &Entry| entry.is_offered(resource).then(|| entry.accepted.clone());
-    choose(headers, offered).ok_or_else(|| Status::not_acceptable(&OFFERED))
+    let supported = |entry: &Entry| entry.is_supported(resource).then(|| entry.accepted.clone());
+    choose(headers, supported).ok_or_else(|| Status::not_acceptable(&MEDIA_TYPES))
 }
 
 /// Like [`accept`], for responses that have no Table or metadata-only representation.
@@ -78,9 +80,10 @@ pub fn accept(headers: &HeaderMap, resource: &Resource) -> Result<Accepted, Stat
 /// # Errors
 /// 406 if no listed media type is supported.
 pub fn accept_without_tables(headers: &HeaderMap) -> Result<Accepted, Status> {
-    let plain =
-        |entry: &Entry| (entry.accepted.form == Form::Object).then(|| entry.accepted.clone());
-    choose(headers, plain).ok_or_else(|| Status::not_acceptable(&OFFERED))
+    let plain = |entry: &Entry| {
+        (entry.accepted.representation == Representation::Object).then(|| entry.accepted.clone())
+    };
+    choose(headers, plain).ok_or_else(|| Status::not_acceptable(&MEDIA_TYPES))
 }
 
 /// Like [`accept`], for a watch.
@@ -90,7 +93,7 @@ pub fn accept_without_tables(headers: &HeaderMap) -> Result<Accepted, Status> {
 pub fn accept_stream(headers: &HeaderMap, resource: &Resource) -> Result<Accepted, Status> {
     let accepted = accept(headers, resource)?;
     if accepted.encoding == Encoding::Yaml {
-        Err(Status::not_acceptable(&OFFERED_STREAMS))
+        Err(Status::not_acceptable(&STREAM_MEDIA_TYPES))
     } else {
         Ok(accepted)
     }
@@ -110,30 +113,30 @@ pub fn accepts_gzip(headers: &HeaderMap) -> bool {
         headers.get_all(header::ACCEPT_ENCODING).iter().filter_map(|line| line.to_str().ok());
     listed.flat_map(|line| line.split(',')).any(|entry| {
         let mut parts = entry.split(';').map(str::trim);
-        let named = matches!(parts.next(), Some("gzip" | "*"));
-        named && quality(parts) > 0.0
+        let is_gzip = matches!(parts.next(), Some("gzip" | "*"));
+        is_gzip && quality(parts) > 0.0
     })
 }
 
 struct Entry {
     quality: f32,
     /// Specificity: 2 for an exact media type, 1 for `application/*`, 0 for `*/*`.
-    precision: u8,
+    specificity: u8,
     accepted: Accepted,
 }
 
 impl Entry {
     /// Whether the resource supports this entry. Custom resources support protobuf only for
     /// metadata.
-    fn is_offered(&self, resource: &Resource) -> bool {
-        let Accepted { form, encoding, .. } = &self.accepted;
+    fn is_supported(&self, resource: &Resource) -> bool {
+        let Accepted { representation: form, encoding, .. } = &self.accepted;
         *encoding != Encoding::Protobuf
-            || *form != Form::Object
+            || *form != Representation::Object
             || resource.strategy.custom().is_none()
     }
 }
 
-fn choose(headers: &HeaderMap, fits: impl Fn(&Entry) -> Option<Accepted>) -> Option<Accepted> {
+fn choose(headers: &HeaderMap, select: impl Fn(&Entry) -> Option<Accepted>) -> Option<Accepted> {
     let lines: Vec<&str> =
         headers.get_all(header::ACCEPT).iter().filter_map(|line| line.to_str().ok()).collect();
     let listed =
@@ -142,16 +145,16 @@ fn choose(headers: &HeaderMap, fits: impl Fn(&Entry) -> Option<Accepted>) -> Opt
         return Some(Accepted::default());
     }
     let mut entries: Vec<Entry> = listed().filter_map(parse).collect();
-    entries.sort_by(|one, other| {
-        let quality = other.quality.total_cmp(&one.quality);
-        quality.then_with(|| other.precision.cmp(&one.precision))
+    entries.sort_by(|left, right| {
+        let quality = right.quality.total_cmp(&left.quality);
+        quality.then_with(|| right.specificity.cmp(&left.specificity))
     });
-    entries.iter().find_map(fits)
+    entries.iter().find_map(select)
 }
 
 fn quality<'a>(parameters: impl Iterator<Item = &'a str>) -> f32 {
-    let named = parameters.filter_map(|part| part.split_once('='));
-    let mut values = named
+    let pairs = parameters.filter_map(|part| part.split_once('='));
+    let mut values = pairs
         .filter(|(name, _)| name.trim() == "q")
         .filter_map(|(_, value)| value.trim().parse().ok());
     values.next().unwrap_or(1.0)
@@ -160,7 +163,7 @@ fn quality<'a>(parameters: impl Iterator<Item = &'a str>) -> f32 {
 /// Parses one `Accept` entry; `None` if it is unsupported.
 fn parse(entry: &str) -> Option<Entry> {
     let mut parts = entry.split(';').map(str::trim);
-    let (encoding, precision) = match parts.next()? {
+    let (encoding, specificity) = match parts.next()? {
         "application/json" => (Encoding::Json, 2),
         "application/yaml" => (Encoding::Yaml, 2),
         protobuf::MEDIA_TYPE => (Encoding::Protobuf, 2),
@@ -184,19 +187,21 @@ fn parse(entry: &str) -> Option<Entry> {
             _ => {}
         }
     }
-    let known = group == "meta.k8s.io" && matches!(version, "v1" | "v1beta1");
+    let is_meta_group = group == "meta.k8s.io" && matches!(version, "v1" | "v1beta1");
     let form = match form {
-        "" if group.is_empty() && version.is_empty() => Form::Object,
-        "Table" if known && encoding != Encoding::Protobuf => Form::Table(version.to_owned()),
-        "PartialObjectMetadata" | "PartialObjectMetadataList" if known => {
-            Form::Partial(version.to_owned())
+        "" if group.is_empty() && version.is_empty() => Representation::Object,
+        "Table" if is_meta_group && encoding != Encoding::Protobuf => {
+            Representation::Table(version.to_owned())
+        }
+        "PartialObjectMetadata" | "PartialObjectMetadataList" if is_meta_group => {
+            Representation::Partial(version.to_owned())
         }
         _ => return None,
     };
     Some(Entry {
         quality: quality(parts),
-        precision,
-        accepted: Accepted { form, encoding, pretty },
+        specificity,
+        accepted: Accepted { representation: form, encoding, pretty },
     })
 }
 
@@ -214,56 +219,56 @@ mod tests {
         const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
         let pods = kontiki_api::registry::find("", "v1", "pods").unwrap();
         for (accepts, encoding, form) in [
-            ("", Encoding::Json, Form::Object),
+            ("", Encoding::Json, Representation::Object),
             (
                 "application/json;as=Table;v=v1;g=meta.k8s.io,application/json",
                 Encoding::Json,
-                Form::Table("v1".into()),
+                Representation::Table("v1".into()),
             ),
             (
                 "application/json;as=Table;v=v2;g=meta.k8s.io,application/json",
                 Encoding::Json,
-                Form::Object,
+                Representation::Object,
             ),
             (
                 "application/vnd.kubernetes.protobuf,application/json",
                 Encoding::Protobuf,
-                Form::Object,
+                Representation::Object,
             ),
             (
                 "application/vnd.kubernetes.protobuf;as=Table;v=v1;g=meta.k8s.io,*/*",
                 Encoding::Json,
-                Form::Object,
+                Representation::Object,
             ),
             (
                 "application/vnd.kubernetes.protobuf;as=PartialObjectMetadataList;g=meta.k8s.io;\
                  v=v1",
                 Encoding::Protobuf,
-                Form::Partial("v1".into()),
+                Representation::Partial("v1".into()),
             ),
-            ("application/yaml", Encoding::Yaml, Form::Object),
+            ("application/yaml", Encoding::Yaml, Representation::Object),
             (
                 "application/cbor, application/yaml;q=0.2, application/json;q=0.1",
                 Encoding::Yaml,
-                Form::Object,
+                Representation::Object,
             ),
-            ("*/*, application/yaml", Encoding::Yaml, Form::Object),
-            ("text/html, */*;q=0.8", Encoding::Json, Form::Object),
+            ("*/*, application/yaml", Encoding::Yaml, Representation::Object),
+            ("text/html, */*;q=0.8", Encoding::Json, Representation::Object),
         ] {
             let found = accept(&headers(accepts), pods).unwrap();
-            assert_eq!((found.encoding, found.form), (encoding, form), "{accepts}");
+            assert_eq!((found.encoding, found.representation), (encoding, form), "{accepts}");
         }
-        for refused in [
+        for rejected in [
             "application/json;g=meta.k8s.io;v=v1",
             "application/json;stream=other",
             "application/json;as=Service;v=v1",
         ] {
-            assert_eq!(accept(&headers(refused), pods).unwrap_err().code, 406, "{refused}");
+            assert_eq!(accept(&headers(rejected), pods).unwrap_err().code, 406, "{rejected}");
         }
-        let refused = accept(&headers("application/cbor"), pods).unwrap_err();
-        assert_eq!(refused.code, 406);
+        let rejected = accept(&headers("application/cbor"), pods).unwrap_err();
+        assert_eq!(rejected.code, 406);
         assert_eq!(
-            refused.message,
+            rejected.message,
             format!(
                 "only the following media types are accepted: application/json, application/yaml, \
                  {PROTOBUF}"
@@ -276,12 +281,15 @@ mod tests {
             406
         );
         let streamed = |accepts: &str| {
-            accept_stream(&headers(accepts), pods).map_err(|refused| refused.message)
+            accept_stream(&headers(accepts), pods).map_err(|rejected| rejected.message)
         };
         for (accepts, offered) in [
-            ("application/yaml;as=Table;v=v1;g=meta.k8s.io", OFFERED_STREAMS.as_slice()),
-            ("application/yaml, application/json", OFFERED_STREAMS.as_slice()),
-            ("application/vnd.kubernetes.protobuf;as=Table;v=v1;g=meta.k8s.io", OFFERED.as_slice()),
+            ("application/yaml;as=Table;v=v1;g=meta.k8s.io", STREAM_MEDIA_TYPES.as_slice()),
+            ("application/yaml, application/json", STREAM_MEDIA_TYPES.as_slice()),
+            (
+                "application/vnd.kubernetes.protobuf;as=Table;v=v1;g=meta.k8s.io",
+                MEDIA_TYPES.as_slice(),
+            ),
         ] {
             let message =
                 format!("only the following media types are accepted: {}", offered.join(", "));

@@ -21,7 +21,7 @@ const JSON: &str = "application/json";
 const CACHE_LIFETIME: SignedDuration = SignedDuration::from_hours(365 * 24);
 
 /// The media types in `Accept`, without parameters.
-fn accepted(call: &Call) -> impl Iterator<Item = &str> {
+fn accepted_media_types(call: &Call) -> impl Iterator<Item = &str> {
     let lines = call.headers.get_all(header::ACCEPT).iter().filter_map(|line| line.to_str().ok());
     let entries = lines
         .flat_map(|line| line.split(','))
@@ -30,135 +30,141 @@ fn accepted(call: &Call) -> impl Iterator<Item = &str> {
 }
 
 /// Whether `Accept` lists OpenAPI protobuf before JSON.
-fn asks_for_protobuf(call: &Call) -> bool {
-    let known = [openapi::protobuf::MEDIA_TYPE, openapi::protobuf::ANSWER_MEDIA_TYPE];
-    accepted(call)
-        .find(|entry| known.contains(entry) || *entry == JSON)
-        .is_some_and(|entry| known.contains(&entry))
+fn prefers_protobuf(call: &Call) -> bool {
+    let protobuf_types = [openapi::protobuf::MEDIA_TYPE, openapi::protobuf::ANSWER_MEDIA_TYPE];
+    accepted_media_types(call)
+        .find(|entry| protobuf_types.contains(entry) || *entry == JSON)
+        .is_some_and(|entry| protobuf_types.contains(&entry))
 }
 
-fn takes_json(call: &Call) -> bool {
-    accepted(call).next().is_none()
-        || accepted(call).any(|entry| matches!(entry, JSON | "application/*" | "*/*" | "*"))
+fn accepts_json(call: &Call) -> bool {
+    accepted_media_types(call).next().is_none()
+        || accepted_media_types(call)
+            .any(|entry| matches!(entry, JSON | "application/*" | "*/*" | "*"))
 }
 
 /// A response with an empty body.
-fn bare(code: StatusCode) -> Response<Body> {
-    let mut answer = response::with_body(
+fn empty_response(code: StatusCode) -> Response<Body> {
+    let mut response = response::with_body(
         code,
         HeaderValue::from_static("text/plain"),
         response::full(Bytes::new()),
     );
-    answer.headers_mut().insert(header::VARY, HeaderValue::from_static("Accept"));
-    answer
+    response.headers_mut().insert(header::VARY, HeaderValue::from_static("Accept"));
+    response
 }
 
 /// Responds with an OpenAPI v3 document. A request with a stale hash is redirected to the URL with
 /// the current hash.
-fn current(call: &Call, path: &[&str], document: &Document) -> Response<Body> {
+fn document_or_redirect(call: &Call, path: &[&str], document: &Document) -> Response<Body> {
     let hash = call.info.parameter("hash");
     if hash.is_empty() || hash == document.hash() {
         return document.answer(call, JSON);
     }
-    let mut answer = bare(StatusCode::MOVED_PERMANENTLY);
+    let mut response = empty_response(StatusCode::MOVED_PERMANENTLY);
     if let Ok(address) =
         HeaderValue::try_from(format!("/openapi/{}?hash={}", path.join("/"), document.hash()))
     {
-        answer.headers_mut().insert(header::LOCATION, address);
+        response.headers_mut().insert(header::LOCATION, address);
     }
-    answer
+    response
 }
 
 /// Handles the paths under `/openapi`.
-pub async fn answer(
+pub async fn handle(
     server: &ApiServer,
     call: &Call,
-    rest: &[&str],
+    path_segments: &[&str],
 ) -> Result<Response<Body>, Status> {
     let served = Served::by(server);
-    if let ["v3", path @ ..] = rest
+    if let ["v3", path @ ..] = path_segments
         && let Some(extension) = served.others.of_path(&path.join("/"))
     {
         return aggregation::openapi::document(server, call, extension).await;
     }
-    let mut answer = match rest {
-        ["v2"] if asks_for_protobuf(call) => {
-            let make = |served: &Served| openapi::protobuf::encode(&whole(served));
-            let document = server.documents.get(Name::OpenApiV2Protobuf, &served, make).await?;
+    let mut response = match path_segments {
+        ["v2"] if prefers_protobuf(call) => {
+            let build = |served: &Served| openapi::protobuf::encode(&build_v2(served));
+            let document = server.documents.get(Name::OpenApiV2Protobuf, &served, build).await?;
             return Ok(document.answer(call, openapi::protobuf::ANSWER_MEDIA_TYPE));
         }
-        ["v2"] | ["v3", _, ..] if !takes_json(call) => bare(StatusCode::NOT_ACCEPTABLE),
+        ["v2"] | ["v3", _, ..] if !accepts_json(call) => empty_response(StatusCode::NOT_ACCEPTABLE),
         ["v2"] => {
-            let make = |served: &Served| whole(served).to_string().into_bytes();
-            server.documents.get(Name::OpenApiV2, &served, make).await?.answer(call, JSON)
+            let build = |served: &Served| build_v2(served).to_string().into_bytes();
+            server.documents.get(Name::OpenApiV2, &served, build).await?.answer(call, JSON)
         }
         ["v3"] => tagged(call, JSON, index(server, &served).await?.to_string()),
-        ["v3", "api", version] => {
-            current(call, rest, part(server, &served, named(&served, "", version)?).await?.as_ref())
-        }
-        ["v3", "apis", group, version] => current(
+        ["v3", "api", version] => document_or_redirect(
             call,
-            rest,
-            part(server, &served, named(&served, group, version)?).await?.as_ref(),
+            path_segments,
+            v3_document(server, &served, find_group_version(&served, "", version)?).await?.as_ref(),
+        ),
+        ["v3", "apis", group, version] => document_or_redirect(
+            call,
+            path_segments,
+            v3_document(server, &served, find_group_version(&served, group, version)?)
+                .await?
+                .as_ref(),
         ),
         _ => return Err(Status::no_such_path()),
     };
-    set_cache_headers(call, &mut answer);
-    Ok(answer)
+    set_cache_headers(call, &mut response);
+    Ok(response)
 }
 
 /// An API group and version that is served locally rather than by an aggregated API server.
 type GroupVersion = (&'static str, &'static str);
 
-fn named(served: &Served, group: &str, version: &str) -> Result<GroupVersion, Status> {
-    let resources = registry::all().iter().chain(served.custom.of_group(group).iter().copied());
-    let mut all = resources.map(|resource| (resource.key.group, resource.key.version));
-    all.find(|known| *known == (group, version)).ok_or_else(Status::no_such_path)
+fn find_group_version(served: &Served, group: &str, version: &str) -> Result<GroupVersion, Status> {
+    let resources =
+        registry::all().iter().chain(served.custom.group_resources(group).iter().copied());
+    let mut group_versions = resources.map(|resource| (resource.key.group, resource.key.version));
+    group_versions.find(|candidate| *candidate == (group, version)).ok_or_else(Status::no_such_path)
 }
 
-fn whole(served: &Served) -> Value {
+fn build_v2(served: &Served) -> Value {
     aggregation::openapi::merged_v2(openapi::document_v2(&served.custom.resources), &served.others)
 }
 
-async fn part(
+async fn v3_document(
     server: &ApiServer,
     served: &Served,
     (group, version): GroupVersion,
 ) -> Result<Arc<Document>, Status> {
-    let make = move |served: &Served| {
-        openapi::document(served.custom.of_group(group), group, version)
+    let build = move |served: &Served| {
+        openapi::document(served.custom.group_resources(group), group, version)
             .unwrap_or_default()
             .to_string()
             .into_bytes()
     };
-    server.documents.get(Name::OpenApiV3(group, version), served, make).await
+    server.documents.get(Name::OpenApiV3(group, version), served, build).await
 }
 
 async fn index(server: &ApiServer, served: &Served) -> Result<Value, Status> {
-    let mut parts = Vec::new();
+    let mut documents = Vec::new();
     for name in registry::group_versions_of(&served.resources()) {
-        parts.push((name, part(server, served, name).await?));
+        documents.push((name, v3_document(server, served, name).await?));
     }
-    let own = openapi::index(
-        parts.iter().map(|((group, version), document)| (*group, *version, document.hash())),
+    let local = openapi::index(
+        documents.iter().map(|((group, version), document)| (*group, *version, document.hash())),
     );
-    Ok(aggregation::openapi::index(own, &served.others))
+    Ok(aggregation::openapi::index(local, &served.others))
 }
 
 /// Marks the response as immutable and cacheable if its URL contains the document's hash, as URLs
 /// from the index do.
-fn set_cache_headers(call: &Call, answer: &mut Response<Body>) {
+fn set_cache_headers(call: &Call, response: &mut Response<Body>) {
     let tag = format!("\"{}\"", call.info.parameter("hash"));
-    if answer.headers().get(header::ETAG).is_none_or(|known| *known != tag.as_str()) {
+    if response.headers().get(header::ETAG).is_none_or(|etag| *etag != tag.as_str()) {
         return;
     }
-    answer
+    response
         .headers_mut()
         .insert(header::CACHE_CONTROL, HeaderValue::from_static("public, immutable"));
     let expires = Timestamp::now()
         .checked_add(CACHE_LIFETIME)
         .map(|time| time.strftime("%a, %d %b %Y %H:%M:%S UTC").to_string());
     if let Some(expires) = expires.ok().and_then(|text| HeaderValue::try_from(text).ok()) {
-        answer.headers_mut().insert(header::EXPIRES, expires);
+        response.headers_mut().insert(header::EXPIRES, expires);
     }
 }

@@ -20,7 +20,7 @@ const PRETTY_USER_AGENTS: [&str; 3] = ["curl", "Wget", "Mozilla/5.0"];
 
 /// Whether the response should be pretty-printed.
 #[must_use]
-pub fn is_wanted(info: &RequestInfo, headers: &HeaderMap) -> bool {
+pub fn is_requested(info: &RequestInfo, headers: &HeaderMap) -> bool {
     match info.parameter("pretty") {
         "" => {
             let agent = headers
@@ -34,17 +34,19 @@ pub fn is_wanted(info: &RequestInfo, headers: &HeaderMap) -> bool {
 }
 
 /// Indents the response if it is fully buffered JSON.
-pub async fn indented(answer: Response<Body>) -> Response<Body> {
-    let is_json =
-        answer.headers().get(header::CONTENT_TYPE).is_some_and(|media| media == "application/json");
-    if !is_json || answer.body().size_hint().exact().is_none_or(|length| length > BYTES_MAX) {
-        return answer;
+pub async fn indent_response(response: Response<Body>) -> Response<Body> {
+    let is_json = response
+        .headers()
+        .get(header::CONTENT_TYPE)
+        .is_some_and(|media| media == "application/json");
+    if !is_json || response.body().size_hint().exact().is_none_or(|length| length > BYTES_MAX) {
+        return response;
     }
-    let (mut head, body) = answer.into_parts();
+    let (mut head, body) = response.into_parts();
     // Collecting a fully buffered body cannot fail.
     let body = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
     head.headers.remove(header::CONTENT_LENGTH);
-    head.extensions.remove::<response::Plain>();
+    head.extensions.remove::<response::UncompressedChunks>();
     Response::from_parts(head, response::full(Bytes::from(indent(body.trim_ascii_end()))))
 }
 
@@ -52,23 +54,23 @@ pub async fn indented(answer: Response<Body>) -> Response<Body> {
 fn indent(json: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(json.len() * 2);
     let mut depth = 0usize;
-    let mut in_text = false;
+    let mut in_string = false;
     let mut escaped = false;
-    let line = |out: &mut Vec<u8>, depth: usize| {
+    let newline = |out: &mut Vec<u8>, depth: usize| {
         out.push(b'\n');
         out.extend(std::iter::repeat_n(b' ', depth * 2));
     };
     for (index, &byte) in json.iter().enumerate() {
-        if in_text {
+        if in_string {
             out.push(byte);
-            in_text = escaped || byte != b'"';
+            in_string = escaped || byte != b'"';
             escaped = byte == b'\\' && !escaped;
             continue;
         }
         let is_empty = |open: u8| index > 0 && json.get(index - 1) == Some(&open);
         match byte {
             b'"' => {
-                in_text = true;
+                in_string = true;
                 out.push(byte);
             }
             b'{' | b'[' => {
@@ -76,19 +78,19 @@ fn indent(json: &[u8]) -> Vec<u8> {
                 out.push(byte);
                 let close = if byte == b'{' { b'}' } else { b']' };
                 if json.get(index + 1) != Some(&close) {
-                    line(&mut out, depth);
+                    newline(&mut out, depth);
                 }
             }
             b'}' | b']' => {
                 depth = depth.saturating_sub(1);
                 if !is_empty(if byte == b'}' { b'{' } else { b'[' }) {
-                    line(&mut out, depth);
+                    newline(&mut out, depth);
                 }
                 out.push(byte);
             }
             b',' => {
                 out.push(byte);
-                line(&mut out, depth);
+                newline(&mut out, depth);
             }
             b':' => out.extend_from_slice(b": "),
             b' ' | b'\n' => {}
@@ -116,9 +118,9 @@ mod tests {
             "text": "{\"quoted\": [1,2]}\\",
             "é": "\u{1F600}: \n",
         });
-        let wanted = serde_json::to_string_pretty(&value).unwrap();
-        for text in [value.to_string(), wanted.clone()] {
-            assert_eq!(String::from_utf8(indent(text.as_bytes())).unwrap(), wanted);
+        let expected = serde_json::to_string_pretty(&value).unwrap();
+        for text in [value.to_string(), expected.clone()] {
+            assert_eq!(String::from_utf8(indent(text.as_bytes())).unwrap(), expected);
         }
         for text in ["", "\"", "]]]}", "{\"a", "\\\"[", ",:"] {
             indent(text.as_bytes());
@@ -137,16 +139,16 @@ mod tests {
             ("/api/v1/namespaces/missing?pretty=1", "", true),
         ];
         for (path, agent, lines) in agents {
-            let answer =
+            let response =
                 testing::send(&handle, Method::GET, path, &[("user-agent", agent)], Bytes::new())
                     .await;
             assert_eq!(
-                answer.body.starts_with(b"{\n  \"kind\"")
-                    || answer.body.starts_with(b"{\n  \"apiVersion\""),
+                response.body.starts_with(b"{\n  \"kind\"")
+                    || response.body.starts_with(b"{\n  \"apiVersion\""),
                 lines,
                 "{path} {agent}"
             );
-            assert!(answer.json()["kind"].is_string());
+            assert!(response.json()["kind"].is_string());
         }
     }
 }

@@ -28,10 +28,10 @@ pub struct RequestInfo {
     pub name: String,
     /// The path as it was sent.
     pub path: String,
-    /// Decoded query parameters, first value only. See [`RequestInfo::repeated`] for all values.
+    /// Decoded query parameters, first value only. See [`RequestInfo::query_pairs`] for all values.
     pub query: HashMap<String, String>,
     /// Every value of each parameter, in order.
-    pub repeated: Vec<(String, String)>,
+    pub query_pairs: Vec<(String, String)>,
     /// The query as it was sent.
     pub raw_query: String,
     /// The URI's `host[:port]`; empty if absent.
@@ -50,8 +50,10 @@ impl RequestInfo {
             method: method.clone(),
             ..Self::default()
         };
-        for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        for key_value in
+            uri.query().unwrap_or_default().split('&').filter(|key_value| !key_value.is_empty())
+        {
+            let (name, value) = key_value.split_once('=').unwrap_or((key_value, ""));
             let name = decode(&name.replace('+', " "));
             let value = decode(&value.replace('+', " "));
             info.add_parameter(name, value);
@@ -81,17 +83,17 @@ impl RequestInfo {
             ["watch", rest @ ..] if !rest.is_empty() => (true, rest),
             _ => (false, rest),
         };
-        info.locate(rest);
+        info.parse_resource_path(rest);
         info.verb = if watching { "watch".to_owned() } else { info.verb_of(method) };
         info
     }
 
     pub(crate) fn add_parameter(&mut self, name: String, value: String) {
         self.query.entry(name.clone()).or_insert_with(|| value.clone());
-        self.repeated.push((name, value));
+        self.query_pairs.push((name, value));
     }
 
-    fn locate(&mut self, rest: &[&str]) {
+    fn parse_resource_path(&mut self, rest: &[&str]) {
         let rest = match rest {
             // /namespaces/NAME and its subresources refer to the Namespace object itself.
             ["namespaces", name] => {
@@ -117,14 +119,14 @@ impl RequestInfo {
 
     /// Whether this is a connect request: exec, attach, port-forward or proxy.
     #[must_use]
-    pub fn is_connection(&self) -> bool {
+    pub fn is_connect(&self) -> bool {
         matches!(self.subresource.as_str(), "exec" | "attach" | "portforward" | "proxy")
     }
 
     /// Whether this is a connect or log request. These have no timeout.
     #[must_use]
     pub fn is_session(&self) -> bool {
-        self.subresource == "log" || self.is_connection()
+        self.subresource == "log" || self.is_connect()
     }
 
     /// Whether the response may stream indefinitely.
@@ -136,7 +138,7 @@ impl RequestInfo {
     /// Whether a list ignores `limit`, which it does with `resourceVersion=0` and no continue
     /// token.
     #[must_use]
-    pub fn is_list_whole(&self) -> bool {
+    pub fn ignores_limit(&self) -> bool {
         self.parameter("resourceVersion") == "0" && self.parameter("continue").is_empty()
     }
 
@@ -165,11 +167,9 @@ impl RequestInfo {
     }
 
     /// Every value of a query parameter, in order.
+    #[deprecated(note = "every=>parameter_values")]
     pub fn every<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        self.repeated
-            .iter()
-            .filter(move |(known, _)| known == name)
-            .map(|(_, value)| value.as_str())
+        self.query_pairs.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
     /// Returns a query parameter, or an empty string if it is absent.
@@ -271,7 +271,7 @@ mod tests {
                 &Method::from_bytes(method.as_bytes()).unwrap(),
                 &path.parse().unwrap(),
             );
-            let got = (
+            let actual = (
                 info.verb.as_str(),
                 info.group.as_str(),
                 info.namespace.as_str(),
@@ -280,7 +280,7 @@ mod tests {
                 info.subresource.as_str(),
             );
             assert_eq!(
-                got,
+                actual,
                 (verb, group, namespace, resource, name, subresource),
                 "{method} {path}"
             );

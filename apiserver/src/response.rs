@@ -19,7 +19,7 @@ use hyper::body::{Body as _, Frame, SizeHint};
 use kontiki_api::{object::Chunk, status::Status};
 use serde_json::Value;
 
-pub use gzip::{Plain, compress};
+pub use gzip::{UncompressedChunks, compress};
 pub use precompressed::Precompressed;
 pub use producer::Outbox;
 
@@ -40,11 +40,11 @@ pub fn full(bytes: Bytes) -> Body {
 }
 
 /// Drops the body of a `HEAD` response. hyper does this only for HTTP/1.
-pub fn leave_out_contents(answer: &mut Response<Body>) {
-    if let Some(length) = answer.body().size_hint().exact() {
-        answer.headers_mut().entry(header::CONTENT_LENGTH).or_insert(length.into());
+pub fn strip_body(response: &mut Response<Body>) {
+    if let Some(length) = response.body().size_hint().exact() {
+        response.headers_mut().entry(header::CONTENT_LENGTH).or_insert(length.into());
     }
-    *answer.body_mut() = full(Bytes::new());
+    *response.body_mut() = full(Bytes::new());
 }
 
 pub fn stream(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Body {
@@ -53,28 +53,32 @@ pub fn stream(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Body {
 
 /// Builds a response of known length from buffered chunks.
 #[must_use]
-pub fn of_chunks(
+pub fn from_chunks(
     code: StatusCode,
     content_type: HeaderValue,
     chunks: Vec<Chunk>,
 ) -> Response<Body> {
-    let all = Arc::new(chunks);
-    let body = Pieces { all: all.clone(), next: 0, remaining: all.iter().map(Chunk::size).sum() }
-        .map_err(|never| match never {})
-        .boxed_unsync();
+    let shared_chunks = Arc::new(chunks);
+    let body = ChunkBody {
+        chunks: shared_chunks.clone(),
+        next: 0,
+        remaining: shared_chunks.iter().map(Chunk::size).sum(),
+    }
+    .map_err(|never| match never {})
+    .boxed_unsync();
     let mut response = with_body(code, content_type, body);
-    response.extensions_mut().insert(gzip::Plain(all));
+    response.extensions_mut().insert(gzip::UncompressedChunks(shared_chunks));
     response
 }
 
-struct Pieces {
-    all: Arc<Vec<Chunk>>,
+struct ChunkBody {
+    chunks: Arc<Vec<Chunk>>,
     next: usize,
     /// Total size of the chunks from `next` on.
     remaining: usize,
 }
 
-impl http_body::Body for Pieces {
+impl http_body::Body for ChunkBody {
     type Data = Bytes;
     type Error = std::convert::Infallible;
 
@@ -82,10 +86,10 @@ impl http_body::Body for Pieces {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        if self.next == self.all.len() {
+        if self.next == self.chunks.len() {
             return Poll::Ready(None);
         }
-        let rest = &self.all[self.next..];
+        let rest = &self.chunks[self.next..];
         let mut size = 0;
         let fitting = rest.iter().take_while(|chunk| {
             size += chunk.size();
@@ -99,7 +103,7 @@ impl http_body::Body for Pieces {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.next >= self.all.len()
+        self.next >= self.chunks.len()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -141,10 +145,10 @@ pub fn text(code: StatusCode, text: impl Into<String>) -> Response<Body> {
 
 /// An empty 204 response.
 #[must_use]
-pub fn nothing() -> Response<Body> {
-    let mut answer = Response::new(full(Bytes::new()));
-    *answer.status_mut() = StatusCode::NO_CONTENT;
-    answer
+pub fn no_content() -> Response<Body> {
+    let mut response = Response::new(full(Bytes::new()));
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    response
 }
 
 /// Builds a JSON Status response, with `Retry-After` if the status has a retry delay.
@@ -166,7 +170,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn piece(length: usize) -> Bytes {
+    fn chunk_of_length(length: usize) -> Bytes {
         Bytes::from(vec![b'x'; length])
     }
 
@@ -182,9 +186,10 @@ mod tests {
     async fn small_chunks_are_coalesced_without_loss() {
         let sent = [10, 20, COALESCE_BYTES - 30, 1, 3 * COALESCE_BYTES, 5, COALESCE_BYTES, 7];
         let received = [COALESCE_BYTES, 1, 3 * COALESCE_BYTES, 5, COALESCE_BYTES, 7];
-        let whole =
-            of_chunks(StatusCode::OK, JSON, sent.map(piece).map(Chunk::from).to_vec()).into_body();
-        assert_eq!(whole.size_hint().exact().unwrap(), sent.iter().sum::<usize>() as u64);
-        assert_eq!(lengths(whole).await, received);
+        let body =
+            from_chunks(StatusCode::OK, JSON, sent.map(chunk_of_length).map(Chunk::from).to_vec())
+                .into_body();
+        assert_eq!(body.size_hint().exact().unwrap(), sent.iter().sum::<usize>() as u64);
+        assert_eq!(lengths(body).await, received);
     }
 }

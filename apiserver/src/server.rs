@@ -19,14 +19,14 @@ use crate::{
     component::Component,
     grpc::Grpc,
     handover::PassedConnection,
-    service::{DRAIN, Handle},
+    service::{DRAIN_TIMEOUT, Handle},
     tcp,
 };
 
 /// Timeout for receiving a connection that is handed over through the Unix socket.
-const HANDOVER_DEADLINE: Duration = Duration::from_secs(10);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after a failed accept.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A failure to start listening.
 #[derive(Debug, thiserror::Error)]
@@ -53,20 +53,20 @@ pub struct ListenOptions {
 /// Serves clients until `shutdown` is cancelled.
 pub fn serve(
     handle: Handle,
-    entrances: ListenOptions,
+    options: ListenOptions,
     tls: Arc<ReloadingTls>,
     shutdown: CancellationToken,
 ) -> BoxFuture<'static, Result<(), ServeError>> {
-    Box::pin(accept(handle, entrances, tls, shutdown))
+    Box::pin(accept(handle, options, tls, shutdown))
 }
 
 async fn accept(
     handle: Handle,
-    entrances: ListenOptions,
+    options: ListenOptions,
     tls: Arc<ReloadingTls>,
     shutdown: CancellationToken,
 ) -> Result<(), ServeError> {
-    let ListenOptions { address, handover, components } = entrances;
+    let ListenOptions { address, handover, components } = options;
     let listener = kontiki_store::socket::listen(address)
         .map_err(|error| ServeError::Listen(address, error))?;
     let handover = match handover {
@@ -87,32 +87,34 @@ async fn accept(
         let accepted = tokio::select! {
             () = shutdown.cancelled() => break,
             accepted = listener.accept() => accepted.and_then(|(stream, _)| with_room(stream)).map(Accepted::Port),
-            handed = next_handed(handover.as_ref()) => handed,
+            passed = accept_handover(handover.as_ref()) => passed,
         };
         let tls = tls.subscribe();
         let server = server.clone();
         let shutdown = shutdown.clone();
         match accepted {
             Ok(Accepted::Port(stream)) => {
-                tcp::prepare(&stream);
+                tcp::set_socket_options(&stream);
                 let address = stream.peer_addr().ok().map(caller);
                 connections.spawn(connection::serve(stream, address, tls, server, shutdown));
             }
-            Ok(Accepted::File(from)) => {
+            Ok(Accepted::File(unix_stream)) => {
                 connections.spawn(async move {
-                    if let Ok(Ok(handed)) =
-                        tokio::time::timeout(HANDOVER_DEADLINE, PassedConnection::receive(from))
-                            .await
+                    if let Ok(Ok(passed)) = tokio::time::timeout(
+                        HANDOVER_TIMEOUT,
+                        PassedConnection::receive(unix_stream),
+                    )
+                    .await
                     {
-                        tcp::prepare(handed.client());
-                        let address = handed.client().peer_addr().ok().map(caller);
-                        connection::serve(handed, address, tls, server, shutdown).await;
+                        tcp::set_socket_options(passed.client());
+                        let address = passed.client().peer_addr().ok().map(caller);
+                        connection::serve(passed, address, tls, server, shutdown).await;
                     }
                 });
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -120,7 +122,7 @@ async fn accept(
     // server drains.
     drop(listener);
     connections.close();
-    let _ = tokio::time::timeout(DRAIN, connections.wait()).await;
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, connections.wait()).await;
     Ok(())
 }
 
@@ -144,7 +146,7 @@ async fn accept_for_component(tls: TlsSource, server: Server, shutdown: Cancella
     while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
         match accepted {
             Ok((stream, address)) => {
-                tcp::prepare(&stream);
+                tcp::set_socket_options(&stream);
                 let tls = tls.subscribe();
                 let server = server.clone();
                 let shutdown = shutdown.clone();
@@ -156,7 +158,7 @@ async fn accept_for_component(tls: TlsSource, server: Server, shutdown: Cancella
                     shutdown,
                 ));
             }
-            Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+            Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
         }
     }
     drop(listener);
@@ -179,7 +181,7 @@ async fn listen_on_unix_socket(path: PathBuf) -> Result<Listener, ServeError> {
     listening.map_err(|error| ServeError::Handover(path, error))
 }
 
-async fn next_handed(listener: Option<&Listener>) -> std::io::Result<Accepted> {
+async fn accept_handover(listener: Option<&Listener>) -> std::io::Result<Accepted> {
     match listener {
         Some(listener) => listener.accept().await,
         None => std::future::pending().await,

@@ -4,7 +4,7 @@
 //! validate, commit). A request made through [`Handle::call`] is already authenticated and skips
 //! only the first step.
 
-mod connection;
+mod connect_options;
 mod extra_routes;
 mod loopback;
 mod route;
@@ -112,8 +112,8 @@ pub struct ApiServer {
     /// Counts of health check results.
     pub health_checks: CheckCounts,
     /// Request metrics.
-    pub counters: Requests,
-    pub(crate) gate: Arc<Dispatcher>,
+    pub request_metrics: Requests,
+    pub(crate) flow_control: Arc<Dispatcher>,
     pub(crate) listed_views: ListedViews,
     pub(crate) token_streams: TokenStreams,
     /// Cancelled once the cluster's bootstrap objects exist.
@@ -137,7 +137,7 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
         caches,
         encryption: options.encryption.clone(),
         event_leases: Arc::new(storage::EventLeases::new(options.settings.event_ttl)),
-        cut_off: storage::leader_loss::follow(options.kv.leadership(), shutdown.clone()),
+        cut_off: storage::leader_loss::monitor(options.kv.leadership(), shutdown.clone()),
         connections: Arc::default(),
         loopback: Loopback::default(),
     };
@@ -173,23 +173,23 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
     aggregation::availability::count(&mut metrics);
     crate::metrics::features::register(&mut metrics);
     crate::metrics::store::register(&mut metrics);
-    let counters = Requests::register(&mut metrics);
+    let request_metrics = Requests::register(&mut metrics);
     authenticator.metrics.register(&mut metrics);
     if let Some(log) = &options.audit {
         log.register(&mut metrics);
     }
-    let gate = Arc::new(Dispatcher::new(settings.requests_max, &mut metrics));
-    flowcontrol::start(Arc::clone(&storage.caches), Arc::clone(&gate), shutdown.clone());
+    let flow_control = Arc::new(Dispatcher::new(settings.requests_max, &mut metrics));
+    flowcontrol::start(Arc::clone(&storage.caches), Arc::clone(&flow_control), shutdown.clone());
     let kubelets =
         options.kubelet.clone().map(|client| (client, settings.kubelet_addresses.clone()));
     let collector = resource_metrics::Collector::start(storage.clone(), kubelets, shutdown.clone());
-    let authorities = authorization::chain::AuthorizerChain::start(
+    let authorizer_chain = authorization::chain::AuthorizerChain::start(
         &settings.authorities,
         &name,
         &mut metrics,
         shutdown.clone(),
     );
-    let access = Access::new(authorizer, authorities, storage.clone());
+    let access = Access::new(authorizer, authorizer_chain, storage.clone());
     let server = Arc::new_cyclic(|server: &Weak<ApiServer>| {
         let settings = &options.settings;
         let context =
@@ -210,8 +210,8 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
             documents: Documents::default(),
             resource_metrics: collector,
             health_checks: CheckCounts::default(),
-            counters,
-            gate,
+            request_metrics,
+            flow_control,
             listed_views: ListedViews::default(),
             token_streams: TokenStreams::default(),
             bootstrapped: CancellationToken::new(),
@@ -240,11 +240,11 @@ impl Handle {
     ) -> BoxFuture<'_, Response<Body>> {
         let info = RequestInfo::parse(request.method(), request.uri());
         let (mut head, body) = request.into_parts();
-        let notes = head.extensions.remove::<audit::EarlyAnnotations>().unwrap_or_default();
+        let annotations = head.extensions.remove::<audit::EarlyAnnotations>().unwrap_or_default();
         let peer = head.extensions.get::<SocketAddr>().map(SocketAddr::ip);
         let handoff = head.extensions.remove();
         let call = Call { body, handoff, ..Call::new(user.into(), info, head, peer) };
-        Box::pin(self.server.handle(call, notes))
+        Box::pin(self.server.handle(call, annotations))
     }
 
     #[must_use]
@@ -277,4 +277,4 @@ impl ApiServer {
 }
 
 /// Grace period for in-flight requests on shutdown.
-pub const DRAIN: Duration = Duration::from_secs(2);
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);

@@ -29,10 +29,12 @@ pub struct Settings {
     /// Value of the `Strict-Transport-Security` response header.
     pub transport_security: Option<HeaderValue>,
     /// Allowed CORS origins.
+    #[deprecated(note = "origins=>cors_origins")]
     pub origins: Origins,
     /// Host and port reported in discovery. Defaults to the advertise address if empty.
     pub external_address: String,
     /// Key prefix in the store.
+    #[deprecated(note = "root=>key_prefix")]
     pub root: Root,
     /// Whether TLS 1.3 is the minimum version.
     pub only_tls13: bool,
@@ -45,8 +47,10 @@ pub struct Settings {
     /// Whether the controllers run in this process, which reserves their ServiceAccount names.
     pub has_controllers: bool,
     /// Names of optional admission plugins to enable.
+    #[deprecated(note = "plugins_on=>enabled_plugins")]
     pub plugins_on: Vec<String>,
     /// Names of admission plugins to disable.
+    #[deprecated(note = "plugins_off=>disabled_plugins")]
     pub plugins_off: Vec<String>,
     /// Per-plugin admission configuration.
     pub admission: admission::Configuration,
@@ -57,11 +61,14 @@ pub struct Settings {
     /// Timeout for requests that are not long-running.
     pub request_timeout: Duration,
     /// Minimum duration of a watch that specifies no timeout.
+    #[deprecated(note = "watch_life=>min_watch_timeout")]
     pub watch_life: Duration,
     /// Maximum lifetime of a requested ServiceAccount token. Zero means unlimited.
+    #[deprecated(note = "token_life_max=>token_lifetime_max")]
     pub token_life_max: Duration,
     /// Extended lifetime of pod tokens, which are still refreshed hourly. `None` disables the
     /// extension.
+    #[deprecated(note = "extended_token_life=>extended_token_lifetime")]
     pub extended_token_life: Option<Duration>,
     /// Fraction of HTTP/2 requests that trigger a GOAWAY, to rebalance clients across servers; 0 to
     /// 0.02.
@@ -80,12 +87,16 @@ pub struct Settings {
     /// Webhook that authenticates tokens that no other authenticator recognizes.
     pub token_webhook: Option<token_webhook::Settings>,
     /// JWKS URI for ServiceAccount tokens. Derived from the issuer if empty.
+    #[deprecated(note = "keys_uri=>jwks_uri")]
     pub keys_uri: String,
     /// The authorizer chain.
+    #[deprecated(note = "authorities=>authorization")]
     pub authorities: AuthorizationConfig,
     /// Node address types for kubelet connections, in order of preference.
+    #[deprecated(note = "kubelet_addresses=>kubelet_address_types")]
     pub kubelet_addresses: Vec<String>,
     /// Cancelled ahead of shutdown. The server then reports not ready but keeps serving requests.
+    #[deprecated(note = "leaving=>draining")]
     pub leaving: CancellationToken,
     /// The flags that the process runs with, for `/flagz`.
     pub flags: BTreeMap<String, String>,
@@ -110,10 +121,10 @@ impl Default for Settings {
             admission: admission::Configuration::default(),
             node_ports: NodePorts::default(),
             requests_max: 600,
-            request_timeout: limits::REQUEST_DEADLINE,
-            watch_life: limits::WATCH_LIFE,
+            request_timeout: limits::REQUEST_TIMEOUT,
+            watch_life: limits::WATCH_TIMEOUT_MIN,
             token_life_max: Duration::ZERO,
-            extended_token_life: Some(limits::EXTENDED_TOKEN_LIFE),
+            extended_token_life: Some(limits::EXTENDED_TOKEN_LIFETIME),
             goaway_chance: 0.0,
             event_ttl: Duration::from_secs(3600),
             compaction_interval: Duration::from_secs(300),

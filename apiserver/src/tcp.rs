@@ -14,7 +14,7 @@ const KEEPALIVE_PROBES: u32 = 9;
 
 /// Disables Nagle's algorithm and enables keepalive. A failure is only logged, because the
 /// connection works without them.
-pub fn prepare(stream: &TcpStream) {
+pub fn set_socket_options(stream: &TcpStream) {
     let set = || {
         stream.set_nodelay(true)?;
         sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;

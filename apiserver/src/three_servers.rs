@@ -14,18 +14,18 @@ use crate::{
     auth::UserInfo,
     response::Body,
     service::Handle,
-    testing::{self, Answer, eventually, members::Servers},
+    testing::{self, BufferedResponse, eventually, members::Servers},
 };
 
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";
 
-async fn get(handle: &Handle, path: &str) -> Answer {
+async fn get(handle: &Handle, path: &str) -> BufferedResponse {
     testing::send(handle, Method::GET, path, &[], "").await
 }
 
 async fn create(handle: &Handle, name: &str) -> i64 {
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
-    let created = testing::send(handle, Method::POST, MAPS, &[], map.to_string()).await;
+    let created = testing::send(handle, Method::POST, CONFIG_MAPS_PATH, &[], map.to_string()).await;
     assert_eq!(created.code, StatusCode::CREATED, "{}", created.json());
     version(&created.json())
 }
@@ -35,7 +35,7 @@ fn version(object: &Value) -> i64 {
 }
 
 async fn watch(handle: &Handle, from: i64) -> Body {
-    let path = format!("{MAPS}?watch=true&resourceVersion={from}");
+    let path = format!("{CONFIG_MAPS_PATH}?watch=true&resourceVersion={from}");
     let response = handle
         .call(UserInfo::apiserver(), Request::get(path).body(bytes::Bytes::new()).unwrap())
         .await;
@@ -82,71 +82,79 @@ async fn with_namespace() -> (Servers, usize, usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn write_on_one_server_is_readable_on_all() {
     let (servers, follower, other) = with_namespace().await;
-    for number in 0..5 {
-        let name = format!("m{number}");
+    for index in 0..5 {
+        let name = format!("m{index}");
         let written = create(&servers.handles[other], &name).await;
         for handle in &servers.handles {
-            assert_eq!(version(&get(handle, &format!("{MAPS}/{name}")).await.json()), written);
+            assert_eq!(
+                version(&get(handle, &format!("{CONFIG_MAPS_PATH}/{name}")).await.json()),
+                written
+            );
         }
     }
     // A follower can serve a `resourceVersion=0` list from its cache.
-    let list = get(&servers.handles[follower], &format!("{MAPS}?resourceVersion=0")).await.json();
+    let list = get(&servers.handles[follower], &format!("{CONFIG_MAPS_PATH}?resourceVersion=0"))
+        .await
+        .json();
     assert_eq!(list["items"].as_array().unwrap().len(), 5);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn partitioned_server_reports_unavailable_and_recovers_without_missing_events() {
-    let (servers, cut, other) = with_namespace().await;
-    let alone = &servers.handles[cut];
+    let (servers, partitioned, other) = with_namespace().await;
+    let isolated = &servers.handles[partitioned];
     let quorum = &servers.handles[other];
     let first = create(quorum, "first").await;
-    let mut before = watch(alone, first - 1).await;
+    let mut before = watch(isolated, first - 1).await;
     assert_eq!(names(&mut before, 1).await, ["first"]);
-    servers.cut_off(cut);
+    servers.partition(partitioned);
     let second = create(quorum, "second").await;
 
     // Reads of a newer version wait and then fail; `resourceVersion=0` is still served from the
     // cache.
-    let ahead = format!("{MAPS}?resourceVersion={second}&resourceVersionMatch=NotOlderThan");
-    let newest = format!("{MAPS}/first");
-    let (ahead, newest) = tokio::join!(get(alone, &ahead), get(alone, &newest));
+    let ahead =
+        format!("{CONFIG_MAPS_PATH}?resourceVersion={second}&resourceVersionMatch=NotOlderThan");
+    let consistent = format!("{CONFIG_MAPS_PATH}/first");
+    let (ahead, consistent) = tokio::join!(get(isolated, &ahead), get(isolated, &consistent));
     assert_eq!(ahead.code, StatusCode::GATEWAY_TIMEOUT, "{}", ahead.json());
     assert_eq!(ahead.json()["details"]["causes"][0]["reason"], "ResourceVersionTooLarge");
     assert_eq!(
-        (newest.code, newest.json()["reason"].as_str()),
+        (consistent.code, consistent.json()["reason"].as_str()),
         (StatusCode::SERVICE_UNAVAILABLE, Some("ServiceUnavailable"))
     );
-    assert_eq!(newest.headers["retry-after"], "1", "client-go asks again by itself");
-    let known = get(alone, &format!("{MAPS}/first?resourceVersion=0")).await;
-    assert_eq!(known.code, StatusCode::OK);
+    assert_eq!(consistent.headers["retry-after"], "1", "client-go asks again by itself");
+    let cached = get(isolated, &format!("{CONFIG_MAPS_PATH}/first?resourceVersion=0")).await;
+    assert_eq!(cached.code, StatusCode::OK);
 
     // Writes fail, the server is not ready, and its watches end so that clients fail over.
     let secret =
         json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "unknown"}}).to_string();
     let written =
-        testing::send(alone, Method::POST, "/api/v1/namespaces/default/secrets", &[], secret).await;
+        testing::send(isolated, Method::POST, "/api/v1/namespaces/default/secrets", &[], secret)
+            .await;
     assert!(written.code.is_server_error(), "{}", written.code);
     let ended = eventually(async || {
-        (get(alone, "/readyz").await.code == StatusCode::INTERNAL_SERVER_ERROR).then_some(())
+        (get(isolated, "/readyz").await.code == StatusCode::INTERNAL_SERVER_ERROR).then_some(())
     });
     ended.await;
     while let Some(frame) = before.frame().await {
         drop(frame);
     }
     assert_eq!(get(quorum, "/readyz").await.code, StatusCode::OK);
-    assert_eq!(get(quorum, &format!("{MAPS}/second")).await.code, StatusCode::OK);
+    assert_eq!(get(quorum, &format!("{CONFIG_MAPS_PATH}/second")).await.code, StatusCode::OK);
 
     servers.heal();
-    eventually(async || (get(alone, "/readyz").await.code == StatusCode::OK).then_some(())).await;
+    eventually(async || (get(isolated, "/readyz").await.code == StatusCode::OK).then_some(()))
+        .await;
     let after = eventually(async || {
-        Some(get(alone, &format!("{MAPS}/second")).await)
+        Some(get(isolated, &format!("{CONFIG_MAPS_PATH}/second")).await)
             .filter(|found| found.code == StatusCode::OK)
     });
     assert_eq!(version(&after.await.json()), second);
-    let third = create(alone, "third").await;
-    let mut resumed = watch(alone, first).await;
+    let third = create(isolated, "third").await;
+    let mut resumed = watch(isolated, first).await;
     assert_eq!(names(&mut resumed, 2).await, ["second", "third"], "nothing is left out");
-    assert_eq!(version(&get(quorum, &format!("{MAPS}/third")).await.json()), third);
+    assert_eq!(version(&get(quorum, &format!("{CONFIG_MAPS_PATH}/third")).await.json()), third);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -154,26 +162,28 @@ async fn consistent_reads_and_watches_fail_without_quorum() {
     let (servers, ..) = with_namespace().await;
     create(&servers.handles[0], "first").await;
     for member in 0..3 {
-        servers.cut_off(member);
+        servers.partition(member);
     }
     let calls = servers.handles.iter().map(|handle| async move {
-        let newest = get(handle, &format!("{MAPS}/first")).await;
-        let known = get(handle, &format!("{MAPS}?resourceVersion=0")).await;
+        let consistent = get(handle, &format!("{CONFIG_MAPS_PATH}/first")).await;
+        let cached = get(handle, &format!("{CONFIG_MAPS_PATH}?resourceVersion=0")).await;
         eventually(async || {
             (get(handle, "/readyz").await.code == StatusCode::INTERNAL_SERVER_ERROR).then_some(())
         })
         .await;
         let watch =
-            testing::send(handle, Method::GET, &format!("{MAPS}?watch=true"), &[], "").await;
-        (newest.code.as_u16(), known.code.as_u16(), watch.code.as_u16())
+            testing::send(handle, Method::GET, &format!("{CONFIG_MAPS_PATH}?watch=true"), &[], "")
+                .await;
+        (consistent.code.as_u16(), cached.code.as_u16(), watch.code.as_u16())
     });
-    for answers in futures::future::join_all(calls).await {
-        assert_eq!(answers, (503, 200, 503));
+    for responses in futures::future::join_all(calls).await {
+        assert_eq!(responses, (503, 200, 503));
     }
     servers.heal();
     let handle = &servers.handles[1];
     eventually(async || {
-        (get(handle, &format!("{MAPS}/first")).await.code == StatusCode::OK).then_some(())
+        (get(handle, &format!("{CONFIG_MAPS_PATH}/first")).await.code == StatusCode::OK)
+            .then_some(())
     })
     .await;
 }

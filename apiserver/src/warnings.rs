@@ -14,28 +14,28 @@ const TRUNCATED_CHARS: usize = 256;
 
 /// The warnings of one request.
 #[derive(Debug, Default)]
-pub struct Warnings(Mutex<Known>);
+pub struct Warnings(Mutex<WarningList>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct WarningList {
     texts: Vec<String>,
     /// Total length of `texts` after truncation, in characters.
-    letters: usize,
+    char_count: usize,
 }
 
 impl Warnings {
     /// Adds a warning unless it is a duplicate.
     pub fn add(&self, text: impl Into<String>) {
         let text = text.into();
-        let mut known = self.0.lock();
+        let mut state = self.0.lock();
         // Past the limit, a warning would not be sent even truncated. Control characters are
         // invalid in a header.
-        let should_warn = known.letters <= TOTAL_CHARS_MAX
+        let should_warn = state.char_count <= TOTAL_CHARS_MAX
             && !text.is_empty()
             && !text.contains(char::is_control);
-        if should_warn && !known.texts.contains(&text) {
-            known.letters += char_count(beginning(&text));
-            known.texts.push(text);
+        if should_warn && !state.texts.contains(&text) {
+            state.char_count += char_count(truncate(&text));
+            state.texts.push(text);
         }
     }
 
@@ -45,12 +45,12 @@ impl Warnings {
 
     /// The warnings, truncated if necessary.
     pub fn texts(&self) -> Vec<String> {
-        bounded(&self.0.lock().texts).into_iter().map(str::to_owned).collect()
+        apply_limits(&self.0.lock().texts).into_iter().map(str::to_owned).collect()
     }
 
     /// Appends the warnings to the response headers, truncating them if necessary.
     pub fn write(&self, headers: &mut HeaderMap) {
-        write(headers, &bounded(&self.0.lock().texts));
+        write(headers, &apply_limits(&self.0.lock().texts));
     }
 }
 
@@ -68,14 +68,14 @@ fn char_count(text: &str) -> usize {
     text.chars().count()
 }
 
-fn beginning(text: &str) -> &str {
+fn truncate(text: &str) -> &str {
     text.char_indices().nth(TRUNCATED_CHARS).map_or(text, |(end, _)| &text[..end])
 }
 
 /// Returns the warnings unchanged if their total length is within the limit. Otherwise truncates
 /// every warning. Warnings after the first one to exceed the limit are dropped once the truncated
 /// total also reaches the limit.
-fn bounded(texts: &[String]) -> Vec<&str> {
+fn apply_limits(texts: &[String]) -> Vec<&str> {
     let sums = texts.iter().scan(0, |sum, text| {
         *sum += char_count(text);
         Some(*sum)
@@ -89,7 +89,7 @@ fn bounded(texts: &[String]) -> Vec<&str> {
         if index > last && count >= TOTAL_CHARS_MAX {
             break;
         }
-        let text = beginning(text);
+        let text = truncate(text);
         count += char_count(text);
         shortened.push(text);
     }
@@ -100,7 +100,7 @@ fn bounded(texts: &[String]) -> Vec<&str> {
 mod tests {
     use super::*;
 
-    fn told(texts: impl IntoIterator<Item = String>) -> Vec<String> {
+    fn header_values(texts: impl IntoIterator<Item = String>) -> Vec<String> {
         let warnings = Warnings::default();
         let mut headers = HeaderMap::new();
         warnings.extend(texts);
@@ -116,19 +116,22 @@ mod tests {
     fn warnings_are_deduplicated_and_ordered() {
         let texts = ["unknown field \"a\"", "b", "unknown field \"a\"", "two\nlines", "", "é"]
             .map(str::to_owned);
-        assert_eq!(told(texts), [r#"299 - "unknown field \"a\"""#, r#"299 - "b""#, r#"299 - "é""#]);
+        assert_eq!(
+            header_values(texts),
+            [r#"299 - "unknown field \"a\"""#, r#"299 - "b""#, r#"299 - "é""#]
+        );
     }
 
     #[test]
     fn many_long_warnings_are_truncated() {
-        let long = |number: usize| format!("{number:03}{}", "é".repeat(997));
-        let full = told((0..4).map(long));
+        let long = |index: usize| format!("{index:03}{}", "é".repeat(997));
+        let full = header_values((0..4).map(long));
         assert!(full.len() == 4 && full.iter().all(|text| char_count(text) > 1000));
-        let cut = told((0..100).map(long));
-        assert_eq!(cut.len(), 16);
+        let truncated = header_values((0..100).map(long));
+        assert_eq!(truncated.len(), 16);
         assert!(
-            cut.iter().all(|text| char_count(text) == TRUNCATED_CHARS + "299 - \"\"".len()),
-            "{cut:?}"
+            truncated.iter().all(|text| char_count(text) == TRUNCATED_CHARS + "299 - \"\"".len()),
+            "{truncated:?}"
         );
     }
 }

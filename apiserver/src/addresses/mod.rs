@@ -15,7 +15,7 @@ use kontiki_api::{
 };
 use serde_json::{Value, json};
 
-use crate::storage::{Claim, Guard, keys};
+use crate::storage::{Claim, KeyClaims, keys};
 
 mod networks;
 mod ports;
@@ -124,7 +124,7 @@ impl AllocationInputs<'_> {
                 (owner.into(), ports::refusal(port, requested))
             }
         };
-        Claim { key: held.key(), value, refusal }
+        Claim { key: held.key(), value, conflict_error: refusal }
     }
 }
 
@@ -166,7 +166,7 @@ pub fn allocate(
     service: &mut Value,
     old: Option<&Value>,
     choice: &AllocationInputs<'_>,
-) -> Result<Guard, AllocationError> {
+) -> Result<KeyClaims, AllocationError> {
     let requested = service.clone();
     let before = old.map(held).unwrap_or_default();
     if text(service, "/spec/type") != "ExternalName" && text(service, "/spec/clusterIP") != "None" {
@@ -178,10 +178,10 @@ pub fn allocate(
     let after = held(service);
     let take =
         after.difference(&before).map(|held| choice.claim(*held, service, &requested)).collect();
-    Ok(Guard {
-        take,
+    Ok(KeyClaims {
+        acquire: take,
         release: before.difference(&after).map(|held| held.key()).collect(),
-        seen: None,
+        range_read: None,
     })
 }
 
@@ -223,8 +223,11 @@ fn addresses(
 
 /// Returns the keys to release when a Service is deleted.
 #[must_use]
-pub fn release(service: &Value) -> Guard {
-    Guard { release: held(service).into_iter().map(Allocation::key).collect(), ..Guard::default() }
+pub fn release(service: &Value) -> KeyClaims {
+    KeyClaims {
+        release: held(service).into_iter().map(Allocation::key).collect(),
+        ..KeyClaims::default()
+    }
 }
 
 #[cfg(test)]
@@ -267,8 +270,8 @@ mod tests {
         let mut service = service(json!({"type": "ClusterIP"}));
         let guard = allocate(&mut service, None, &choice("10.96.0.0/16", &uids)).unwrap();
         assert_eq!(service["spec"]["clusterIP"], "10.96.1.1");
-        assert_eq!(guard.take[0].key, "/registry/ipaddresses/10.96.1.1");
-        let address: Value = serde_json::from_slice(&guard.take[0].value).unwrap();
+        assert_eq!(guard.acquire[0].key, "/registry/ipaddresses/10.96.1.1");
+        let address: Value = serde_json::from_slice(&guard.acquire[0].value).unwrap();
         assert_eq!(
             address["spec"]["parentRef"],
             json!({"resource": "services", "namespace": "n", "name": "s"})
@@ -285,8 +288,11 @@ mod tests {
         let mut two = service(json!({"type": "ClusterIP", "ipFamilyPolicy": "RequireDualStack"}));
         let guard = allocate(&mut two, None, &choice(DUAL, &uids)).unwrap();
         assert_eq!(two["spec"]["clusterIPs"], json!(["10.96.1.1", "fd00::101"]));
-        let made: Vec<Value> =
-            guard.take.iter().map(|claim| serde_json::from_slice(&claim.value).unwrap()).collect();
+        let made: Vec<Value> = guard
+            .acquire
+            .iter()
+            .map(|claim| serde_json::from_slice(&claim.value).unwrap())
+            .collect();
         let shown = |made: &Value| {
             let meta = &made["metadata"];
             (
@@ -306,13 +312,13 @@ mod tests {
         let guard = allocate(&mut one, Some(&two), &choice(DUAL, &uids)).unwrap();
         assert_eq!(
             guard,
-            Guard {
+            KeyClaims {
                 release: vec!["/registry/ipaddresses/fd00::101".to_owned()],
-                ..Guard::default()
+                ..KeyClaims::default()
             }
         );
         let guard = allocate(&mut two, Some(&one), &choice(DUAL, &uids)).unwrap();
-        assert_eq!(guard.take.len(), 1, "the secondary address is allocated again");
+        assert_eq!(guard.acquire.len(), 1, "the secondary address is allocated again");
     }
 
     #[test]
@@ -324,7 +330,7 @@ mod tests {
         let mut new = old.clone();
         new["spec"]["type"] = json!("ClusterIP");
         let guard = allocate(&mut new, Some(&old), &choice("10.96.0.0/16", &uids)).unwrap();
-        assert_eq!(guard, Guard { release: vec![ports::key(30001)], ..Guard::default() });
+        assert_eq!(guard, KeyClaims { release: vec![ports::key(30001)], ..KeyClaims::default() });
         // An existing address is kept even if it is outside the configured range.
         assert!(allocate(&mut new, Some(&old), &choice("10.97.0.0/16", &uids)).is_ok());
     }
@@ -452,10 +458,10 @@ mod tests {
         let uids = uids();
         let mut chosen = service(json!({"type": "ClusterIP"}));
         let guard = allocate(&mut chosen, None, &choice("10.96.0.0/16", &uids)).unwrap();
-        assert_eq!(guard.take[0].refusal, None);
+        assert_eq!(guard.acquire[0].conflict_error, None);
         let mut requested = service(json!({"type": "ClusterIP", "clusterIP": "10.96.7.7"}));
         let guard = allocate(&mut requested, None, &choice("10.96.0.0/16", &uids)).unwrap();
-        let Some(AllocationError::Field(error)) = &guard.take[0].refusal else {
+        let Some(AllocationError::Field(error)) = &guard.acquire[0].conflict_error else {
             panic!("it is not told")
         };
         assert_eq!(

@@ -378,8 +378,11 @@ mod tests {
             },
         });
         let guard = allocate(&mut service, None, &choice(&|_| false)).unwrap();
-        let refusals: Vec<_> =
-            guard.take.iter().map(|claim| (claim.key.as_str(), claim.refusal.is_some())).collect();
+        let refusals: Vec<_> = guard
+            .acquire
+            .iter()
+            .map(|claim| (claim.key.as_str(), claim.conflict_error.is_some()))
+            .collect();
         assert_eq!(refusals, [(key(30_007).as_str(), true), (key(30_086).as_str(), false)]);
     }
 

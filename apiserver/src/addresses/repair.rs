@@ -185,7 +185,8 @@ async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), 
         if problem == Problem::NotAllocated {
             let version = meta::resource_version(service).parse().unwrap_or(0);
             let owner = keys::object(resource, namespace, name);
-            let holds = [Condition::At(owner, version), Condition::Absent(ports::key(port))];
+            let holds =
+                [Condition::ModifiedAt(owner, version), Condition::Absent(ports::key(port))];
             let value = Bytes::from(format!("{namespace}/{name}"));
             storage
                 .put_if(&holds, &ports::key(port), value)
@@ -206,7 +207,7 @@ async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), 
         metrics.ports.get_or_create(&Labels { r#type: "leak" }).inc();
         tracing::warn!(port, "releasing a leaked node port that no Service uses");
         let revision = taken.get(&port).copied().unwrap_or(0);
-        let holds = [Condition::At(ports::key(port), revision)];
+        let holds = [Condition::ModifiedAt(ports::key(port), revision)];
         storage.delete_if(&holds, &ports::key(port)).await.map_err(|status| status.message)?;
     }
     Ok(())

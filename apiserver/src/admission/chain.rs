@@ -144,9 +144,9 @@ impl<'a> Request<'a> {
         request.subresource = &info.subresource;
         request.dry_run = call.is_dry_run()?;
         request.is_patch = info.verb == "patch";
-        request.entry = call.entry.as_deref();
+        request.entry = call.audit_entry.as_deref();
         request.warnings = Some(&call.warnings);
-        request.until = call.until;
+        request.until = call.deadline;
         request.info = Some(info);
         Ok(request)
     }

@@ -48,7 +48,7 @@ impl Plugin for ClusterRecords {
         if is_shard
             && context
                 .access
-                .decide(request.user, &Attributes::of_path(VERB, ROUTES_URL))
+                .decide(request.user, &Attributes::non_resource(VERB, ROUTES_URL))
                 .await?
                 .is_allowed()
         {
@@ -78,7 +78,7 @@ fn is_routing_shard(secret: &Value) -> bool {
 
 /// Whether the user is a cluster administrator.
 pub(crate) async fn may_write_records(access: &Access, user: &UserInfo) -> Result<bool, Status> {
-    Ok(access.decide(user, &Attributes::of_path(VERB, URL)).await?.is_allowed())
+    Ok(access.decide(user, &Attributes::non_resource(VERB, URL)).await?.is_allowed())
 }
 
 /// Whether a write would issue the token of a ServiceAccount that may write records, or return it

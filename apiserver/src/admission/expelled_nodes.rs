@@ -40,7 +40,7 @@ impl Plugin for ExpelledNodes {
                 "the Node was deleted; join again with a new token from `kontiki token create`",
             ));
         }
-        request.require([context.storage.unless_expelled(node)?]);
+        request.require([context.storage.not_expelled_condition(node)?]);
         Ok(())
     }
 }

@@ -14,7 +14,7 @@ use kontiki_api::{
 use serde_json::Value;
 
 use super::{Context, Operation, Plugin, Request, lookup};
-use crate::storage::{Claim, Condition, Guard};
+use crate::storage::{Claim, Condition, KeyClaims};
 
 /// Namespaces that cannot be deleted.
 const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
@@ -24,18 +24,18 @@ const TERMINATING_PREFIX: &str = "/registry/kontiki.io/ending-namespaces/";
 
 /// Creates the marker key in the transaction that starts a namespace's deletion.
 #[must_use]
-pub fn end(namespace: &Value) -> Guard {
+pub fn end(namespace: &Value) -> KeyClaims {
     let key = format!("{TERMINATING_PREFIX}{}", meta::uid(namespace));
-    let claim = Claim { key, value: meta::name(namespace).to_owned().into(), refusal: None };
-    Guard { take: vec![claim], ..Guard::default() }
+    let claim = Claim { key, value: meta::name(namespace).to_owned().into(), conflict_error: None };
+    KeyClaims { acquire: vec![claim], ..KeyClaims::default() }
 }
 
 /// Deletes the marker key in the transaction that removes a namespace.
 #[must_use]
-pub fn release(namespace: &Value) -> Guard {
-    Guard {
+pub fn release(namespace: &Value) -> KeyClaims {
+    KeyClaims {
         release: vec![format!("{TERMINATING_PREFIX}{}", meta::uid(namespace))],
-        ..Guard::default()
+        ..KeyClaims::default()
     }
 }
 
@@ -176,10 +176,12 @@ mod tests {
     async fn create_fails_if_namespace_is_deleted_after_admission() {
         let kv = Arc::<FaultyStore>::default();
         let handle =
-            testing::server_of(Options { kv: Arc::clone(&kv) as _, ..testing::options() }).await;
-        let other =
-            testing::another(Options { kv: Arc::new(kv.whole.clone()), ..testing::options() })
-                .await;
+            testing::server_with(Options { kv: Arc::clone(&kv) as _, ..testing::options() }).await;
+        let other = testing::additional_server(Options {
+            kv: Arc::new(kv.inner.clone()),
+            ..testing::options()
+        })
+        .await;
         let user = UserInfo::apiserver();
         for name in ["a", "b"] {
             let namespace = json!({"metadata": {"name": name}});
@@ -193,7 +195,7 @@ mod tests {
             let other = other.clone();
             let path = format!("/api/v1/namespaces/{namespace}");
             let maps = format!("{path}/configmaps");
-            kv.before(&format!("/registry/configmaps/{namespace}/{name}"), async move {
+            kv.before_txn(&format!("/registry/configmaps/{namespace}/{name}"), async move {
                 for (method, part, body) in meanwhile {
                     let (code, body) = testing::call(
                         &other,

@@ -227,7 +227,7 @@ mod tests {
         };
         let settings = crate::settings::Settings { admission, ..Default::default() };
         let handle =
-            testing::server_of(crate::service::Options { settings, ..testing::options() }).await;
+            testing::server_with(crate::service::Options { settings, ..testing::options() }).await;
         let user = UserInfo::apiserver();
         let call = async |method: Method, path: &str, body: Value| {
             testing::call(

@@ -50,7 +50,11 @@ impl Plugin for RoleGrants {
         let excuse =
             escalation::bypass_permission(&request.resource.key, request.path_name(), object);
         if check().is_ok()
-            || context.access.chain.allow_at_once(&context.access.authorizer, request.user, &excuse)
+            || context.access.chain.first_step_allows(
+                &context.access.authorizer,
+                request.user,
+                &excuse,
+            )
         {
             return Ok(());
         }

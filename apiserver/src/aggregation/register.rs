@@ -24,7 +24,7 @@ use super::check::Verdict;
 use crate::{
     auth::UserInfo,
     service::Handle,
-    storage::{Guard, Outcome, Storage},
+    storage::{KeyClaims, Mutation, Storage},
 };
 
 /// Label that marks an APIService as automatically managed.
@@ -143,7 +143,7 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
         // Wait for the initial list; until then, every object would appear missing.
         let is_filled = storage.caches.current_revision() > 0;
         let table = storage.caches.custom.table();
-        let changes = (cache.version(), table.changes);
+        let changes = (cache.version(), table.cache_version);
         if is_filled && (unfinished || seen != Some(changes)) {
             seen = Some(changes);
             let object = |object: &std::sync::Arc<crate::cache::CachedObject>| {
@@ -223,9 +223,9 @@ async fn write(storage: &Storage, name: &str, change: impl Fn(&mut Value)) -> Re
     let Some(resource) = registry::of(&API_SERVICES) else { return Ok(()) };
     let changed = |mut object: Value| {
         change(&mut object);
-        Ok(Outcome::Store(object, Guard::default()))
+        Ok(Mutation::Store(object, KeyClaims::default()))
     };
-    storage.change(resource, "", name, changed).await.map(|_| ())
+    storage.update_with(resource, "", name, changed).await.map(|_| ())
 }
 
 #[cfg(test)]

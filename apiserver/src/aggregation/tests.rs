@@ -19,7 +19,7 @@ use crate::{
     settings::Settings,
     testing::{
         self, call, eventually,
-        extension::{Authority, CLIENT, Extension, json as answer_json},
+        extension::{CLIENT_NAME_HEADER, Extension, TestCa, json as answer_json},
         send,
     },
 };
@@ -80,7 +80,7 @@ async fn wardle(request: Request<Bytes>) -> Response<Full<Bytes>> {
                 "groups": all("x-remote-group"),
                 "extra": all("x-remote-extra-scopes"),
                 "authorization": all("authorization"),
-                "client": all(CLIENT),
+                "client": all(CLIENT_NAME_HEADER),
             });
             answer_json(201, &seen)
         }
@@ -104,7 +104,7 @@ fn api_service(extension: &Extension) -> Value {
             "groupPriorityMinimum": 2000,
             "versionPriority": 200,
             "service": { "namespace": "default", "name": "sample-api", "port": extension.port },
-            "caBundle": extension.authority.bundle(),
+            "caBundle": extension.ca.bundle(),
         },
     })
 }
@@ -131,10 +131,10 @@ async fn reason(handle: &Handle, name: &str, wanted: &str) -> Value {
 
 #[tokio::test]
 async fn aggregated_api_is_proxied_with_user_identity_and_listed_in_discovery() {
-    let clients = Authority::new();
+    let clients = TestCa::new();
     let identity = clients.sign("front-proxy-client", &[]);
     let trust = Trust { identity: Some(identity.resolver().unwrap()), ..Trust::default() };
-    let handle = testing::server_of(Options { trust, ..testing::options() }).await;
+    let handle = testing::server_with(Options { trust, ..testing::options() }).await;
     let extension = Extension::start(&["sample-api.default.svc"], Some(&clients), wardle).await;
     let (code, body) = ask(&handle, Method::POST, SERVICES, &api_service(&extension)).await;
     assert_eq!(code, 201, "{body}");
@@ -242,7 +242,7 @@ async fn aggregated_api_is_proxied_with_user_identity_and_listed_in_discovery() 
 #[tokio::test]
 async fn watches_on_unresponsive_backend_do_not_hold_flow_control_seats() {
     let settings = Settings { requests_max: 30, ..Settings::default() };
-    let handle = testing::server_of(Options { settings, ..testing::options() }).await;
+    let handle = testing::server_with(Options { settings, ..testing::options() }).await;
     let begun = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&begun);
     let silent = move |request: Request<Bytes>| {
@@ -298,7 +298,7 @@ async fn backend_with_untrusted_certificate_is_unavailable() {
     let handle = testing::server().await;
     let extension = Extension::start(&["sample-api.default.svc"], None, wardle).await;
     let mut service = api_service(&extension);
-    service["spec"]["caBundle"] = json!(Authority::new().bundle());
+    service["spec"]["caBundle"] = json!(TestCa::new().bundle());
     ask(&handle, Method::POST, SERVICES, &service).await;
     let name = json!({
         "metadata": { "name": "sample-api" },

@@ -95,13 +95,13 @@ fn named(info: &RequestInfo) -> Cow<'_, RequestInfo> {
     if info.parameter("fieldSelector").is_empty() {
         return Cow::Borrowed(info);
     }
-    Cow::Owned(RequestInfo { name: Attributes::of_request(info).name, ..info.clone() })
+    Cow::Owned(RequestInfo { name: Attributes::from_request(info).name, ..info.clone() })
 }
 
 /// Records the request body if the audit level is `Request` or higher.
 pub(crate) fn record_body(call: &Call) {
-    if let Some(entry) = call.entry.as_ref().filter(|entry| entry.level() >= Level::Request)
-        && let Some(sent) = body::as_sent(call)
+    if let Some(entry) = call.audit_entry.as_ref().filter(|entry| entry.level() >= Level::Request)
+        && let Some(sent) = body::parse_raw(call)
     {
         entry.sent(sent, call.body.len());
     }

@@ -25,7 +25,7 @@ async fn recorded_by(policy: &str) -> Recorded {
     let place = FileSettings::new(directory.path().join("audit.log"));
     let log = Log::new(Policy::parse(policy.as_bytes()).unwrap()).to_file(place).await.unwrap();
     let handle =
-        testing::server_of(crate::service::Options { audit: Some(log), ..testing::options() })
+        testing::server_with(crate::service::Options { audit: Some(log), ..testing::options() })
             .await;
     Recorded { handle, directory }
 }

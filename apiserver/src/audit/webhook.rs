@@ -113,7 +113,7 @@ mod tests {
             sender.send(json!(event)).await.unwrap();
         }
         drop(sender);
-        let server = webhook.in_kubeconfig("/");
+        let server = webhook.kubeconfig_server("/");
         let tick = Duration::from_millis(1);
         let errors = Counter::default();
         send(

@@ -332,7 +332,7 @@ mod tests {
     #[test]
     fn pod_may_impersonate_its_associated_node() {
         let node = of(&[("Impersonate-User", "system:node:a")]).unwrap().unwrap();
-        let request = Attributes::of_path("get", "/healthz");
+        let request = Attributes::non_resource("get", "/healthz");
         let agent = |node: &str| {
             let extra = [(NODE_NAME.to_owned(), vec![node.to_owned()])].into();
             UserInfo { extra, ..UserInfo::service_account("kube-system", "agent", "1") }

@@ -9,7 +9,7 @@ use kontiki_api::{
 };
 use serde_json::Value;
 
-use crate::storage::{Guard, Outcome, Storage, keys};
+use crate::storage::{KeyClaims, Mutation, Storage, keys};
 
 /// Object lookups from the watch cache or the store. Pods and Nodes have only the fields that bound
 /// tokens depend on.
@@ -98,10 +98,10 @@ impl Objects for StoredObjects {
                 labels.insert(label.to_owned(), value.into());
                 meta::set(&mut found, "labels", labels);
             }
-            Ok(Outcome::Store(found, Guard::default()))
+            Ok(Mutation::Store(found, KeyClaims::default()))
         };
         self.storage
-            .change(resource, meta::namespace(object), meta::name(object), change)
+            .update_with(resource, meta::namespace(object), meta::name(object), change)
             .await
             .map(drop)
     }

@@ -136,7 +136,7 @@ mod tests {
     use rcgen::{CertificateParams, DistinguishedName, DnType, DnValue, KeyPair};
 
     use super::*;
-    use crate::testing::damage::damaged;
+    use crate::testing::corruption::corrupted_copies;
 
     #[test]
     fn parse_extracts_common_name_organizations_and_dns_names() {
@@ -243,9 +243,9 @@ mod tests {
 
     /// Base64-encoded PEM blocks with corruption in either the DER payload or the PEM text.
     fn damaged_blocks(label: &str, der: &[u8]) -> Vec<String> {
-        let below = damaged(der, 600).into_iter().map(|der| pem(label, &der).into_bytes());
+        let below = corrupted_copies(der, 600).into_iter().map(|der| pem(label, &der).into_bytes());
         below
-            .chain(damaged(pem(label, der).as_bytes(), 200))
+            .chain(corrupted_copies(pem(label, der).as_bytes(), 200))
             .map(|text| BASE64_STANDARD.encode(text))
             .collect()
     }

@@ -28,8 +28,8 @@ use super::{
     legacy::{self, SecretAction},
 };
 use crate::{
-    cache::{CachedObject, Change, Event, ResourceCache, Window},
-    storage::{Guard, Outcome, Storage, keys::collection, keys::object as key_of},
+    cache::{CachedObject, Change, Event, ResourceCache, WindowCursor},
+    storage::{KeyClaims, Mutation, Storage, keys::collection, keys::object as key_of},
 };
 
 /// The ConfigMap that holds the API server's CA bundle in every namespace.
@@ -132,7 +132,7 @@ fn is_for_token(secret: &CachedObject) -> bool {
 /// A resource's cache and a read position in its events.
 struct Watched {
     cache: Arc<ResourceCache>,
-    window: Option<Window>,
+    window: Option<WindowCursor>,
 }
 
 impl Watched {
@@ -145,7 +145,7 @@ impl Watched {
         let events =
             self.window.as_mut().and_then(|window| self.cache.read(window, usize::MAX).ok());
         if events.is_none() {
-            self.window = Some(self.cache.snapshot_and_window().1);
+            self.window = Some(self.cache.snapshot_and_cursor().1);
         }
         events
     }
@@ -186,15 +186,15 @@ fn written(event: &Event) -> Option<&Arc<CachedObject>> {
 }
 
 /// Deletes a Secret, or marks it for deletion if it has finalizers.
-fn deleted(mut secret: Value) -> Outcome {
+fn deleted(mut secret: Value) -> Mutation {
     if meta::finalizers(&secret).next().is_none() {
-        return Outcome::Remove(secret, Guard::default());
+        return Mutation::Remove(secret, KeyClaims::default());
     }
     if !meta::is_deleting(&secret) {
         meta::set(&mut secret, "deletionTimestamp", meta::time(Timestamp::now()));
         meta::set(&mut secret, "deletionGracePeriodSeconds", 0);
     }
-    Outcome::Store(secret, Guard::default())
+    Mutation::Store(secret, KeyClaims::default())
 }
 
 /// Populates a token Secret, or deletes it if its ServiceAccount is gone.
@@ -232,12 +232,12 @@ async fn fill(
             SecretAction::Nothing
         };
         Ok(match filling {
-            SecretAction::Nothing => Outcome::Store(found, Guard::default()),
+            SecretAction::Nothing => Mutation::Store(found, KeyClaims::default()),
             SecretAction::Remove => deleted(found),
-            SecretAction::Store(filled) => Outcome::Store(filled, Guard::default()),
+            SecretAction::Store(filled) => Mutation::Store(filled, KeyClaims::default()),
         })
     };
-    match storage.change(resource, namespace, name, change).await {
+    match storage.update_with(resource, namespace, name, change).await {
         Err(status) if status.code != 404 => Err(status),
         _ => Ok(()),
     }
@@ -260,7 +260,7 @@ mod tests {
     async fn secret_is_kept_while_service_account_lookup_fails() {
         let store = Arc::new(testing::faulty::FaultyStore::default());
         let kv: Arc<dyn Kv> = store.clone();
-        let handle = testing::server_of(Options { kv, ..testing::options() }).await;
+        let handle = testing::server_with(Options { kv, ..testing::options() }).await;
         let post = async |plural: &str, object: Value| {
             let path = format!("/api/v1/namespaces/default/{plural}");
             let (code, body) =
@@ -294,12 +294,12 @@ mod tests {
         let touch = |mut found: Value| {
             found["metadata"]["labels"] =
                 json!({ "kubernetes.io/legacy-token-last-used": "2026-01-01" });
-            Ok(Outcome::Store(found, Guard::default()))
+            Ok(Mutation::Store(found, KeyClaims::default()))
         };
-        storage.change(secrets, "default", "builder", touch).await.unwrap();
+        storage.update_with(secrets, "default", "builder", touch).await.unwrap();
         // Wait for two failed reads: the ServiceAccount and the CA, or the ServiceAccount twice.
         testing::eventually(async || {
-            (store.reads_refused.load(Ordering::Relaxed) >= 2).then_some(())
+            (store.failed_read_indexes.load(Ordering::Relaxed) >= 2).then_some(())
         })
         .await;
         store.has_no_leader.store(false, Ordering::Relaxed);

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{UserInfo, legacy};
 use crate::{
-    cache::Interest,
+    cache::WatchScope,
     service::Handle,
     storage::{Storage, keys},
 };
@@ -81,7 +81,7 @@ async fn keep(handle: &Handle) {
     let Some(resource) = kontiki_api::registry::of(&CONFIG_MAPS) else { return };
     let Some(cache) = storage.caches.of(resource) else { return };
     let key = keys::object(resource, NAMESPACE, NAME);
-    let (_, _, subscription) = cache.snapshot_and_subscribe(Interest::Object(key.clone()));
+    let (_, _, subscription) = cache.snapshot_and_subscribe(WatchScope::Object(key.clone()));
     let mut created: Option<Instant> = None;
     loop {
         let wait = match sync(handle, storage, &key, created).await {
@@ -97,7 +97,7 @@ async fn keep(handle: &Handle) {
             }
         };
         tokio::select! {
-            () = subscription.filled() => {
+            () = subscription.wait_for_events() => {
                 // Discard the events; only the current state matters.
                 let _ = subscription.take(usize::MAX);
             }

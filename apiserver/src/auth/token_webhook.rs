@@ -167,7 +167,7 @@ mod tests {
                 })
                 .await;
             let settings = Settings {
-                server: webhook.in_kubeconfig("/review"),
+                server: webhook.kubeconfig_server("/review"),
                 version: "v1".into(),
                 cache_ttl: Duration::ZERO,
             };
@@ -190,7 +190,7 @@ mod tests {
                 )
             })
             .await;
-        let server = webhook.in_kubeconfig("/review");
+        let server = webhook.kubeconfig_server("/review");
         let asks = TokenWebhook::new(Settings {
             server,
             version: "v1".into(),

@@ -7,7 +7,7 @@ use kontiki_api::status::Status;
 
 use super::{
     Attributes, Authorizer, Decision,
-    authorizer::Rules,
+    authorizer::BuiltInAuthorizers,
     chain::{AuthorizerChain, Step, Undecided},
 };
 use crate::{
@@ -28,18 +28,14 @@ pub struct Access {
 impl Access {
     /// `storage` supplies the revision that the rules must have reached before a denial is final.
     #[must_use]
-    pub fn new(
-        authorizer: Arc<Authorizer>,
-        authorities: Arc<AuthorizerChain>,
-        storage: Storage,
-    ) -> Self {
-        Self { authorizer, chain: authorities, storage }
+    pub fn new(authorizer: Arc<Authorizer>, chain: Arc<AuthorizerChain>, storage: Storage) -> Self {
+        Self { authorizer, chain, storage }
     }
 
     /// Authorizes a request. A denial is rechecked after the caches catch up, because another
     /// server may have just written the relevant role or pod.
     pub async fn authorize(&self, user: &UserInfo, attributes: &Attributes) -> Result<(), Status> {
-        self.decide(user, attributes).await?.or_refusal(user, attributes)
+        self.decide(user, attributes).await?.into_result(user, attributes)
     }
 
     /// Evaluates the authorizer chain and returns its decision. Built-in authorizers recheck a
@@ -56,38 +52,38 @@ impl Access {
         if user.is_in(user::GROUP_MASTERS) {
             return Ok(Decision::Allow(String::new()));
         }
-        let steps = self.chain.now();
+        let steps = self.chain.steps();
         let mut undecided = Undecided::default();
         let mut is_stale = false;
         let mut decision = None;
         for step in steps.iter() {
-            let verdict = match step {
-                Step::BuiltIn(rules) => self.decide_here(*rules, user, attributes).await,
+            let step_decision = match step {
+                Step::BuiltIn(enabled) => self.decide_built_in(*enabled, user, attributes).await,
                 Step::Webhook(webhook) => Some(Box::pin(webhook.decide(user, attributes)).await),
             };
-            is_stale |= verdict.is_none();
-            decision = verdict.and_then(|verdict| undecided.record(verdict));
+            is_stale |= step_decision.is_none();
+            decision = step_decision.and_then(|step_decision| undecided.record(step_decision));
             if decision.is_some() {
                 break;
             }
         }
         let decision = decision.unwrap_or_else(|| undecided.finish());
-        if is_stale && !decision.is_allowed() { Err(stale_rules()) } else { Ok(decision) }
+        if is_stale && !decision.is_allowed() { Err(stale_rules_error()) } else { Ok(decision) }
     }
 
     /// Returns `None` for a denial that cannot be confirmed.
-    async fn decide_here(
+    async fn decide_built_in(
         &self,
-        rules: Rules,
+        enabled: BuiltInAuthorizers,
         user: &UserInfo,
         attributes: &Attributes,
     ) -> Option<Decision> {
-        let decision = self.authorizer.authorize_by(rules, user, attributes);
+        let decision = self.authorizer.authorize_with(enabled, user, attributes);
         if decision.is_allowed() {
             return Some(decision);
         }
         let is_current = self.wait_for_rules().await.is_ok();
-        Some(self.authorizer.authorize_by(rules, user, attributes))
+        Some(self.authorizer.authorize_with(enabled, user, attributes))
             .filter(|decision| is_current || decision.is_allowed())
     }
 
@@ -97,13 +93,13 @@ impl Access {
     /// 503 without a quorum, or if the authorizers do not catch up in time.
     pub(crate) async fn wait_for_rules(&self) -> Result<(), Status> {
         match self.storage.catch_up().await {
-            Ok(revision) if self.authorizer.settled(revision).await => Ok(()),
-            _ => Err(stale_rules()),
+            Ok(revision) if self.authorizer.wait_for_revision(revision).await => Ok(()),
+            _ => Err(stale_rules_error()),
         }
     }
 }
 
-fn stale_rules() -> Status {
+fn stale_rules_error() -> Status {
     let message = "cannot authorize the request yet: this server has no store leader, or is still \
                    catching up";
     Status::service_unavailable(message).with_retry_after(1)

@@ -26,12 +26,12 @@ pub struct Attributes {
     /// URL path, used for non-resource requests such as `/healthz`.
     pub path: String,
     /// Field selector of a list, watch or deletecollection.
-    pub fields: FieldSelector,
+    pub field_selector: FieldSelector,
     /// Label selector. Passed to webhooks; the built-in authorizers ignore it.
-    pub labels: LabelSelector,
+    pub label_selector: LabelSelector,
 }
 
-fn is_of_collection(info: &RequestInfo) -> bool {
+fn is_collection_request(info: &RequestInfo) -> bool {
     info.is_resource && matches!(info.verb.as_str(), "list" | "watch" | "deletecollection")
 }
 
@@ -39,15 +39,18 @@ impl Attributes {
     /// Builds the attributes of a request. A list or watch with a `metadata.name` selector is
     /// authorized for that name.
     #[must_use]
-    pub fn of_request(info: &RequestInfo) -> Self {
+    pub fn from_request(info: &RequestInfo) -> Self {
         // Treat an invalid selector as unrestricted; the handler rejects it.
-        let fields = if is_of_collection(info) {
+        let fields = if is_collection_request(info) {
             FieldSelector::parse(info.parameter("fieldSelector")).unwrap_or_default()
         } else {
             FieldSelector::default()
         };
-        let is_named = info.name.is_empty() && info.verb != "deletecollection";
-        let name = fields.required("metadata.name").filter(|_| is_named).unwrap_or(&info.name);
+        let takes_name_from_selector = info.name.is_empty() && info.verb != "deletecollection";
+        let name = fields
+            .required("metadata.name")
+            .filter(|_| takes_name_from_selector)
+            .unwrap_or(&info.name);
         Self {
             verb: info.verb.clone(),
             group: info.group.clone(),
@@ -57,22 +60,23 @@ impl Attributes {
             namespace: info.namespace.clone(),
             name: name.to_owned(),
             path: info.path.clone(),
-            fields,
-            labels: LabelSelector::default(),
+            field_selector: fields,
+            label_selector: LabelSelector::default(),
         }
     }
 
     /// Adds the label selector of a collection request.
     #[must_use]
-    pub fn with_labels(self, info: &RequestInfo) -> Self {
-        let selector = if is_of_collection(info) { info.parameter("labelSelector") } else { "" };
+    pub fn with_label_selector(self, info: &RequestInfo) -> Self {
+        let selector =
+            if is_collection_request(info) { info.parameter("labelSelector") } else { "" };
         // Treat an invalid selector as unrestricted.
-        Self { labels: LabelSelector::parse(selector).unwrap_or_default(), ..self }
+        Self { label_selector: LabelSelector::parse(selector).unwrap_or_default(), ..self }
     }
 
     /// Attributes of a non-resource request.
     #[must_use]
-    pub fn of_path(verb: &str, path: &str) -> Self {
+    pub fn non_resource(verb: &str, path: &str) -> Self {
         Self { verb: verb.to_owned(), path: path.to_owned(), ..Self::default() }
     }
 
@@ -96,22 +100,25 @@ impl Attributes {
     /// The 403 Forbidden status for this request.
     #[must_use]
     pub fn forbidden(&self, user: &UserInfo, reason: &str) -> Status {
-        let mut why = format!("User {:?} cannot {}", user.name, self.verb);
+        let mut message = format!("User {:?} cannot {}", user.name, self.verb);
         if self.is_resource() {
-            why =
-                format!("{why} resource {:?} in API group {:?}", self.resource_path(), self.group);
-            why += &if self.namespace.is_empty() {
+            message = format!(
+                "{message} resource {:?} in API group {:?}",
+                self.resource_path(),
+                self.group
+            );
+            message += &if self.namespace.is_empty() {
                 " at the cluster scope".to_owned()
             } else {
                 format!(" in the namespace {:?}", self.namespace)
             };
         } else {
-            why = format!("{why} path {:?}", self.path);
+            message = format!("{message} path {:?}", self.path);
         }
         if !reason.is_empty() {
-            why = format!("{why}: {reason}");
+            message = format!("{message}: {reason}");
         }
-        Status::forbidden(&self.group, &self.resource, &self.name, &why)
+        Status::forbidden(&self.group, &self.resource, &self.name, &message)
     }
 }
 
@@ -135,7 +142,7 @@ pub struct Failure {
     /// Denial reasons from the authorizers that did not fail.
     pub reason: String,
     /// The failure counts as an explicit denial, so later authorizers were skipped.
-    pub is_refusal: bool,
+    pub is_denial: bool,
 }
 
 impl Decision {
@@ -148,21 +155,25 @@ impl Decision {
     ///
     /// # Errors
     /// 403 if the request is denied, or 500 if an authorizer failed.
-    pub fn or_refusal(self, user: &UserInfo, wanted: &Attributes) -> Result<(), Status> {
+    pub fn into_result(self, user: &UserInfo, attributes: &Attributes) -> Result<(), Status> {
         match self {
             Self::Allow(_) => Ok(()),
-            Self::NoOpinion(reason) | Self::Deny(reason) => Err(wanted.forbidden(user, &reason)),
+            Self::NoOpinion(reason) | Self::Deny(reason) => {
+                Err(attributes.forbidden(user, &reason))
+            }
             Self::Error(failure) => Err(Status::internal_error(failure.error)),
         }
     }
 
     /// Prepends an earlier authorizer's reason if this decision is also `NoOpinion`.
     #[must_use]
-    pub fn after(self, refused: &str) -> Self {
+    pub fn with_earlier_reason(self, earlier_reason: &str) -> Self {
         match self {
-            Self::NoOpinion(own) if own.is_empty() => Self::NoOpinion(refused.to_owned()),
-            Self::NoOpinion(own) if !refused.is_empty() => {
-                Self::NoOpinion(format!("{refused}\n{own}"))
+            Self::NoOpinion(reason) if reason.is_empty() => {
+                Self::NoOpinion(earlier_reason.to_owned())
+            }
+            Self::NoOpinion(reason) if !earlier_reason.is_empty() => {
+                Self::NoOpinion(format!("{earlier_reason}\n{reason}"))
             }
             decision => decision,
         }
@@ -212,7 +223,7 @@ mod tests {
                 r#"deployments.apps is forbidden: User "u" cannot create resource "deployments" in API group "apps" in the namespace "a""#,
             ),
             (
-                Attributes::of_path("get", "/metrics"),
+                Attributes::non_resource("get", "/metrics"),
                 r#"forbidden: User "u" cannot get path "/metrics""#,
             ),
         ];

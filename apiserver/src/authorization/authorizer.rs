@@ -18,21 +18,22 @@ use super::{
 use crate::auth::{UserInfo, user};
 
 /// Maximum wait for the authorizer to catch up before a denial is rechecked.
-const CATCH_UP: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The ClusterRole whose rules apply to all nodes, in addition to the graph.
 const NODE_ROLE: &str = "system:node";
 
 /// A selection of the built-in authorizers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rules {
+pub struct BuiltInAuthorizers {
     /// The Node authorizer.
+    #[deprecated(note = "nodes=>node")]
     pub nodes: bool,
     /// RBAC.
-    pub roles: bool,
+    pub rbac: bool,
 }
 
-impl Rules {
-    pub const ALL: Self = Self { nodes: true, roles: true };
+impl BuiltInAuthorizers {
+    pub const ALL: Self = Self { nodes: true, rbac: true };
 }
 
 /// State of the RBAC and Node authorizers.
@@ -42,7 +43,7 @@ pub struct Authorizer {
     pub(super) graph: RwLock<Graph>,
     pub(super) revision: watch::Sender<i64>,
     /// The enabled authorizers.
-    pub(super) rules: Rules,
+    pub(super) enabled: BuiltInAuthorizers,
 }
 
 impl Default for Authorizer {
@@ -51,7 +52,7 @@ impl Default for Authorizer {
             roles: RwLock::default(),
             graph: RwLock::default(),
             revision: watch::channel(0).0,
-            rules: Rules::ALL,
+            enabled: BuiltInAuthorizers::ALL,
         }
     }
 }
@@ -66,37 +67,44 @@ impl Authorizer {
     /// Authorizes a request with all enabled built-in authorizers.
     #[must_use]
     pub fn authorize(&self, user: &UserInfo, request: &Attributes) -> Decision {
-        self.authorize_by(self.rules, user, request)
+        self.authorize_with(self.enabled, user, request)
     }
 
-    /// Authorizes a request with the authorizers that `rules` selects.
+    /// Authorizes a request with the authorizers that `enabled` selects.
     #[must_use]
-    pub fn authorize_by(&self, rules: Rules, user: &UserInfo, request: &Attributes) -> Decision {
+    pub fn authorize_with(
+        &self,
+        enabled: BuiltInAuthorizers,
+        user: &UserInfo,
+        request: &Attributes,
+    ) -> Decision {
         if user.is_in(user::GROUP_MASTERS) {
             return Decision::Allow(String::new());
         }
-        let by_roles = |roles: &Index| {
-            if rules.roles {
+        let authorize_rbac = |roles: &Index| {
+            if enabled.rbac {
                 roles.authorize(user, request)
             } else {
                 Decision::NoOpinion(String::new())
             }
         };
         let roles = self.roles.read();
-        let Some(node) = self.node(user).filter(|_| rules.nodes) else { return by_roles(&roles) };
+        let Some(node) = self.node_name(user).filter(|_| enabled.nodes) else {
+            return authorize_rbac(&roles);
+        };
         let reference = RoleRef { kind: "ClusterRole".to_owned(), name: NODE_ROLE.to_owned() };
-        let common = roles.rules_of(&reference, "").unwrap_or_default();
-        let Decision::NoOpinion(first) =
-            node::authorize(&self.graph.read(), &common, node, request)
+        let node_role_rules = roles.role_rules(&reference, "").unwrap_or_default();
+        let Decision::NoOpinion(node_reason) =
+            node::authorize(&self.graph.read(), &node_role_rules, node, request)
         else {
             return Decision::Allow(String::new());
         };
-        by_roles(&roles).after(&first)
+        authorize_rbac(&roles).with_earlier_reason(&node_reason)
     }
 
     /// The user's node name, if the user is a node and the Node authorizer is enabled.
-    pub(super) fn node<'a>(&self, user: &'a UserInfo) -> Option<&'a str> {
-        user::node_name(user).filter(|_| self.rules.nodes)
+    pub(super) fn node_name<'a>(&self, user: &'a UserInfo) -> Option<&'a str> {
+        user::node_name(user).filter(|_| self.enabled.nodes)
     }
 
     /// Locks the RBAC index for reading.
@@ -105,9 +113,14 @@ impl Authorizer {
     }
 
     /// Waits briefly for the authorizer's state to reach `revision`, and returns whether it has.
-    pub async fn settled(&self, revision: i64) -> bool {
-        let mut seen = self.revision.subscribe();
-        tokio::time::timeout(CATCH_UP, seen.wait_for(|seen| *seen >= revision)).await.is_ok()
+    pub async fn wait_for_revision(&self, revision: i64) -> bool {
+        let mut synced_revision = self.revision.subscribe();
+        tokio::time::timeout(
+            CATCH_UP_TIMEOUT,
+            synced_revision.wait_for(|synced_revision| *synced_revision >= revision),
+        )
+        .await
+        .is_ok()
     }
 }
 
@@ -125,13 +138,13 @@ mod tests {
         roles.set_role("", NODE_ROLE, Some(role.to_string().as_bytes()));
         let mut authorizer = Authorizer::with_roles(roles);
         let node = UserInfo::authenticated("system:node:a", [user::GROUP_NODES]);
-        let wanted = Attributes {
+        let attributes = Attributes {
             verb: "list".into(),
             resource: "services".into(),
             ..Attributes::default()
         };
-        assert!(matches!(authorizer.authorize(&node, &wanted), Decision::Allow(_)));
-        authorizer.rules.nodes = false;
-        assert!(matches!(authorizer.authorize(&node, &wanted), Decision::NoOpinion(_)));
+        assert!(matches!(authorizer.authorize(&node, &attributes), Decision::Allow(_)));
+        authorizer.enabled.nodes = false;
+        assert!(matches!(authorizer.authorize(&node, &attributes), Decision::NoOpinion(_)));
     }
 }

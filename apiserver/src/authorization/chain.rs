@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Attributes, Authorizer, Decision, Failure,
-    authorizer::Rules,
+    authorizer::BuiltInAuthorizers,
     configuration,
     metrics::Metrics,
     webhook::{self, Webhook},
@@ -22,14 +22,16 @@ use super::{
 use crate::{auth::UserInfo, metrics::reloads::hash};
 
 /// Interval at which the file is polled for changes.
-const PERIOD: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// One entry of the authorizer chain.
 #[derive(Clone, Debug)]
 pub enum AuthorizerConfig {
     /// The Node authorizer.
+    #[deprecated(note = "Nodes=>Node")]
     Nodes,
     /// RBAC.
+    #[deprecated(note = "Roles=>Rbac")]
     Roles,
     Webhook(webhook::Settings),
 }
@@ -52,22 +54,23 @@ impl Default for AuthorizationConfig {
 impl AuthorizationConfig {
     /// The enabled built-in authorizers.
     #[must_use]
-    pub fn rules(&self) -> Rules {
-        rules(&self.order)
+    #[deprecated(note = "rules=>built_in_authorizers")]
+    pub fn rules(&self) -> BuiltInAuthorizers {
+        built_in_authorizers(&self.order)
     }
 }
 
-fn rules(order: &[AuthorizerConfig]) -> Rules {
-    Rules {
-        nodes: order.iter().any(|authority| matches!(authority, AuthorizerConfig::Nodes)),
-        roles: order.iter().any(|authority| matches!(authority, AuthorizerConfig::Roles)),
+fn built_in_authorizers(order: &[AuthorizerConfig]) -> BuiltInAuthorizers {
+    BuiltInAuthorizers {
+        nodes: order.iter().any(|authorizer| matches!(authorizer, AuthorizerConfig::Nodes)),
+        rbac: order.iter().any(|authorizer| matches!(authorizer, AuthorizerConfig::Roles)),
     }
 }
 
 /// A step of the chain. Adjacent built-in authorizers are merged into one step.
 pub enum Step {
     /// Built-in authorizers.
-    BuiltIn(Rules),
+    BuiltIn(BuiltInAuthorizers),
     Webhook(Box<Webhook>),
 }
 
@@ -82,7 +85,7 @@ impl AuthorizerChain {
     /// this server in metrics.
     #[must_use]
     pub fn start(
-        authorities: &AuthorizationConfig,
+        config: &AuthorizationConfig,
         server: &str,
         registry: &mut Registry,
         shutdown: CancellationToken,
@@ -90,58 +93,60 @@ impl AuthorizerChain {
         let metrics = Metrics::new(server);
         metrics.register(registry);
         let chain =
-            Arc::new(Self { steps: RwLock::new(steps(&authorities.order, &metrics)), metrics });
-        if let Some((path, text)) = authorities.file.clone() {
+            Arc::new(Self { steps: RwLock::new(build_steps(&config.order, &metrics)), metrics });
+        if let Some((path, text)) = config.file.clone() {
             chain.metrics.reloads.in_force(&hash(&text));
-            let followed = WatchedFile { path, text, rules: authorities.rules() };
-            tokio::spawn(poll_file(followed, Arc::clone(&chain), shutdown));
+            let file = WatchedFile { path, text, built_in: config.rules() };
+            tokio::spawn(poll_file(file, Arc::clone(&chain), shutdown));
         }
         chain
     }
 
     /// Returns the current steps.
-    pub fn now(&self) -> Arc<[Step]> {
+    pub fn steps(&self) -> Arc<[Step]> {
         Arc::clone(&self.steps.read())
     }
 
     /// Whether the chain contains a webhook.
-    pub fn have_webhook(&self) -> bool {
+    pub fn has_webhook(&self) -> bool {
         self.steps.read().iter().any(|step| matches!(step, Step::Webhook(_)))
     }
 
     /// Fast path: whether the first step is built in and allows the request, so that no other step
     /// is needed.
-    pub fn allow_at_once(
+    pub fn first_step_allows(
         &self,
         authorizer: &Authorizer,
         user: &UserInfo,
-        wanted: &Attributes,
+        attributes: &Attributes,
     ) -> bool {
-        let first = |step: &Step| match step {
-            Step::BuiltIn(enabled) => authorizer.authorize_by(*enabled, user, wanted).is_allowed(),
+        let allows = |step: &Step| match step {
+            Step::BuiltIn(enabled) => {
+                authorizer.authorize_with(*enabled, user, attributes).is_allowed()
+            }
             Step::Webhook(_) => false,
         };
-        self.steps.read().first().is_some_and(first)
+        self.steps.read().first().is_some_and(allows)
     }
 }
 
-fn steps(order: &[AuthorizerConfig], metrics: &Metrics) -> Arc<[Step]> {
+fn build_steps(order: &[AuthorizerConfig], metrics: &Metrics) -> Arc<[Step]> {
     let mut steps: Vec<Step> = Vec::new();
-    for authority in order {
-        let more = match authority {
+    for authorizer in order {
+        let enabled = match authorizer {
             AuthorizerConfig::Webhook(settings) => {
                 steps
                     .push(Step::Webhook(Box::new(Webhook::new(settings.clone(), metrics.clone()))));
                 continue;
             }
-            built_in => rules(std::slice::from_ref(built_in)),
+            built_in => built_in_authorizers(std::slice::from_ref(built_in)),
         };
         match steps.last_mut() {
             Some(Step::BuiltIn(merged)) => {
-                merged.nodes |= more.nodes;
-                merged.roles |= more.roles;
+                merged.nodes |= enabled.nodes;
+                merged.rbac |= enabled.rbac;
             }
-            _ => steps.push(Step::BuiltIn(more)),
+            _ => steps.push(Step::BuiltIn(enabled)),
         }
     }
     steps.into()
@@ -156,11 +161,11 @@ pub struct Undecided {
 
 impl Undecided {
     /// Returns an authorizer's decision if it is final; otherwise records its reason or error.
-    pub fn record(&mut self, verdict: Decision) -> Option<Decision> {
-        match verdict {
+    pub fn record(&mut self, step_decision: Decision) -> Option<Decision> {
+        match step_decision {
             Decision::NoOpinion(reason) if reason.is_empty() => {}
             Decision::NoOpinion(reason) => self.reasons.push(reason),
-            Decision::Error(failure) if !failure.is_refusal => self.errors.push(failure.error),
+            Decision::Error(failure) if !failure.is_denial => self.errors.push(failure.error),
             decision => return Some(decision),
         }
         None
@@ -171,10 +176,10 @@ impl Undecided {
         let reason = self.reasons.join("\n");
         let error = match self.errors.as_slice() {
             [] => return Decision::NoOpinion(reason),
-            [one] => one.clone(),
-            several => format!("[{}]", several.join(", ")),
+            [message] => message.clone(),
+            errors => format!("[{}]", errors.join(", ")),
         };
-        Decision::Error(Failure { error, reason, is_refusal: false })
+        Decision::Error(Failure { error, reason, is_denial: false })
     }
 }
 
@@ -193,7 +198,7 @@ enum ReloadError {
 struct WatchedFile {
     path: PathBuf,
     text: Vec<u8>,
-    rules: Rules,
+    built_in: BuiltInAuthorizers,
 }
 
 impl WatchedFile {
@@ -206,10 +211,14 @@ impl WatchedFile {
         let order = text.map_err(ReloadError::Read).and_then(|text| {
             self.text = text;
             let order = configuration::parse(&self.text)?;
-            if rules(&order) == self.rules { Ok(order) } else { Err(ReloadError::BuiltInChanged) }
+            if built_in_authorizers(&order) == self.built_in {
+                Ok(order)
+            } else {
+                Err(ReloadError::BuiltInChanged)
+            }
         });
         chain.metrics.reloads.reloaded(order.is_ok(), now);
-        let new_steps = steps(&order?, &chain.metrics);
+        let new_steps = build_steps(&order?, &chain.metrics);
         *chain.steps.write() = new_steps;
         chain.metrics.reloads.in_force(&hash(&self.text));
         Ok(())
@@ -217,18 +226,18 @@ impl WatchedFile {
 }
 
 async fn poll_file(
-    mut followed: WatchedFile,
-    steps: Arc<AuthorizerChain>,
+    mut file: WatchedFile,
+    chain: Arc<AuthorizerChain>,
     shutdown: CancellationToken,
 ) {
     // Always read the file on the first iteration, in case it changed since startup.
-    let mut seen = None;
+    let mut last_stamp = None;
     loop {
-        let found = Some(stamp(&followed.path));
-        if found != seen {
-            seen = found;
-            if let Err(error) = followed.reload(&steps, Timestamp::now()).await {
-                let path = followed.path.display();
+        let current_stamp = Some(stamp(&file.path));
+        if current_stamp != last_stamp {
+            last_stamp = current_stamp;
+            if let Err(error) = file.reload(&chain, Timestamp::now()).await {
+                let path = file.path.display();
                 tracing::error!(
                     %path,
                     error = error.to_string(),
@@ -238,7 +247,7 @@ async fn poll_file(
         }
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(PERIOD) => {}
+            () = tokio::time::sleep(RELOAD_INTERVAL) => {}
         }
     }
 }
@@ -255,34 +264,34 @@ mod tests {
         settings::Settings,
         testing::{
             self,
-            extension::{Extension, json as answer_json},
+            extension::{Extension, json as json_response},
         },
     };
 
     /// A webhook that denies Secrets, fails for pods, and has no opinion otherwise.
-    async fn warden(is_strict: bool) -> (Extension, AuthorizerConfig) {
+    async fn fake_webhook(denies_on_failure: bool) -> (Extension, AuthorizerConfig) {
         let webhook =
             Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
                 let review: Value = serde_json::from_slice(request.body()).unwrap();
                 match review["spec"]["resourceAttributes"]["resource"].as_str() {
-                    Some("pods") => answer_json(503, &json!({})),
-                    Some("secrets") => answer_json(
+                    Some("pods") => json_response(503, &json!({})),
+                    Some("secrets") => json_response(
                         200,
                         &json!({ "status": { "denied": true, "reason": "they are secret" } }),
                     ),
-                    _ => answer_json(200, &json!({ "status": {} })),
+                    _ => json_response(200, &json!({ "status": {} })),
                 }
             })
             .await;
         let second = Duration::from_secs(1);
         let settings = webhook::Settings {
             name: "warden".to_owned(),
-            server: webhook.in_kubeconfig("/"),
+            server: webhook.kubeconfig_server("/"),
             version: "v1".to_owned(),
             authorized_ttl: second,
             unauthorized_ttl: second,
             timeout: 10 * second,
-            is_strict,
+            is_strict: denies_on_failure,
             conditions: Vec::new(),
         };
         (webhook, AuthorizerConfig::Webhook(settings))
@@ -290,13 +299,15 @@ mod tests {
 
     #[tokio::test]
     async fn webhook_before_rbac_can_deny_requests_that_rbac_allows() {
-        for (is_strict, of_pods) in [(true, 500), (false, 200)] {
-            let (_webhook, warden) = warden(is_strict).await;
-            let authorities =
-                AuthorizationConfig { order: vec![warden, AuthorizerConfig::Roles], file: None };
-            let settings = Settings { authorities, ..Settings::default() };
+        for (denies_on_failure, pods_result) in [(true, 500), (false, 200)] {
+            let (_webhook, fake_webhook) = fake_webhook(denies_on_failure).await;
+            let config = AuthorizationConfig {
+                order: vec![fake_webhook, AuthorizerConfig::Roles],
+                file: None,
+            };
+            let settings = Settings { authorities: config, ..Settings::default() };
             let handle =
-                testing::server_of(crate::service::Options { settings, ..testing::options() })
+                testing::server_with(crate::service::Options { settings, ..testing::options() })
                     .await;
             let admin = UserInfo::apiserver();
             let ann = UserInfo::authenticated("ann", [""; 0]);
@@ -330,7 +341,9 @@ mod tests {
                 .await;
                 assert_eq!(code, 201, "{body}");
             }
-            for (resource, expected) in [("configmaps", 200), ("secrets", 403), ("pods", of_pods)] {
+            for (resource, expected) in
+                [("configmaps", 200), ("secrets", 403), ("pods", pods_result)]
+            {
                 let path = format!("/api/v1/{resource}");
                 let (code, body) =
                     testing::call(&handle, &ann, Method::GET, &path, &Value::Null).await;
@@ -348,13 +361,13 @@ mod tests {
                 let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
                 testing::call(&handle, &ann, Method::POST, path, &review).await.1["status"].clone()
             };
-            let refused = json!({ "allowed": false, "denied": true, "reason": "they are secret" });
-            assert_eq!(status("secrets").await, refused);
-            let of_pods = status("pods").await;
+            let rejected = json!({ "allowed": false, "denied": true, "reason": "they are secret" });
+            assert_eq!(status("secrets").await, rejected);
+            let pods_result = status("pods").await;
             assert_eq!(
-                (of_pods["denied"] == true, of_pods["evaluationError"].is_string()),
-                (is_strict, is_strict),
-                "{of_pods}"
+                (pods_result["denied"] == true, pods_result["evaluationError"].is_string()),
+                (denies_on_failure, denies_on_failure),
+                "{pods_result}"
             );
         }
     }
@@ -395,19 +408,19 @@ mod tests {
             "connectionInfo": { "type": "KubeConfigFile", "kubeConfigFile": kubeconfig },
         } });
         let text = write(json!([nodes, roles]));
-        let authorities =
+        let config =
             AuthorizationConfig { order: configuration::parse(&text).unwrap(), file: None };
         let mut registry = Registry::default();
-        let ended = CancellationToken::new();
-        let steps = AuthorizerChain::start(&authorities, "a", &mut registry, ended);
-        let mut followed = WatchedFile { path: path.clone(), text, rules: authorities.rules() };
+        let shutdown = CancellationToken::new();
+        let chain = AuthorizerChain::start(&config, "a", &mut registry, shutdown);
+        let mut watched_file = WatchedFile { path: path.clone(), text, built_in: config.rules() };
         write(json!([webhook, nodes, roles]));
-        followed.reload(&steps, Timestamp::UNIX_EPOCH).await.unwrap();
-        assert!(steps.have_webhook());
-        for wrong in [json!([nodes]), json!([{ "type": "Other" }])] {
-            write(wrong);
-            assert!(followed.reload(&steps, Timestamp::UNIX_EPOCH).await.is_err());
-            assert!(steps.have_webhook());
+        watched_file.reload(&chain, Timestamp::UNIX_EPOCH).await.unwrap();
+        assert!(chain.has_webhook());
+        for invalid in [json!([nodes]), json!([{ "type": "Other" }])] {
+            write(invalid);
+            assert!(watched_file.reload(&chain, Timestamp::UNIX_EPOCH).await.is_err());
+            assert!(chain.has_webhook());
         }
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 /// The CEL environment, in which `request` is a SubjectAccessReviewSpec.
 static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
-    let texts = || Type::list(Type::String);
+    let string_list = || Type::list(Type::String);
     let object = |name: &str| Type::object(&format!("kubernetes.{name}"));
     let selector = || {
         vec![
@@ -35,8 +35,8 @@ static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
         ("resourceAttributes", object("ResourceAttributes")),
         ("nonResourceAttributes", object("NonResourceAttributes")),
         ("user", Type::String),
-        ("groups", texts()),
-        ("extra", Type::map(texts())),
+        ("groups", string_list()),
+        ("extra", Type::map(string_list())),
         ("uid", Type::String),
     ];
     let mut types = TypeTable::default();
@@ -48,7 +48,7 @@ static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
         ("LabelSelectorAttributes", selector()),
         (
             "SelectorRequirement",
-            vec![("key", Type::String), ("operator", Type::String), ("values", texts())],
+            vec![("key", Type::String), ("operator", Type::String), ("values", string_list())],
         ),
     ] {
         let fields = fields.into_iter().map(|(field, type_)| (field.to_owned(), type_)).collect();
@@ -79,7 +79,7 @@ impl Condition {
         Ok(Self { expression: expression.to_owned(), program })
     }
 
-    fn holds(&self, variables: &BTreeMap<String, CelValue>) -> anyhow::Result<bool> {
+    fn evaluate(&self, variables: &BTreeMap<String, CelValue>) -> anyhow::Result<bool> {
         let value = self.program.evaluate(variables, &mut Budget::new(Budget::PER_CALL));
         let value = value.map_err(|error| {
             anyhow!(
@@ -93,11 +93,11 @@ impl Condition {
 
 /// Whether all conditions are true for a review's spec. A false condition takes precedence over
 /// evaluation errors.
-pub fn all_hold(conditions: &[Condition], spec: &Value) -> anyhow::Result<bool> {
+pub fn all_match(conditions: &[Condition], spec: &Value) -> anyhow::Result<bool> {
     let variables = BTreeMap::from([("request".to_owned(), from_json(spec, &Type::Dyn, &NoTypes))]);
     let mut errors = Vec::new();
     for condition in conditions {
-        match condition.holds(&variables) {
+        match condition.evaluate(&variables) {
             Ok(true) => {}
             Ok(false) => return Ok(false),
             Err(error) => errors.push(format!("{error:#}")),
@@ -119,12 +119,12 @@ mod tests {
 
     #[test]
     fn false_condition_takes_precedence_over_evaluation_error() {
-        let holds = |expressions: &[&str], spec: &Value| {
+        let evaluate = |expressions: &[&str], spec: &Value| {
             let conditions: Vec<_> = expressions
                 .iter()
                 .map(|expression| Condition::compile(expression).unwrap())
                 .collect();
-            all_hold(&conditions, spec).map_err(|error| format!("{error:#}"))
+            all_match(&conditions, spec).map_err(|error| format!("{error:#}"))
         };
         let requirement = json!({ "key": "a", "operator": "In", "values": ["b"] });
         let pods = json!({
@@ -146,31 +146,37 @@ mod tests {
             "extra": {},
             "nonResourceAttributes": { "path": "/x", "verb": "get" },
         });
-        let of_pods = "request.resourceAttributes.resource == 'pods'";
-        assert_eq!(holds(&[of_pods, "'devs' in request.groups"], &pods), Ok(true));
-        assert_eq!(holds(&["has(request.resourceAttributes)", of_pods], &path), Ok(false));
-        let unknown = holds(&[of_pods], &path).unwrap_err();
-        assert!(
-            unknown.starts_with(&format!(
-                "cel evaluation error: expression '{of_pods}' resulted in error: "
-            )),
-            "{unknown}"
+        let is_pod_request = "request.resourceAttributes.resource == 'pods'";
+        assert_eq!(evaluate(&[is_pod_request, "'devs' in request.groups"], &pods), Ok(true));
+        assert_eq!(
+            evaluate(&["has(request.resourceAttributes)", is_pod_request], &path),
+            Ok(false)
         );
-        assert_eq!(holds(&[of_pods, "request.user == 'bob'"], &path), Ok(false));
+        let evaluation_error = evaluate(&[is_pod_request], &path).unwrap_err();
+        assert!(
+            evaluation_error.starts_with(&format!(
+                "cel evaluation error: expression '{is_pod_request}' resulted in error: "
+            )),
+            "{evaluation_error}"
+        );
+        assert_eq!(evaluate(&[is_pod_request, "request.user == 'bob'"], &path), Ok(false));
         let selected = "request.?resourceAttributes.labelSelector.requirements.orValue([]).exists(r, \
                         r.key == 'a')";
-        assert_eq!((holds(&[selected], &pods), holds(&[selected], &path)), (Ok(true), Ok(false)));
+        assert_eq!(
+            (evaluate(&[selected], &pods), evaluate(&[selected], &path)),
+            (Ok(true), Ok(false))
+        );
     }
 
     #[test]
     fn invalid_or_non_boolean_expressions_are_rejected() {
-        for (expression, why) in [
+        for (expression, prefix) in [
             ("request.users == 'a'", "compilation failed: "),
             ("request.user", "must evaluate to bool but got string"),
             ("object.metadata.name == 'a'", "compilation failed: "),
         ] {
             let found = Condition::compile(expression).unwrap_err().to_string();
-            assert!(found.starts_with(why), "{expression}: {found}");
+            assert!(found.starts_with(prefix), "{expression}: {found}");
         }
     }
 }

@@ -27,15 +27,15 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
-struct File {
+struct AuthorizationConfiguration {
     api_version: String,
     kind: String,
-    authorizers: Vec<Entry>,
+    authorizers: Vec<AuthorizerEntry>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Entry {
+struct AuthorizerEntry {
     r#type: String,
     name: String,
     webhook: Option<Webhook>,
@@ -54,20 +54,20 @@ struct Webhook {
     subject_access_review_version: String,
     match_condition_subject_access_review_version: String,
     failure_policy: String,
-    connection_info: Connection,
-    match_conditions: Vec<Expression>,
+    connection_info: ConnectionInfo,
+    match_conditions: Vec<MatchCondition>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
-struct Connection {
+struct ConnectionInfo {
     r#type: String,
     kube_config_file: String,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Expression {
+struct MatchCondition {
     expression: String,
 }
 
@@ -92,70 +92,85 @@ pub enum ConfigError {
 
 /// Parses YAML or JSON and loads the referenced kubeconfigs.
 pub fn parse(text: &[u8]) -> Result<Vec<AuthorizerConfig>, ConfigError> {
-    let file: File = kontiki_yaml::from_slice_strict(text)?;
+    let file: AuthorizationConfiguration = kontiki_yaml::from_slice_strict(text)?;
     let version = file.api_version.strip_prefix(GROUP).unwrap_or_default();
     if !VERSIONS.contains(&version) || file.kind != KIND {
         return Err(ConfigError::Kind { kind: file.kind, version: file.api_version });
     }
-    let mut reader = Reader::default();
+    let mut validator = Validator::default();
     if file.authorizers.is_empty() {
-        reader.required("authorizers", "at least one authorization mode must be defined");
+        validator.required("authorizers", "at least one authorization mode must be defined");
     }
     let entries = file.authorizers.into_iter().enumerate();
     let order = entries
-        .filter_map(|(index, entry)| reader.authorizer(&format!("authorizers[{index}]"), entry))
+        .filter_map(|(index, entry)| {
+            validator.convert_authorizer(&format!("authorizers[{index}]"), entry)
+        })
         .collect();
-    if reader.errors.is_empty() { Ok(order) } else { Err(ConfigError::Invalid(reader.errors)) }
+    if validator.errors.is_empty() {
+        Ok(order)
+    } else {
+        Err(ConfigError::Invalid(validator.errors))
+    }
 }
 
 /// Converts the file and accumulates validation errors.
 #[derive(Default)]
-struct Reader {
+struct Validator {
     errors: Vec<FieldError>,
     types: BTreeSet<String>,
     names: BTreeSet<String>,
 }
 
-impl Reader {
-    fn invalid(&mut self, field: &str, value: &str, why: impl Into<String>) {
-        self.errors.push(FieldError::invalid(field, &json!(value), why));
+impl Validator {
+    fn invalid(&mut self, field: &str, value: &str, detail: impl Into<String>) {
+        self.errors.push(FieldError::invalid(field, &json!(value), detail));
     }
 
-    fn required(&mut self, field: &str, why: &str) {
-        self.errors.push(FieldError::required(field, why));
+    fn required(&mut self, field: &str, detail: &str) {
+        self.errors.push(FieldError::required(field, detail));
     }
 
-    /// Validates that a required field has one of the `known` values.
-    fn one_of<'t>(&mut self, field: &str, value: &'t str, known: &[&str]) -> Option<&'t str> {
+    /// Validates that a required field has one of the `supported` values.
+    fn validate_one_of<'t>(
+        &mut self,
+        field: &str,
+        value: &'t str,
+        supported: &[&str],
+    ) -> Option<&'t str> {
         if value.is_empty() {
             self.required(field, "");
-        } else if !known.contains(&value) {
-            self.errors.push(FieldError::not_supported(field, &json!(value), known));
+        } else if !supported.contains(&value) {
+            self.errors.push(FieldError::not_supported(field, &json!(value), supported));
         } else {
             return Some(value);
         }
         None
     }
 
-    fn authorizer(&mut self, at: &str, entry: Entry) -> Option<AuthorizerConfig> {
-        let type_field = format!("{at}.type");
-        let type_ = self.one_of(&type_field, &entry.r#type, &TYPES)?;
+    fn convert_authorizer(
+        &mut self,
+        path: &str,
+        entry: AuthorizerEntry,
+    ) -> Option<AuthorizerConfig> {
+        let type_field = format!("{path}.type");
+        let type_ = self.validate_one_of(&type_field, &entry.r#type, &TYPES)?;
         if type_ != "Webhook" && !self.types.insert(type_.to_owned()) {
             self.errors.push(FieldError::duplicate(type_field, &json!(type_)));
             return None;
         }
-        self.name(&format!("{at}.name"), type_, &entry.name);
+        self.validate_name(&format!("{path}.name"), type_, &entry.name);
         match (type_, entry.webhook) {
             ("Webhook", Some(webhook)) => {
-                self.webhook(at, entry.name, webhook).map(AuthorizerConfig::Webhook)
+                self.convert_webhook(path, entry.name, webhook).map(AuthorizerConfig::Webhook)
             }
             ("Webhook", None) => {
-                self.required(&format!("{at}.webhook"), "required when type=Webhook");
+                self.required(&format!("{path}.webhook"), "required when type=Webhook");
                 None
             }
             (_, Some(_)) => {
                 self.invalid(
-                    &format!("{at}.webhook"),
+                    &format!("{path}.webhook"),
                     "non-null",
                     "may only be specified when type=Webhook",
                 );
@@ -173,17 +188,17 @@ impl Reader {
         }
     }
 
-    fn name(&mut self, field: &str, type_: &str, name: &str) {
-        let problems = names::dns_subdomain(name);
+    fn validate_name(&mut self, field: &str, type_: &str, name: &str) {
+        let name_errors = names::dns_subdomain(name);
         if name.is_empty() {
             self.required(field, "");
         } else if !self.names.insert(name.to_owned()) {
             self.errors.push(FieldError::duplicate(field, &json!(name)));
-        } else if !problems.is_empty() {
+        } else if !name_errors.is_empty() {
             self.invalid(
                 field,
                 name,
-                format!("authorizer name is invalid: {}", problems.join(", ")),
+                format!("authorizer name is invalid: {}", name_errors.join(", ")),
             );
         } else if type_ != "Webhook" && name != type_.to_lowercase() {
             self.invalid(
@@ -194,53 +209,55 @@ impl Reader {
         }
     }
 
-    fn webhook(&mut self, at: &str, name: String, webhook: Webhook) -> Option<Settings> {
-        let timeout = self.duration(&format!("{at}.timeout"), &webhook.timeout, Duration::ZERO);
+    fn convert_webhook(&mut self, path: &str, name: String, webhook: Webhook) -> Option<Settings> {
+        let timeout =
+            self.parse_duration(&format!("{path}.timeout"), &webhook.timeout, Duration::ZERO);
         if timeout.is_some_and(|timeout| timeout.is_zero()) {
-            self.required(&format!("{at}.timeout"), "");
+            self.required(&format!("{path}.timeout"), "");
         } else if timeout.is_some_and(|timeout| timeout > TIMEOUT_MAX) {
-            self.invalid(&format!("{at}.timeout"), &webhook.timeout, "must be > 0s and <= 30s");
+            self.invalid(&format!("{path}.timeout"), &webhook.timeout, "must be > 0s and <= 30s");
         }
-        let allowed = self.duration(
-            &format!("{at}.authorizedTTL"),
+        let authorized_ttl = self.parse_duration(
+            &format!("{path}.authorizedTTL"),
             &webhook.authorized_ttl,
             Duration::from_secs(300),
         );
-        let refused = self.duration(
-            &format!("{at}.unauthorizedTTL"),
+        let unauthorized_ttl = self.parse_duration(
+            &format!("{path}.unauthorizedTTL"),
             &webhook.unauthorized_ttl,
             Duration::from_secs(30),
         );
-        let kept = |ttl: Duration, is_kept: Option<bool>| {
-            if is_kept == Some(false) { Duration::ZERO } else { ttl }
+        let cache_ttl = |ttl: Duration, is_cached: Option<bool>| {
+            if is_cached == Some(false) { Duration::ZERO } else { ttl }
         };
-        let version = self.one_of(
-            &format!("{at}.subjectAccessReviewVersion"),
+        let version = self.validate_one_of(
+            &format!("{path}.subjectAccessReviewVersion"),
             &webhook.subject_access_review_version,
             &["v1", "v1beta1"],
         );
-        let policy = self.one_of(
-            &format!("{at}.failurePolicy"),
+        let policy = self.validate_one_of(
+            &format!("{path}.failurePolicy"),
             &webhook.failure_policy,
             &["NoOpinion", "Deny"],
         );
-        let field = format!("{at}.matchConditionSubjectAccessReviewVersion");
+        let field = format!("{path}.matchConditionSubjectAccessReviewVersion");
         match webhook.match_condition_subject_access_review_version.as_str() {
             "" if webhook.match_conditions.is_empty() => {}
             "" => self.required(&field, "required if match conditions are specified"),
             other => {
-                self.one_of(&field, other, &["v1"]);
+                self.validate_one_of(&field, other, &["v1"]);
             }
         }
         let conditions =
-            self.conditions(&format!("{at}.matchConditions"), &webhook.match_conditions);
-        let server = self.server(&format!("{at}.connectionInfo"), &webhook.connection_info);
+            self.compile_conditions(&format!("{path}.matchConditions"), &webhook.match_conditions);
+        let server =
+            self.load_kubeconfig(&format!("{path}.connectionInfo"), &webhook.connection_info);
         Some(Settings {
             name,
             server: server?,
             version: version?.to_owned(),
-            authorized_ttl: kept(allowed?, webhook.cache_authorized_requests),
-            unauthorized_ttl: kept(refused?, webhook.cache_unauthorized_requests),
+            authorized_ttl: cache_ttl(authorized_ttl?, webhook.cache_authorized_requests),
+            unauthorized_ttl: cache_ttl(unauthorized_ttl?, webhook.cache_unauthorized_requests),
             timeout: timeout?,
             is_strict: policy? == "Deny",
             conditions,
@@ -248,7 +265,7 @@ impl Reader {
     }
 
     /// Parses a duration, using `default` if it is empty or zero.
-    fn duration(&mut self, field: &str, text: &str, default: Duration) -> Option<Duration> {
+    fn parse_duration(&mut self, field: &str, text: &str, default: Duration) -> Option<Duration> {
         if text.is_empty() {
             return Some(default);
         }
@@ -259,22 +276,22 @@ impl Reader {
         duration.map(|duration| if duration.is_zero() { default } else { duration })
     }
 
-    fn conditions(&mut self, at: &str, conditions: &[Expression]) -> Vec<Condition> {
+    fn compile_conditions(&mut self, path: &str, conditions: &[MatchCondition]) -> Vec<Condition> {
         if conditions.len() > CONDITIONS_MAX {
             self.errors.push(FieldError::forbidden(
-                at,
+                path,
                 format!("must have at most {CONDITIONS_MAX} items"),
             ));
             return Vec::new();
         }
-        let mut seen = BTreeSet::new();
+        let mut expressions = BTreeSet::new();
         let mut compiled = Vec::new();
         for (index, condition) in conditions.iter().enumerate() {
-            let field = format!("{at}[{index}].expression");
+            let field = format!("{path}[{index}].expression");
             let expression = condition.expression.as_str();
             if expression.trim().is_empty() {
                 self.required(&field, "");
-            } else if !seen.insert(expression) {
+            } else if !expressions.insert(expression) {
                 self.errors.push(FieldError::duplicate(field, &json!(expression)));
             } else {
                 match Condition::compile(expression) {
@@ -286,12 +303,15 @@ impl Reader {
         compiled
     }
 
-    fn server(&mut self, at: &str, connection: &Connection) -> Option<Server> {
-        let type_field = format!("{at}.type");
-        let field = format!("{at}.kubeConfigFile");
-        let type_ =
-            self.one_of(&type_field, &connection.r#type, &["InClusterConfig", "KubeConfigFile"])?;
-        let path = Path::new(&connection.kube_config_file);
+    fn load_kubeconfig(&mut self, path: &str, connection: &ConnectionInfo) -> Option<Server> {
+        let type_field = format!("{path}.type");
+        let field = format!("{path}.kubeConfigFile");
+        let type_ = self.validate_one_of(
+            &type_field,
+            &connection.r#type,
+            &["InClusterConfig", "KubeConfigFile"],
+        )?;
+        let kubeconfig_path = Path::new(&connection.kube_config_file);
         if type_ == "InClusterConfig" {
             self.errors.push(FieldError::forbidden(
                 type_field,
@@ -299,10 +319,10 @@ impl Reader {
             ));
         } else if connection.kube_config_file.is_empty() {
             self.required(&field, "");
-        } else if !path.is_absolute() {
+        } else if !kubeconfig_path.is_absolute() {
             self.invalid(&field, &connection.kube_config_file, "must be an absolute path");
         } else {
-            let loaded = Server::load(path);
+            let loaded = Server::load(kubeconfig_path);
             return loaded
                 .map_err(|error| {
                     self.invalid(
@@ -322,10 +342,11 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    const HEAD: &str = "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthorizationConfiguration\n";
+    const HEADER: &str =
+        "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthorizationConfiguration\n";
 
     fn parse(text: &str) -> Result<Vec<AuthorizerConfig>, String> {
-        super::parse(format!("{HEAD}{text}").as_bytes()).map_err(|error| error.to_string())
+        super::parse(format!("{HEADER}{text}").as_bytes()).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -31,11 +31,11 @@ pub fn check(
     let is_binding = matches!(*key, resources::ROLE_BINDINGS | resources::CLUSTER_ROLE_BINDINGS);
     if !(is_role || is_binding)
         || user.is_in(user::GROUP_MASTERS)
-        || old.is_some_and(|old| granting(old) == granting(new))
+        || old.is_some_and(|old| granting_fields(old) == granting_fields(new))
     {
         return Ok(());
     }
-    let write = Write { index, user, key, new, old };
+    let write = RbacWrite { index, user, key, new, old };
     if is_role { write.check_role() } else { write.check_binding() }
 }
 
@@ -61,11 +61,11 @@ pub fn bypass_permission(key: &ResourceKey, path_name: &str, object: &Value) -> 
 }
 
 /// Metadata that cannot grant permissions: fields used for deletion and fields set by the server.
-const WITHOUT_EFFECT: [&str; 5] =
+const NON_GRANTING_METADATA: [&str; 5] =
     ["finalizers", "ownerReferences", "managedFields", "resourceVersion", "generation"];
 
 /// The fields of an object that can grant permissions, with empty ones removed.
-fn granting(object: &Value) -> Value {
+fn granting_fields(object: &Value) -> Value {
     let mut object = object.clone();
     let is_set = |value: &Value| {
         !value.is_null()
@@ -73,7 +73,8 @@ fn granting(object: &Value) -> Value {
             && value.as_object().is_none_or(|map| !map.is_empty())
     };
     if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
-        metadata.retain(|name, value| is_set(value) && !WITHOUT_EFFECT.contains(&name.as_str()));
+        metadata
+            .retain(|name, value| is_set(value) && !NON_GRANTING_METADATA.contains(&name.as_str()));
     }
     if let Some(fields) = object.as_object_mut() {
         fields.retain(|_, value| is_set(value));
@@ -88,7 +89,7 @@ fn is_aggregated(role: &Value) -> bool {
         .is_some_and(|selectors| !selectors.is_empty())
 }
 
-struct Write<'a> {
+struct RbacWrite<'a> {
     index: &'a Index,
     user: &'a UserInfo,
     key: &'a ResourceKey,
@@ -96,7 +97,7 @@ struct Write<'a> {
     old: Option<&'a Value>,
 }
 
-impl Write<'_> {
+impl RbacWrite<'_> {
     fn metadata(&self, field: &str) -> &str {
         self.new["metadata"][field].as_str().unwrap_or_default()
     }
@@ -110,10 +111,10 @@ impl Write<'_> {
         // Check the old object too: removing an aggregation rule revokes the aggregated
         // permissions.
         if is_aggregated(self.new) || self.old.is_some_and(is_aggregated) {
-            let everything =
+            let cluster_admin_rules =
                 [PolicyRule::resources(&["*"], &["*"], &["*"]), PolicyRule::paths(&["*"], &["*"])];
-            self.check_rules(&everything).map_err(|_| {
-                self.refuse("must have cluster-admin privileges to use the aggregationRule")
+            self.check_rules(&cluster_admin_rules).map_err(|_| {
+                self.forbidden("must have cluster-admin privileges to use the aggregationRule")
             })?;
         }
         Ok(())
@@ -121,7 +122,7 @@ impl Write<'_> {
 
     fn check_binding(&self) -> Result<(), Status> {
         let reference = RoleRef::deserialize(&self.new["roleRef"]).unwrap_or_default();
-        let Some(rules) = self.index.rules_of(&reference, self.metadata("namespace")) else {
+        let Some(rules) = self.index.role_rules(&reference, self.metadata("namespace")) else {
             let resource = if reference.kind == "ClusterRole" { "clusterroles" } else { "roles" };
             return Err(Status::not_found(GROUP, resource, &reference.name));
         };
@@ -129,25 +130,27 @@ impl Write<'_> {
         self.check_rules(&rules)
     }
 
-    fn check_rules(&self, wanted: &[PolicyRule]) -> Result<(), Status> {
+    fn check_rules(&self, requested: &[PolicyRule]) -> Result<(), Status> {
         let held = self.index.rules_for(self.user, self.metadata("namespace"));
-        let mut missing: Vec<String> =
-            rules::missing(&held, wanted).iter().map(PolicyRule::compact).collect();
+        let mut missing: Vec<String> = rules::uncovered_rules(&held, requested)
+            .iter()
+            .map(PolicyRule::compact_string)
+            .collect();
         if missing.is_empty() {
             return Ok(());
         }
         missing.sort();
         missing.dedup();
-        Err(self.refuse(&format!(
+        Err(self.forbidden(&format!(
             "user {:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}",
             self.user.name,
-            rules::quoted(&self.user.groups),
+            rules::quote_list(&self.user.groups),
             missing.join("\n"),
         )))
     }
 
-    fn refuse(&self, why: &str) -> Status {
-        Status::forbidden(GROUP, self.key.plural, self.metadata("name"), why)
+    fn forbidden(&self, message: &str) -> Status {
+        Status::forbidden(GROUP, self.key.plural, self.metadata("name"), message)
     }
 }
 
@@ -189,7 +192,7 @@ mod tests {
     #[test]
     fn user_cannot_grant_permissions_they_lack() {
         let index = index();
-        let lacks = "is attempting to grant RBAC permissions not currently held:\n";
+        let escalation_message = "is attempting to grant RBAC permissions not currently held:\n";
         let cases = [
             ("reader", resources::ROLES, role(&["get"]), None),
             (
@@ -198,7 +201,7 @@ mod tests {
                 role(&["get", "list"]),
                 Some(format!(
                     "roles.{GROUP} \"x\" is forbidden: user \"reader\" \
-                     (groups=[\"system:authenticated\"]) {lacks}{{APIGroups:[\"\"], \
+                     (groups=[\"system:authenticated\"]) {escalation_message}{{APIGroups:[\"\"], \
                      Resources:[\"pods\"], Verbs:[\"list\"]}}"
                 )),
             ),
@@ -209,7 +212,7 @@ mod tests {
                 binding("all"),
                 Some(format!(
                     "rolebindings.{GROUP} \"x\" is forbidden: user \"reader\" \
-                     (groups=[\"system:authenticated\"]) {lacks}{{APIGroups:[\"*\"], \
+                     (groups=[\"system:authenticated\"]) {escalation_message}{{APIGroups:[\"*\"], \
                      Resources:[\"*\"], Verbs:[\"*\"]}}"
                 )),
             ),
@@ -262,10 +265,10 @@ mod tests {
             new["metadata"]["labels"] =
                 json!({"rbac.authorization.k8s.io/aggregate-to-view": "true"});
         };
-        let refusal = check(&old, &labelled).unwrap_err();
+        let rejection = check(&old, &labelled).unwrap_err();
         assert!(
-            refusal.contains("attempting to grant RBAC permissions not currently held"),
-            "{refusal}"
+            rejection.contains("attempting to grant RBAC permissions not currently held"),
+            "{rejection}"
         );
         assert_eq!(
             check(&role(&["get"]), &labelled),
@@ -276,10 +279,10 @@ mod tests {
         aggregated["aggregationRule"] =
             json!({"clusterRoleSelectors": [{"matchLabels": {"a": "b"}}]});
         let emptied = |new: &mut Value| new["aggregationRule"] = Value::Null;
-        let refusal = check(&aggregated, &emptied).unwrap_err();
+        let rejection = check(&aggregated, &emptied).unwrap_err();
         assert!(
-            refusal.ends_with("must have cluster-admin privileges to use the aggregationRule"),
-            "{refusal}"
+            rejection.ends_with("must have cluster-admin privileges to use the aggregationRule"),
+            "{rejection}"
         );
     }
 }

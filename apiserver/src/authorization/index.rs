@@ -21,7 +21,7 @@ pub struct Index {
     roles: HashMap<ObjectName, Role>,
     bindings: HashMap<ObjectName, Binding>,
     /// Binding names, indexed by namespace and then by subject.
-    by_subject: HashMap<String, HashMap<Holder, BTreeSet<String>>>,
+    by_subject: HashMap<String, HashMap<Principal, BTreeSet<String>>>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -69,20 +69,21 @@ struct Subject {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Holder {
+enum Principal {
     User(String),
     Group(String),
 }
 
 impl Subject {
-    fn holder(&self, namespace: &str) -> Option<Holder> {
+    fn principal(&self, namespace: &str) -> Option<Principal> {
         match self.kind.as_str() {
-            "User" => Some(Holder::User(self.name.clone())),
-            "Group" => Some(Holder::Group(self.name.clone())),
+            "User" => Some(Principal::User(self.name.clone())),
+            "Group" => Some(Principal::Group(self.name.clone())),
             "ServiceAccount" => {
                 let namespace = if self.namespace.is_empty() { namespace } else { &self.namespace };
-                let complete = !namespace.is_empty();
-                complete.then(|| Holder::User(user::service_account_name(namespace, &self.name)))
+                let has_namespace = !namespace.is_empty();
+                has_namespace
+                    .then(|| Principal::User(user::service_account_name(namespace, &self.name)))
             }
             _ => None,
         }
@@ -106,7 +107,7 @@ impl RoleRef {
         (namespace.to_owned(), self.name.clone())
     }
 
-    fn not_found(&self) -> String {
+    fn not_found_message(&self) -> String {
         format!("{}.rbac.authorization.k8s.io {:?} not found", self.kind.to_lowercase(), self.name)
     }
 }
@@ -119,11 +120,13 @@ struct Grant<'a> {
 }
 
 impl Grant<'_> {
-    fn describe(&self, holders: &[Holder]) -> String {
+    fn describe(&self, principals: &[Principal]) -> String {
         let subjects = self.binding.subjects.iter().flatten();
         let subject = subjects
             .filter(|subject| {
-                subject.holder(self.namespace).is_some_and(|holder| holders.contains(&holder))
+                subject
+                    .principal(self.namespace)
+                    .is_some_and(|principal| principals.contains(&principal))
             })
             .map(|subject| subject.describe(self.namespace))
             .next()
@@ -152,31 +155,31 @@ impl Index {
     pub fn set_binding(&mut self, namespace: &str, name: &str, object: Option<&[u8]>) {
         let key = (namespace.to_owned(), name.to_owned());
         if let Some(old) = self.bindings.remove(&key) {
-            self.unlink(namespace, name, &old);
+            self.unindex_binding(namespace, name, &old);
         }
         let Some(binding) = decode::<Binding>(object, "binding", name) else { return };
-        let of_namespace = self.by_subject.entry(namespace.to_owned()).or_default();
-        for holder in
-            binding.subjects.iter().flatten().filter_map(|subject| subject.holder(namespace))
+        let bindings_by_subject = self.by_subject.entry(namespace.to_owned()).or_default();
+        for principal in
+            binding.subjects.iter().flatten().filter_map(|subject| subject.principal(namespace))
         {
-            of_namespace.entry(holder).or_default().insert(name.to_owned());
+            bindings_by_subject.entry(principal).or_default().insert(name.to_owned());
         }
         self.bindings.insert(key, binding);
     }
 
-    fn unlink(&mut self, namespace: &str, name: &str, binding: &Binding) {
-        let Some(of_namespace) = self.by_subject.get_mut(namespace) else { return };
-        for holder in
-            binding.subjects.iter().flatten().filter_map(|subject| subject.holder(namespace))
+    fn unindex_binding(&mut self, namespace: &str, name: &str, binding: &Binding) {
+        let Some(bindings_by_subject) = self.by_subject.get_mut(namespace) else { return };
+        for principal in
+            binding.subjects.iter().flatten().filter_map(|subject| subject.principal(namespace))
         {
-            if let Some(names) = of_namespace.get_mut(&holder) {
+            if let Some(names) = bindings_by_subject.get_mut(&principal) {
                 names.remove(name);
                 if names.is_empty() {
-                    of_namespace.remove(&holder);
+                    bindings_by_subject.remove(&principal);
                 }
             }
         }
-        if of_namespace.is_empty() {
+        if bindings_by_subject.is_empty() {
             self.by_subject.remove(namespace);
         }
     }
@@ -187,34 +190,34 @@ impl Index {
         if user.is_in(user::GROUP_MASTERS) {
             return Decision::Allow(String::new());
         }
-        let holders = holders(user);
+        let principals = principals(user);
         let mut errors: Vec<String> = Vec::new();
-        for grant in self.grants(&holders, &request.namespace) {
-            match self.rules_of(&grant.binding.role_ref, grant.namespace) {
+        for grant in self.grants(&principals, &request.namespace) {
+            match self.role_rules(&grant.binding.role_ref, grant.namespace) {
                 Some(rules) if rules.iter().any(|rule| rule.allows(request)) => {
                     return Decision::Allow(format!(
                         "RBAC: allowed by {}",
-                        grant.describe(&holders)
+                        grant.describe(&principals)
                     ));
                 }
                 Some(_) => {}
-                None => errors.push(grant.binding.role_ref.not_found()),
+                None => errors.push(grant.binding.role_ref.not_found_message()),
             }
         }
         errors.dedup();
         Decision::NoOpinion(match errors.as_slice() {
             [] => String::new(),
-            [one] => format!("RBAC: {one}"),
-            many => format!("RBAC: [{}]", many.join(", ")),
+            [error] => format!("RBAC: {error}"),
+            messages => format!("RBAC: [{}]", messages.join(", ")),
         })
     }
 
     /// All rules that a user holds in a namespace, including cluster-wide ones.
     #[must_use]
     pub fn rules_for(&self, user: &UserInfo, namespace: &str) -> Vec<PolicyRule> {
-        let holders = holders(user);
-        self.grants(&holders, namespace)
-            .filter_map(|grant| self.rules_of(&grant.binding.role_ref, grant.namespace))
+        let principals = principals(user);
+        self.grants(&principals, namespace)
+            .filter_map(|grant| self.role_rules(&grant.binding.role_ref, grant.namespace))
             .flatten()
             .cloned()
             .collect()
@@ -223,20 +226,20 @@ impl Index {
     /// Deduplicated error messages for nonexistent roles that the user is bound to in a namespace.
     #[must_use]
     pub fn missing_roles(&self, user: &UserInfo, namespace: &str) -> BTreeSet<String> {
-        let holders = holders(user);
-        self.grants(&holders, namespace)
+        let principals = principals(user);
+        self.grants(&principals, namespace)
             .filter(|grant| !self.roles.contains_key(&grant.binding.role_ref.key(grant.namespace)))
-            .map(|grant| grant.binding.role_ref.not_found())
+            .map(|grant| grant.binding.role_ref.not_found_message())
             .collect()
     }
 
     /// The rules of the role that a binding in `namespace` references; `None` if the role does not
     /// exist.
     #[must_use]
-    pub fn rules_of(&self, reference: &RoleRef, namespace: &str) -> Option<Vec<&PolicyRule>> {
+    pub fn role_rules(&self, reference: &RoleRef, namespace: &str) -> Option<Vec<&PolicyRule>> {
         let role = self.roles.get(&reference.key(namespace))?;
         let mut rules: Vec<&PolicyRule> = role.rules.iter().flatten().collect();
-        for selected in self.aggregated(role) {
+        for selected in self.aggregated_roles(role) {
             for rule in selected.rules.iter().flatten() {
                 if !rules.contains(&rule) {
                     rules.push(rule);
@@ -247,11 +250,11 @@ impl Index {
     }
 
     /// The ClusterRoles that a role's aggregation rule selects, sorted by name.
-    fn aggregated(&self, role: &Role) -> Vec<&Role> {
+    fn aggregated_roles(&self, role: &Role) -> Vec<&Role> {
         let Some(aggregation) = &role.aggregation_rule else { return Vec::new() };
         let selectors: Vec<LabelSelector> =
             aggregation.cluster_role_selectors.iter().map(LabelSelector::from_value).collect();
-        let mut found: Vec<(&ObjectName, &Role)> = self
+        let mut selected: Vec<(&ObjectName, &Role)> = self
             .roles
             .iter()
             .filter(|((namespace, _), _)| namespace.is_empty())
@@ -260,23 +263,26 @@ impl Index {
                 selectors.iter().any(|selector| selector.matches(&other.metadata.labels))
             })
             .collect();
-        found.sort_by_key(|(name, _)| *name);
-        found.into_iter().map(|(_, role)| role).collect()
+        selected.sort_by_key(|(name, _)| *name);
+        selected.into_iter().map(|(_, role)| role).collect()
     }
 
-    /// Bindings with any of `holders` as a subject: ClusterRoleBindings first, then the namespace's
-    /// RoleBindings.
+    /// Bindings with any of `principals` as a subject: ClusterRoleBindings first, then the
+    /// namespace's RoleBindings.
     fn grants<'a>(
         &'a self,
-        holders: &[Holder],
+        principals: &[Principal],
         namespace: &'a str,
     ) -> impl Iterator<Item = Grant<'a>> {
-        let own = if namespace.is_empty() { None } else { Some(namespace) };
+        let request_namespace = if namespace.is_empty() { None } else { Some(namespace) };
         let mut grants = Vec::new();
-        for namespace in std::iter::once("").chain(own) {
-            let Some(of_namespace) = self.by_subject.get(namespace) else { continue };
-            let names: BTreeSet<&String> =
-                holders.iter().filter_map(|holder| of_namespace.get(holder)).flatten().collect();
+        for namespace in std::iter::once("").chain(request_namespace) {
+            let Some(bindings_by_subject) = self.by_subject.get(namespace) else { continue };
+            let names: BTreeSet<&String> = principals
+                .iter()
+                .filter_map(|principal| bindings_by_subject.get(principal))
+                .flatten()
+                .collect();
             for binding_name in names {
                 if let Some(binding) =
                     self.bindings.get(&(namespace.to_owned(), binding_name.clone()))
@@ -289,9 +295,9 @@ impl Index {
     }
 }
 
-fn holders(user: &UserInfo) -> Vec<Holder> {
-    let groups = user.groups.iter().map(|group| Holder::Group(group.clone()));
-    std::iter::once(Holder::User(user.name.clone())).chain(groups).collect()
+fn principals(user: &UserInfo) -> Vec<Principal> {
+    let groups = user.groups.iter().map(|group| Principal::Group(group.clone()));
+    std::iter::once(Principal::User(user.name.clone())).chain(groups).collect()
 }
 
 fn decode<T: serde::de::DeserializeOwned>(

@@ -13,20 +13,20 @@ use super::Decision;
 use crate::metrics::reloads::Reloads;
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Decided {
+struct DecisionLabels {
     decision: &'static str,
     name: String,
     r#type: &'static str,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Asked {
+struct EvaluationLabels {
     name: String,
     result: &'static str,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Matched {
+struct MatchConditionLabels {
     name: String,
     r#type: &'static str,
 }
@@ -36,12 +36,12 @@ const TYPE: &str = "Webhook";
 
 #[derive(Clone)]
 pub struct Metrics {
-    decisions: Family<Decided, Counter>,
-    evaluations: Family<Asked, Counter>,
-    seconds: Family<Asked, Histogram>,
-    passed_over: Family<Asked, Counter>,
-    exclusions: Family<Matched, Counter>,
-    errors: Family<Matched, Counter>,
+    decisions: Family<DecisionLabels, Counter>,
+    evaluations: Family<EvaluationLabels, Counter>,
+    duration_seconds: Family<EvaluationLabels, Histogram>,
+    fail_open: Family<EvaluationLabels, Counter>,
+    exclusions: Family<MatchConditionLabels, Counter>,
+    errors: Family<MatchConditionLabels, Counter>,
     /// Reloads of the configuration file.
     pub reloads: Reloads,
 }
@@ -52,8 +52,8 @@ impl Metrics {
         Self {
             decisions: Family::default(),
             evaluations: Family::default(),
-            seconds: histograms(usual),
-            passed_over: Family::default(),
+            duration_seconds: histograms(usual),
+            fail_open: Family::default(),
             exclusions: Family::default(),
             errors: Family::default(),
             reloads: Reloads::new(server),
@@ -75,10 +75,10 @@ impl Metrics {
         registry.register(
             name("webhook_duration_seconds"),
             "Authorization webhook latency",
-            self.seconds.clone(),
+            self.duration_seconds.clone(),
         );
         let help = "Failed webhook calls that deferred to the next authorizer";
-        registry.register(name("webhook_evaluations_fail_open"), help, self.passed_over.clone());
+        registry.register(name("webhook_evaluations_fail_open"), help, self.fail_open.clone());
         let help = "Requests that a webhook's match conditions excluded";
         registry.register(name("match_condition_exclusions"), help, self.exclusions.clone());
         let help = "Errors in evaluating a webhook's match conditions";
@@ -87,37 +87,41 @@ impl Metrics {
     }
 
     /// Counts a webhook's final decision; "no opinion" is not counted.
-    pub fn decided(&self, name: &str, decision: &Decision) {
+    pub fn record_decision(&self, name: &str, decision: &Decision) {
         let decision = match decision {
             Decision::Allow(_) => "allowed",
             Decision::Deny(_) => "denied",
-            Decision::Error(failure) if failure.is_refusal => "denied",
+            Decision::Error(failure) if failure.is_denial => "denied",
             Decision::NoOpinion(_) | Decision::Error(_) => return,
         };
         self.decisions
-            .get_or_create(&Decided { decision, name: name.to_owned(), r#type: TYPE })
+            .get_or_create(&DecisionLabels { decision, name: name.to_owned(), r#type: TYPE })
             .inc();
     }
 
     /// Records a webhook call. `result` is `success`, `timeout` or `error`.
-    pub fn record_call(&self, name: &str, result: &'static str, took: Duration) {
-        let labels = Asked { name: name.to_owned(), result };
+    pub fn record_call(&self, name: &str, result: &'static str, duration: Duration) {
+        let labels = EvaluationLabels { name: name.to_owned(), result };
         self.evaluations.get_or_create(&labels).inc();
-        self.seconds.get_or_create(&labels).observe(took.as_secs_f64());
+        self.duration_seconds.get_or_create(&labels).observe(duration.as_secs_f64());
     }
 
     /// Counts a failed call that deferred to the next authorizer.
-    pub fn failed_open(&self, name: &str, result: &'static str) {
-        self.passed_over.get_or_create(&Asked { name: name.to_owned(), result }).inc();
+    pub fn record_fail_open(&self, name: &str, result: &'static str) {
+        self.fail_open.get_or_create(&EvaluationLabels { name: name.to_owned(), result }).inc();
     }
 
     /// Counts a request that a webhook's match conditions excluded.
     pub fn record_condition_exclusion(&self, name: &str) {
-        self.exclusions.get_or_create(&Matched { name: name.to_owned(), r#type: TYPE }).inc();
+        self.exclusions
+            .get_or_create(&MatchConditionLabels { name: name.to_owned(), r#type: TYPE })
+            .inc();
     }
 
     /// Counts a failure to evaluate a webhook's match conditions.
     pub fn record_condition_error(&self, name: &str) {
-        self.errors.get_or_create(&Matched { name: name.to_owned(), r#type: TYPE }).inc();
+        self.errors
+            .get_or_create(&MatchConditionLabels { name: name.to_owned(), r#type: TYPE })
+            .inc();
     }
 }

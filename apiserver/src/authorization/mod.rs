@@ -23,6 +23,6 @@ pub mod webhook;
 
 pub use access::Access;
 pub use attributes::{Attributes, Decision, Failure};
-pub use authorizer::{Authorizer, Rules};
+pub use authorizer::{Authorizer, BuiltInAuthorizers};
 pub use chain::{AuthorizationConfig, AuthorizerConfig};
 pub use index::Index;

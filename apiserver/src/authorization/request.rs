@@ -15,27 +15,29 @@ use crate::{
 impl ApiServer {
     /// Authorizes an API call and records the decision in its audit entry.
     pub(crate) async fn authorize_call(&self, call: &Call) -> Result<(), Status> {
-        let mut attributes = Attributes::of_request(&call.info);
-        if self.access.chain.have_webhook() {
-            attributes = attributes.with_labels(&call.info);
+        let mut attributes = Attributes::from_request(&call.info);
+        if self.access.chain.has_webhook() {
+            attributes = attributes.with_label_selector(&call.info);
         }
         let decision = self.access.decide(&call.user, &attributes).await?;
-        if let Some(entry) = &call.entry {
+        if let Some(entry) = &call.audit_entry {
             entry.decided(&decision);
         }
         decision
-            .or_refusal(&call.user, &attributes)
+            .into_result(&call.user, &attributes)
             .inspect_err(|status| controllers::log_denial(&call.user, status))
     }
 
     /// Requires `create` on the subresource to connect to a pod. A WebSocket upgrade is a GET, and
     /// read access must not allow running commands.
-    pub(crate) async fn may_connect(&self, call: &Call) -> Result<(), Status> {
-        let wanted = Attributes::of_request(&call.info);
-        if wanted.verb == "create" {
+    pub(crate) async fn authorize_connect(&self, call: &Call) -> Result<(), Status> {
+        let attributes = Attributes::from_request(&call.info);
+        if attributes.verb == "create" {
             Ok(())
         } else {
-            self.access.authorize(&call.user, &Attributes { verb: "create".into(), ..wanted }).await
+            self.access
+                .authorize(&call.user, &Attributes { verb: "create".into(), ..attributes })
+                .await
         }
     }
 
@@ -43,15 +45,19 @@ impl ApiServer {
     pub(crate) async fn impersonate(
         &self,
         call: &mut Call,
-        other: &Impersonation,
+        impersonation: &Impersonation,
     ) -> Result<(), Status> {
-        let way = self
-            .authorize_impersonation(&call.user, other, &Attributes::of_request(&call.info))
+        let mode = self
+            .authorize_impersonation(
+                &call.user,
+                impersonation,
+                &Attributes::from_request(&call.info),
+            )
             .await?;
-        if let Some(entry) = &call.entry {
-            entry.impersonates(&way.user, way.constraint);
+        if let Some(entry) = &call.audit_entry {
+            entry.impersonates(&mode.user, mode.constraint);
         }
-        call.user = way.user.into();
+        call.user = mode.user.into();
         Ok(())
     }
 
@@ -60,42 +66,45 @@ impl ApiServer {
     pub(crate) async fn authorize_impersonation(
         &self,
         user: &UserInfo,
-        other: &Impersonation,
+        impersonation: &Impersonation,
         request: &Attributes,
     ) -> Result<Mode, Status> {
-        let mut ways = other.candidate_modes(user, request);
-        if let Some(mode) = ways.iter().find(|mode| self.authenticator.is_reserved(&mode.user.name))
+        let mut modes = impersonation.candidate_modes(user, request);
+        if let Some(mode) =
+            modes.iter().find(|mode| self.authenticator.is_reserved(&mode.user.name))
         {
             return Err(Status::forbidden("", "users", &mode.user.name, controllers::RESERVED));
         }
-        let may = |need: &Attributes| {
-            self.access.chain.allow_at_once(&self.access.authorizer, user, need)
+        let is_allowed = |permission: &Attributes| {
+            self.access.chain.first_step_allows(&self.access.authorizer, user, permission)
         };
-        if let Some(open) =
-            ways.iter().position(|way| way.flaw.is_none() && way.needs.iter().all(may))
-        {
-            return Ok(ways.swap_remove(open));
+        if let Some(index) = modes.iter().position(|candidate| {
+            candidate.flaw.is_none() && candidate.needs.iter().all(is_allowed)
+        }) {
+            return Ok(modes.swap_remove(index));
         }
-        let mut refused = None;
-        for way in ways {
-            match self.check_mode(user, &way).await {
-                Ok(()) => return Ok(way),
+        let mut error = None;
+        for candidate in modes {
+            match self.check_mode(user, &candidate).await {
+                Ok(()) => return Ok(candidate),
                 // A mode that could not be checked may be allowed, so its error takes precedence
                 // over a denial.
-                Err(status) if status.code != 403 => refused = Some(status),
-                Err(status) => drop(refused.get_or_insert(status)),
+                Err(status) if status.code != 403 => error = Some(status),
+                Err(status) => drop(error.get_or_insert(status)),
             }
         }
-        Err(refused.unwrap_or_else(|| {
+        Err(error.unwrap_or_else(|| {
             Status::internal_error("no impersonation mode applies to the request")
         }))
     }
 
     /// Fails with 403 if the user may not use a mode.
     async fn check_mode(&self, user: &UserInfo, mode: &Mode) -> Result<(), Status> {
-        for need in &mode.needs {
-            self.access.authorize(user, need).await?;
+        for permission in &mode.needs {
+            self.access.authorize(user, permission).await?;
         }
-        mode.flaw.as_ref().map_or(Ok(()), |(attributes, why)| Err(attributes.forbidden(user, why)))
+        mode.flaw
+            .as_ref()
+            .map_or(Ok(()), |(attributes, message)| Err(attributes.forbidden(user, message)))
     }
 }

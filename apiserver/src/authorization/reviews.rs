@@ -25,7 +25,7 @@ use crate::auth::UserInfo;
 #[serde(rename_all = "camelCase", default)]
 struct Spec {
     resource_attributes: Option<ResourceAttributes>,
-    non_resource_attributes: Option<PathAttributes>,
+    non_resource_attributes: Option<NonResourceAttributes>,
     user: String,
     groups: Option<Vec<String>>,
     uid: String,
@@ -57,9 +57,9 @@ struct Selector {
 impl Selector {
     /// Parses a field selector. Invalid requirements are dropped, which only broadens the access
     /// being checked.
-    fn fields(&self) -> ParsedSelector<FieldSelector> {
+    fn parse_fields(&self) -> ParsedSelector<FieldSelector> {
         if !self.raw_selector.is_empty() {
-            return ParsedSelector::of_text(FieldSelector::parse(&self.raw_selector).ok());
+            return ParsedSelector::from_raw(FieldSelector::parse(&self.raw_selector).ok());
         }
         let term = |requirement: &Value| {
             let [value] = requirement["values"].as_array()?.as_slice() else { return None };
@@ -71,35 +71,38 @@ impl Selector {
             let path = requirement["key"].as_str().unwrap_or_default().to_owned();
             Some(FieldTerm { path, equal, value: value.as_str()?.to_owned() })
         };
-        let (terms, ignored) = self.readable(term);
+        let (terms, ignored) = self.parse_requirements(term);
         ParsedSelector { selector: FieldSelector { terms }, ignored }
     }
 
     /// Parses a label selector, dropping invalid requirements.
-    fn labels(&self) -> ParsedSelector<LabelSelector> {
+    fn parse_labels(&self) -> ParsedSelector<LabelSelector> {
         if !self.raw_selector.is_empty() {
-            return ParsedSelector::of_text(LabelSelector::parse(&self.raw_selector).ok());
+            return ParsedSelector::from_raw(LabelSelector::parse(&self.raw_selector).ok());
         }
         let expression = |requirement: &Value| {
             let selector = json!({ "matchExpressions": [requirement] });
             At::root(&selector).is_label_selector(&mut Vec::new()).then(|| requirement.clone())
         };
-        let (expressions, ignored) = self.readable(expression);
+        let (expressions, ignored) = self.parse_requirements(expression);
         ParsedSelector {
             selector: LabelSelector::from_value(&json!({ "matchExpressions": expressions })),
             ignored,
         }
     }
 
-    fn readable<T>(&self, read: impl Fn(&Value) -> Option<T>) -> (Vec<T>, Option<&'static str>) {
-        let all = self.requirements.as_deref().unwrap_or_default();
-        let readable: Vec<T> = all.iter().filter_map(read).collect();
-        let ignored = match (readable.len(), all.len()) {
-            (some, all) if some == all => None,
+    fn parse_requirements<T>(
+        &self,
+        parse: impl Fn(&Value) -> Option<T>,
+    ) -> (Vec<T>, Option<&'static str>) {
+        let requirements = self.requirements.as_deref().unwrap_or_default();
+        let parsed: Vec<T> = requirements.iter().filter_map(parse).collect();
+        let ignored = match (parsed.len(), requirements.len()) {
+            (parsed_count, requirements) if parsed_count == requirements => None,
             (0, _) => Some("ignored"),
             _ => Some("partially ignored"),
         };
-        (readable, ignored)
+        (parsed, ignored)
     }
 }
 
@@ -111,7 +114,7 @@ struct ParsedSelector<S> {
 }
 
 impl<S: Default> ParsedSelector<S> {
-    fn of_text(parsed: Option<S>) -> Self {
+    fn from_raw(parsed: Option<S>) -> Self {
         match parsed {
             Some(selector) => Self { selector, ignored: None },
             None => Self { selector: S::default(), ignored: Some("ignored") },
@@ -120,25 +123,25 @@ impl<S: Default> ParsedSelector<S> {
 }
 
 /// A parsed access review.
-pub struct Query {
+pub struct AccessReview {
     /// The user whose access is checked.
     pub user: UserInfo,
     /// The action to authorize.
-    pub wanted: Attributes,
-    /// Messages about invalid selectors that were omitted from `wanted`.
-    ignored: Vec<String>,
+    pub attributes: Attributes,
+    /// Messages about invalid selectors that were omitted from `attributes`.
+    selector_errors: Vec<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct PathAttributes {
+struct NonResourceAttributes {
     path: String,
     verb: String,
 }
 
 /// Returns the review with its type metadata and status set.
 #[must_use]
-pub fn answered(key: &ResourceKey, mut review: Value, status: Value) -> Value {
+pub fn with_status(key: &ResourceKey, mut review: Value, status: Value) -> Value {
     review["kind"] = json!(key.kind);
     review["apiVersion"] = json!(key.api_version());
     if !review["metadata"].is_object() {
@@ -153,49 +156,49 @@ pub fn answered(key: &ResourceKey, mut review: Value, status: Value) -> Value {
 ///
 /// # Errors
 /// 422 if fields are missing or conflict.
-pub fn parse_query(
+pub fn parse_access_review(
     key: &ResourceKey,
     namespace: &str,
     user: &UserInfo,
     review: &Value,
-) -> Result<Query, Status> {
+) -> Result<AccessReview, Status> {
     let spec = Option::<Spec>::deserialize(&review["spec"])
         .map_err(|error| Status::bad_request(error.to_string()))?
         .unwrap_or_default();
-    let about_self = *key == SELF_SUBJECT_ACCESS_REVIEWS;
-    let errors = validation::all(key, namespace, &spec, &review["metadata"]);
+    let is_self_review = *key == SELF_SUBJECT_ACCESS_REVIEWS;
+    let errors = validation::validate(key, namespace, &spec, &review["metadata"]);
     if !errors.is_empty() {
         // Kubernetes' error includes only the group, without kind or name.
         return Err(Status::invalid(key.group, "", "", &errors));
     }
-    if !about_self && *key != SUBJECT_ACCESS_REVIEWS && *key != LOCAL_SUBJECT_ACCESS_REVIEWS {
+    if !is_self_review && *key != SUBJECT_ACCESS_REVIEWS && *key != LOCAL_SUBJECT_ACCESS_REVIEWS {
         return Err(Status::no_such_path());
     }
-    let (wanted, ignored) = attributes(&spec);
-    let user = if about_self {
+    let (requested, ignored) = parse_attributes(&spec);
+    let user = if is_self_review {
         user.clone()
     } else {
         let groups = spec.groups.unwrap_or_default();
         let extra = spec.extra.unwrap_or_default();
         UserInfo { name: spec.user, groups, uid: spec.uid, extra }
     };
-    Ok(Query { user, wanted, ignored })
+    Ok(AccessReview { user, attributes: requested, selector_errors: ignored })
 }
 
-impl Query {
+impl AccessReview {
     /// Builds the review's status from the decision.
     #[must_use]
-    pub fn answered(self, decision: Decision) -> Value {
+    pub fn into_status(self, decision: Decision) -> Value {
         let mut status = json!({"allowed": decision.is_allowed()});
-        let (reason, error, is_refusal) = match decision {
+        let (reason, error, is_denial) = match decision {
             Decision::Allow(reason) | Decision::NoOpinion(reason) => (reason, None, false),
             Decision::Deny(reason) => (reason, None, true),
-            Decision::Error(failure) => (failure.reason, Some(failure.error), failure.is_refusal),
+            Decision::Error(failure) => (failure.reason, Some(failure.error), failure.is_denial),
         };
-        if is_refusal {
+        if is_denial {
             status["denied"] = json!(true);
         }
-        let errors: Vec<String> = error.into_iter().chain(self.ignored).collect();
+        let errors: Vec<String> = error.into_iter().chain(self.selector_errors).collect();
         for (field, text) in [("reason", reason), ("evaluationError", errors.join("; "))] {
             if !text.is_empty() {
                 status[field] = json!(text);
@@ -206,18 +209,19 @@ impl Query {
 }
 
 /// A review's authorization attributes, and messages about selectors that failed to parse.
-fn attributes(spec: &Spec) -> (Attributes, Vec<String>) {
+fn parse_attributes(spec: &Spec) -> (Attributes, Vec<String>) {
     if let Some(path) = &spec.non_resource_attributes {
-        return (Attributes::of_path(&path.verb, &path.path), Vec::new());
+        return (Attributes::non_resource(&path.verb, &path.path), Vec::new());
     }
     let Some(resource) = &spec.resource_attributes else { return <_>::default() };
-    let fields = resource.field_selector.as_ref().map(Selector::fields).unwrap_or_default();
-    let labels = resource.label_selector.as_ref().map(Selector::labels).unwrap_or_default();
+    let fields = resource.field_selector.as_ref().map(Selector::parse_fields).unwrap_or_default();
+    let labels = resource.label_selector.as_ref().map(Selector::parse_labels).unwrap_or_default();
     let ignored = [("fieldSelector", fields.ignored), ("labelSelector", labels.ignored)];
-    let ignored = ignored.into_iter().filter_map(|(selector, how)| {
-        how.map(|how| format!("spec.resourceAttributes.{selector} {how} due to parse error"))
+    let ignored = ignored.into_iter().filter_map(|(selector, extent)| {
+        extent
+            .map(|extent| format!("spec.resourceAttributes.{selector} {extent} due to parse error"))
     });
-    let wanted = Attributes {
+    let attributes = Attributes {
         verb: resource.verb.clone(),
         group: resource.group.clone(),
         // An empty version means all versions.
@@ -231,10 +235,10 @@ fn attributes(spec: &Spec) -> (Attributes, Vec<String>) {
         namespace: resource.namespace.clone(),
         name: resource.name.clone(),
         path: String::new(),
-        fields: fields.selector,
-        labels: labels.selector,
+        field_selector: fields.selector,
+        label_selector: labels.selector,
     };
-    (wanted, ignored.collect())
+    (attributes, ignored.collect())
 }
 
 /// Lists a user's RBAC rules in a namespace. Sets `incomplete` if the Node authorizer or a webhook
@@ -255,11 +259,11 @@ pub fn rules_status(
     let rules = authorizer.roles().rules_for(user, namespace);
     let (resource, path): (Vec<&PolicyRule>, Vec<&PolicyRule>) =
         rules.iter().partition(|rule| rule.non_resource_urls.is_empty());
-    let silent = |name: &str, decides: bool| {
-        decides.then(|| format!("{name} authorizer does not support user rule resolution"))
+    let unsupported_error = |name: &str, applies: bool| {
+        applies.then(|| format!("{name} authorizer does not support user rule resolution"))
     };
-    let node = silent("node", authorizer.node(user).is_some());
-    let webhook = silent("webhook", has_webhook);
+    let node = unsupported_error("node", authorizer.node_name(user).is_some());
+    let webhook = unsupported_error("webhook", has_webhook);
     // A missing role does not make the list incomplete.
     let incomplete = node.is_some() || webhook.is_some();
     let missing = authorizer.roles().missing_roles(user, namespace);
@@ -268,8 +272,8 @@ pub fn rules_status(
         json!({"resourceRules": resource, "nonResourceRules": path, "incomplete": incomplete});
     match errors.as_slice() {
         [] => {}
-        [one] => status["evaluationError"] = json!(one),
-        all => status["evaluationError"] = json!(format!("[{}]", all.join(", "))),
+        [error] => status["evaluationError"] = json!(error),
+        messages => status["evaluationError"] = json!(format!("[{}]", messages.join(", "))),
     }
     Ok(status)
 }
@@ -297,16 +301,16 @@ mod tests {
         Authorizer::with_roles(index)
     }
 
-    fn ask(key: &ResourceKey, namespace: &str, spec: &Value) -> Result<Value, String> {
+    fn review_status(key: &ResourceKey, namespace: &str, spec: &Value) -> Result<Value, String> {
         let alice = UserInfo::authenticated("alice", [""; 0]);
         let authorizer = authorizer();
         if *key == SELF_SUBJECT_RULES_REVIEWS {
             return rules_status(&authorizer, false, &alice, spec).map_err(|status| status.message);
         }
-        parse_query(key, namespace, &alice, &json!({"spec": spec}))
+        parse_access_review(key, namespace, &alice, &json!({"spec": spec}))
             .map(|query| {
-                let decision = authorizer.authorize(&query.user, &query.wanted);
-                query.answered(decision)
+                let decision = authorizer.authorize(&query.user, &query.attributes);
+                query.into_status(decision)
             })
             .map_err(|status| status.message)
     }
@@ -363,7 +367,7 @@ mod tests {
             ),
         ];
         for (key, namespace, spec, expected) in cases {
-            assert_eq!(ask(&key, namespace, &spec), expected, "{} {spec}", key.kind);
+            assert_eq!(review_status(&key, namespace, &spec), expected, "{} {spec}", key.kind);
         }
     }
 
@@ -372,10 +376,10 @@ mod tests {
         let handle = crate::testing::server().await;
         let path = "/apis/authorization.k8s.io/v1/namespaces/default/localsubjectaccessreviews";
         for (namespace, expected) in [("", 201), ("default", 201), ("kube-system", 400)] {
-            let wanted = json!({"verb": "get", "resource": "pods", "namespace": "default"});
+            let attributes = json!({"verb": "get", "resource": "pods", "namespace": "default"});
             let review = json!({
                 "metadata": {"namespace": namespace},
-                "spec": {"user": "ann", "resourceAttributes": wanted},
+                "spec": {"user": "ann", "resourceAttributes": attributes},
             });
             let (code, body) = crate::testing::call(
                 &handle,
@@ -392,21 +396,21 @@ mod tests {
 
     #[test]
     fn review_allows_node_to_list_only_its_own_pods() {
-        let asks = |selector: Value| {
+        let is_allowed = |selector: Value| {
             let attributes = json!({"verb": "list", "resource": "pods", "fieldSelector": selector});
             let spec = json!({
                 "user": "system:node:n",
                 "groups": ["system:nodes"],
                 "resourceAttributes": attributes,
             });
-            let query = parse_query(
+            let query = parse_access_review(
                 &SUBJECT_ACCESS_REVIEWS,
                 "",
                 &UserInfo::anonymous(),
                 &json!({"spec": spec}),
             )
             .unwrap();
-            authorizer().authorize(&query.user, &query.wanted).is_allowed()
+            authorizer().authorize(&query.user, &query.attributes).is_allowed()
         };
         let requirement = |operator: &str, node: &str| {
             json!({
@@ -415,29 +419,32 @@ mod tests {
                 "values": [node],
             })
         };
-        let any = json!({"key": "spec.nodeName", "operator": "Exists"});
-        assert!(asks(json!({"rawSelector": "spec.nodeName=n"})));
-        assert!(asks(json!({"requirements": [requirement("In", "n")]})));
-        for other in [requirement("In", "m"), requirement("NotIn", "n"), any] {
-            assert!(!asks(json!({"requirements": [other]})), "{other}");
+        let exists = json!({"key": "spec.nodeName", "operator": "Exists"});
+        assert!(is_allowed(json!({"rawSelector": "spec.nodeName=n"})));
+        assert!(is_allowed(json!({"requirements": [requirement("In", "n")]})));
+        for other in [requirement("In", "m"), requirement("NotIn", "n"), exists] {
+            assert!(!is_allowed(json!({"requirements": [other]})), "{other}");
         }
     }
 
     #[test]
     fn unparsable_selector_is_reported_in_evaluation_error() {
         let list = |selectors: Value| {
-            let mut wanted = json!({"verb": "list", "resource": "pods", "namespace": "a"});
-            wanted.as_object_mut().unwrap().extend(selectors.as_object().unwrap().clone());
-            let answer =
-                ask(&SELF_SUBJECT_ACCESS_REVIEWS, "", &json!({"resourceAttributes": wanted}))
-                    .unwrap();
-            answer["evaluationError"].as_str().unwrap_or_default().to_owned()
+            let mut attributes = json!({"verb": "list", "resource": "pods", "namespace": "a"});
+            attributes.as_object_mut().unwrap().extend(selectors.as_object().unwrap().clone());
+            let response = review_status(
+                &SELF_SUBJECT_ACCESS_REVIEWS,
+                "",
+                &json!({"resourceAttributes": attributes}),
+            )
+            .unwrap();
+            response["evaluationError"].as_str().unwrap_or_default().to_owned()
         };
-        let good = json!({"key": "a", "operator": "In", "values": ["b"]});
-        let bad = json!({"key": "a", "operator": "Near"});
+        let valid = json!({"key": "a", "operator": "In", "values": ["b"]});
+        let invalid = json!({"key": "a", "operator": "Near"});
         assert_eq!(
             list(json!({
-                "fieldSelector": {"requirements": [good]},
+                "fieldSelector": {"requirements": [valid]},
                 "labelSelector": {"rawSelector": "a in (b)"},
             })),
             ""
@@ -445,7 +452,7 @@ mod tests {
         assert_eq!(
             list(json!({
                 "fieldSelector": {"rawSelector": "a=b=c"},
-                "labelSelector": {"requirements": [good, bad]},
+                "labelSelector": {"requirements": [valid, invalid]},
             })),
             "spec.resourceAttributes.fieldSelector ignored due to parse error; \
              spec.resourceAttributes.labelSelector partially ignored due to parse error"
@@ -454,7 +461,8 @@ mod tests {
 
     #[test]
     fn rules_are_listed_for_a_namespace() {
-        let status = ask(&SELF_SUBJECT_RULES_REVIEWS, "", &json!({"namespace": "a"})).unwrap();
+        let status =
+            review_status(&SELF_SUBJECT_RULES_REVIEWS, "", &json!({"namespace": "a"})).unwrap();
         assert_eq!(
             status["resourceRules"],
             json!([{"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]}])
@@ -463,7 +471,7 @@ mod tests {
             status["nonResourceRules"],
             json!([{"verbs": ["get"], "nonResourceURLs": ["/healthz"]}])
         );
-        assert!(ask(&SELF_SUBJECT_RULES_REVIEWS, "", &json!({})).is_err());
+        assert!(review_status(&SELF_SUBJECT_RULES_REVIEWS, "", &json!({})).is_err());
         assert_eq!((&status["incomplete"], status.get("evaluationError")), (&json!(false), None));
         let alice = UserInfo::authenticated("alice", [""; 0]);
         let status = rules_status(&authorizer(), true, &alice, &json!({"namespace": "a"})).unwrap();

@@ -38,16 +38,16 @@ fn nullable<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
-fn has(list: &[String], item: &str) -> bool {
-    list.iter().any(|own| own == item)
+fn contains(list: &[String], item: &str) -> bool {
+    list.iter().any(|entry| entry == item)
 }
 
-fn has_or_star(list: &[String], item: &str) -> bool {
-    list.iter().any(|own| own == item || own == "*")
+fn contains_or_wildcard(list: &[String], item: &str) -> bool {
+    list.iter().any(|entry| entry == item || entry == "*")
 }
 
-fn has_all(list: &[String], items: &[String]) -> bool {
-    items.iter().all(|item| has(list, item))
+fn contains_all(list: &[String], items: &[String]) -> bool {
+    items.iter().all(|item| contains(list, item))
 }
 
 impl PolicyRule {
@@ -55,9 +55,9 @@ impl PolicyRule {
     #[must_use]
     pub fn resources(verbs: &[&str], groups: &[&str], resources: &[&str]) -> Self {
         Self {
-            verbs: owned(verbs),
-            api_groups: owned(groups),
-            resources: owned(resources),
+            verbs: to_strings(verbs),
+            api_groups: to_strings(groups),
+            resources: to_strings(resources),
             ..Self::default()
         }
     }
@@ -65,71 +65,78 @@ impl PolicyRule {
     /// Creates a rule for non-resource URLs.
     #[must_use]
     pub fn paths(verbs: &[&str], paths: &[&str]) -> Self {
-        Self { verbs: owned(verbs), non_resource_urls: owned(paths), ..Self::default() }
+        Self { verbs: to_strings(verbs), non_resource_urls: to_strings(paths), ..Self::default() }
     }
 
     /// Restricts the rule to these resource names.
     #[must_use]
-    pub fn named(mut self, names: &[&str]) -> Self {
-        self.resource_names = owned(names);
+    pub fn with_resource_names(mut self, names: &[&str]) -> Self {
+        self.resource_names = to_strings(names);
         self
     }
 
     /// Whether the rule allows a request.
     #[must_use]
     pub fn allows(&self, request: &Attributes) -> bool {
-        if !has_or_star(&self.verbs, &request.verb) {
+        if !contains_or_wildcard(&self.verbs, &request.verb) {
             return false;
         }
         if !request.is_resource() {
-            return self.non_resource_urls.iter().any(|own| path_matches(own, &request.path));
+            return self
+                .non_resource_urls
+                .iter()
+                .any(|pattern| path_matches(pattern, &request.path));
         }
-        has_or_star(&self.api_groups, &request.group)
+        contains_or_wildcard(&self.api_groups, &request.group)
             && self
                 .resources
                 .iter()
-                .any(|own| resource_matches(own, &request.resource, &request.subresource))
-            && (self.resource_names.is_empty() || has(&self.resource_names, &request.name))
+                .any(|pattern| resource_matches(pattern, &request.resource, &request.subresource))
+            && (self.resource_names.is_empty() || contains(&self.resource_names, &request.name))
     }
 
     /// Whether everything that `other` allows is allowed by this one rule.
     fn covers(&self, other: &Self) -> bool {
-        let all = |own: &[String], others: &[String]| has(own, "*") || has_all(own, others);
-        let names = if other.resource_names.is_empty() {
+        let covers_all = |granted: &[String], requested: &[String]| {
+            contains(granted, "*") || contains_all(granted, requested)
+        };
+        let covers_names = if other.resource_names.is_empty() {
             self.resource_names.is_empty()
         } else {
-            self.resource_names.is_empty() || has_all(&self.resource_names, &other.resource_names)
+            self.resource_names.is_empty()
+                || contains_all(&self.resource_names, &other.resource_names)
         };
-        names
-            && all(&self.verbs, &other.verbs)
-            && all(&self.api_groups, &other.api_groups)
+        covers_names
+            && covers_all(&self.verbs, &other.verbs)
+            && covers_all(&self.api_groups, &other.api_groups)
             && other.resources.iter().all(|resource| {
                 let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
-                self.resources.iter().any(|own| resource_matches(own, resource, subresource))
+                self.resources
+                    .iter()
+                    .any(|granted| resource_matches(granted, resource, subresource))
             })
-            && other
-                .non_resource_urls
-                .iter()
-                .all(|path| self.non_resource_urls.iter().any(|own| path_matches(own, path)))
+            && other.non_resource_urls.iter().all(|path| {
+                self.non_resource_urls.iter().any(|granted| path_matches(granted, path))
+            })
     }
 
     /// Splits the rule into equivalent rules with at most one group, resource, name, path and verb
     /// each.
-    fn atoms(&self) -> Vec<Self> {
-        let one = |text: &String| vec![text.clone()];
+    fn break_down(&self) -> Vec<Self> {
+        let singleton = |text: &String| vec![text.clone()];
         let names: Vec<Vec<String>> = if self.resource_names.is_empty() {
             vec![Vec::new()]
         } else {
-            self.resource_names.iter().map(one).collect()
+            self.resource_names.iter().map(singleton).collect()
         };
         let mut atoms = Vec::new();
         for group in &self.api_groups {
             for resource in &self.resources {
                 for verb in &self.verbs {
                     atoms.extend(names.iter().map(|names| Self {
-                        verbs: one(verb),
-                        api_groups: one(group),
-                        resources: one(resource),
+                        verbs: singleton(verb),
+                        api_groups: singleton(group),
+                        resources: singleton(resource),
                         resource_names: names.clone(),
                         non_resource_urls: Vec::new(),
                     }));
@@ -138,8 +145,8 @@ impl PolicyRule {
         }
         for path in &self.non_resource_urls {
             atoms.extend(self.verbs.iter().map(|verb| Self {
-                verbs: one(verb),
-                non_resource_urls: one(path),
+                verbs: singleton(verb),
+                non_resource_urls: singleton(path),
                 ..Self::default()
             }));
         }
@@ -148,7 +155,7 @@ impl PolicyRule {
 
     /// Formats the rule on one line, for error messages.
     #[must_use]
-    pub fn compact(&self) -> String {
+    pub fn compact_string(&self) -> String {
         let parts = [
             ("APIGroups", &self.api_groups),
             ("Resources", &self.resources),
@@ -159,18 +166,18 @@ impl PolicyRule {
         let parts: Vec<String> = parts
             .into_iter()
             .filter(|(_, list)| !list.is_empty())
-            .map(|(name, list)| format!("{name}:{}", quoted(list)))
+            .map(|(name, list)| format!("{name}:{}", quote_list(list)))
             .collect();
         format!("{{{}}}", parts.join(", "))
     }
 }
 
-fn owned(list: &[&str]) -> Vec<String> {
+fn to_strings(list: &[&str]) -> Vec<String> {
     list.iter().map(|&text| text.to_owned()).collect()
 }
 
 /// Formats a list like Go's `%q`.
-pub(super) fn quoted(list: &[String]) -> String {
+pub(super) fn quote_list(list: &[String]) -> String {
     format!("[{}]", list.iter().map(|text| format!("{text:?}")).collect::<Vec<_>>().join(" "))
 }
 
@@ -195,22 +202,22 @@ fn path_matches(rule: &str, path: &str) -> bool {
     rule == path || rule.strip_suffix('*').is_some_and(|prefix| path.starts_with(prefix))
 }
 
-/// The permissions in `wanted` that `held` does not cover, merged by resource.
+/// The permissions in `requested` that `held` does not cover, merged by resource.
 #[must_use]
-pub fn missing(held: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
+pub fn uncovered_rules(held: &[PolicyRule], requested: &[PolicyRule]) -> Vec<PolicyRule> {
     let mut missing: Vec<PolicyRule> = Vec::new();
-    for atom in wanted.iter().flat_map(PolicyRule::atoms) {
-        if held.iter().any(|own| own.covers(&atom)) {
+    for atom in requested.iter().flat_map(PolicyRule::break_down) {
+        if held.iter().any(|rule| rule.covers(&atom)) {
             continue;
         }
-        let alike = |known: &&mut PolicyRule| {
+        let has_same_target = |merged: &&mut PolicyRule| {
             atom.non_resource_urls.is_empty()
-                && known.api_groups == atom.api_groups
-                && known.resources == atom.resources
-                && known.resource_names == atom.resource_names
+                && merged.api_groups == atom.api_groups
+                && merged.resources == atom.resources
+                && merged.resource_names == atom.resource_names
         };
-        match missing.iter_mut().find(alike) {
-            Some(known) => known.verbs.extend(atom.verbs),
+        match missing.iter_mut().find(has_same_target) {
+            Some(merged) => merged.verbs.extend(atom.verbs),
             None => missing.push(atom),
         }
     }
@@ -250,29 +257,41 @@ mod tests {
                 request("delete", "apps", "deployments/scale", "x"),
                 true,
             ),
-            (rule(&["get"], &[""], &["pods"]).named(&["x"]), request("get", "", "pods", "x"), true),
             (
-                rule(&["get"], &[""], &["pods"]).named(&["x"]),
+                rule(&["get"], &[""], &["pods"]).with_resource_names(&["x"]),
+                request("get", "", "pods", "x"),
+                true,
+            ),
+            (
+                rule(&["get"], &[""], &["pods"]).with_resource_names(&["x"]),
                 request("get", "", "pods", "y"),
                 false,
             ),
             (
-                rule(&["create"], &[""], &["pods"]).named(&["x"]),
+                rule(&["create"], &[""], &["pods"]).with_resource_names(&["x"]),
                 request("create", "", "pods", ""),
                 false,
             ),
-            (rule(&["*"], &["*"], &["*"]), Attributes::of_path("get", "/healthz"), false),
+            (rule(&["*"], &["*"], &["*"]), Attributes::non_resource("get", "/healthz"), false),
             (
                 PolicyRule::paths(&["get"], &["/healthz"]),
-                Attributes::of_path("get", "/healthz"),
+                Attributes::non_resource("get", "/healthz"),
                 true,
             ),
-            (PolicyRule::paths(&["get"], &["/api/*"]), Attributes::of_path("get", "/api/v1"), true),
-            (PolicyRule::paths(&["get"], &["/api/*"]), Attributes::of_path("get", "/api"), false),
-            (PolicyRule::paths(&["*"], &["*"]), Attributes::of_path("post", "/x"), true),
+            (
+                PolicyRule::paths(&["get"], &["/api/*"]),
+                Attributes::non_resource("get", "/api/v1"),
+                true,
+            ),
+            (
+                PolicyRule::paths(&["get"], &["/api/*"]),
+                Attributes::non_resource("get", "/api"),
+                false,
+            ),
+            (PolicyRule::paths(&["*"], &["*"]), Attributes::non_resource("post", "/x"), true),
         ];
         for (rule, request, allowed) in cases {
-            assert_eq!(rule.allows(&request), allowed, "{} for {request:?}", rule.compact());
+            assert_eq!(rule.allows(&request), allowed, "{} for {request:?}", rule.compact_string());
         }
     }
 
@@ -302,7 +321,7 @@ mod tests {
                 &[r#"{APIGroups:[""], Resources:["pods"], Verbs:["list" "watch"]}"#],
             ),
             (
-                vec![rule(&["get"], &[""], &["pods"]).named(&["x"])],
+                vec![rule(&["get"], &[""], &["pods"]).with_resource_names(&["x"])],
                 vec![rule(&["get"], &[""], &["pods"])],
                 &[r#"{APIGroups:[""], Resources:["pods"], Verbs:["get"]}"#],
             ),
@@ -317,10 +336,10 @@ mod tests {
                 &[r#"{NonResourceURLs:["/metrics"], Verbs:["get"]}"#],
             ),
         ];
-        for (held, wanted, expected) in cases {
+        for (held, requested, expected) in cases {
             let found: Vec<String> =
-                missing(&held, &wanted).iter().map(PolicyRule::compact).collect();
-            assert_eq!(found, expected, "{wanted:?}");
+                uncovered_rules(&held, &requested).iter().map(PolicyRule::compact_string).collect();
+            assert_eq!(found, expected, "{requested:?}");
         }
     }
 
@@ -328,6 +347,6 @@ mod tests {
     fn null_rule_lists_deserialize_as_empty() {
         let rule: PolicyRule =
             serde_json::from_str(r#"{"verbs":["get"],"resources":null}"#).unwrap_or_default();
-        assert_eq!(rule, PolicyRule { verbs: owned(&["get"]), ..PolicyRule::default() });
+        assert_eq!(rule, PolicyRule { verbs: to_strings(&["get"]), ..PolicyRule::default() });
     }
 }

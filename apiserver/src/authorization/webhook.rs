@@ -35,6 +35,7 @@ pub struct Settings {
     pub timeout: Duration,
     /// `failurePolicy: Deny`: a failure rejects the request instead of deferring to the next
     /// authorizer.
+    #[deprecated(note = "is_strict=>denies_on_failure")]
     pub is_strict: bool,
     /// Match conditions; a request is sent to the webhook only if all are true.
     pub conditions: Vec<Condition>,
@@ -54,11 +55,11 @@ impl Webhook {
     }
 
     /// The decision for a failure, according to the failure policy.
-    fn failed(&self, error: String) -> Decision {
+    fn failure_decision(&self, error: String) -> Decision {
         Decision::Error(Failure {
             error,
             reason: String::new(),
-            is_refusal: self.settings.is_strict,
+            is_denial: self.settings.is_strict,
         })
     }
 
@@ -66,7 +67,10 @@ impl Webhook {
     pub async fn decide(&self, user: &UserInfo, request: &Attributes) -> Decision {
         let name = &self.settings.name;
         if !self.settings.conditions.is_empty() {
-            match conditions::all_hold(&self.settings.conditions, &spec(user, request, "v1")) {
+            match conditions::all_match(
+                &self.settings.conditions,
+                &review_spec(user, request, "v1"),
+            ) {
                 Ok(true) => {}
                 Ok(false) => {
                     self.metrics.record_condition_exclusion(name);
@@ -74,18 +78,18 @@ impl Webhook {
                 }
                 Err(error) => {
                     self.metrics.record_condition_error(name);
-                    return self.failed(format!("{error:#}"));
+                    return self.failure_decision(format!("{error:#}"));
                 }
             }
         }
-        let spec = spec(user, request, &self.settings.version);
+        let spec = review_spec(user, request, &self.settings.version);
         let key = spec.to_string();
-        let known = self.cache.get(&key, Instant::now());
-        let decision = match known {
+        let cached = self.cache.get(&key, Instant::now());
+        let decision = match cached {
             Some(decision) => decision,
             None => self.call(spec, key).await,
         };
-        self.metrics.decided(name, &decision);
+        self.metrics.record_decision(name, &decision);
         decision
     }
 
@@ -97,23 +101,23 @@ impl Webhook {
             "spec": spec,
         });
         let name = &self.settings.name;
-        let begin = Instant::now();
-        let answer = self.settings.server.ask(&review, self.settings.timeout).await;
-        let (answer, result) = match answer {
-            Ok(answer) if answer.is_object() => (Ok(answer), "success"),
+        let started_at = Instant::now();
+        let response = self.settings.server.ask(&review, self.settings.timeout).await;
+        let (response, result) = match response {
+            Ok(response) if response.is_object() => (Ok(response), "success"),
             Ok(_) => (Err("the response is not a SubjectAccessReview".to_owned()), "error"),
-            Err(error) if begin.elapsed() >= self.settings.timeout => (Err(error), "timeout"),
+            Err(error) if started_at.elapsed() >= self.settings.timeout => (Err(error), "timeout"),
             Err(error) => (Err(error), "error"),
         };
-        self.metrics.record_call(name, result, begin.elapsed());
-        let decision = match answer {
-            Ok(answer) => read(&answer["status"]),
+        self.metrics.record_call(name, result, started_at.elapsed());
+        let decision = match response {
+            Ok(response) => parse_status(&response["status"]),
             Err(error) => {
                 tracing::warn!(name, error, "cannot call the authorization webhook");
                 if !self.settings.is_strict {
-                    self.metrics.failed_open(name, result);
+                    self.metrics.record_fail_open(name, result);
                 }
-                return self.failed(error);
+                return self.failure_decision(error);
             }
         };
         let ttl = if decision.is_allowed() {
@@ -128,14 +132,14 @@ impl Webhook {
     }
 }
 
-fn read(status: &Value) -> Decision {
+fn parse_status(status: &Value) -> Decision {
     let reason = status["reason"].as_str().unwrap_or_default().to_owned();
     match (status["allowed"] == true, status["denied"] == true) {
         // A response that is both allowed and denied is an error and counts as a denial.
         (true, true) => {
             let error =
                 "webhook subject access review returned both allow and deny response".to_owned();
-            Decision::Error(Failure { error, reason, is_refusal: true })
+            Decision::Error(Failure { error, reason, is_denial: true })
         }
         (false, true) => Decision::Deny(reason),
         (true, false) => Decision::Allow(reason),
@@ -144,7 +148,7 @@ fn read(status: &Value) -> Decision {
 }
 
 /// Builds the SubjectAccessReview spec. In v1beta1, the `groups` field is named `group`.
-fn spec(user: &UserInfo, request: &Attributes, version: &str) -> Value {
+fn review_spec(user: &UserInfo, request: &Attributes, version: &str) -> Value {
     let groups = if version == "v1" { "groups" } else { "group" };
     let mut spec =
         json!({ "user": user.name, groups: user.groups, "uid": user.uid, "extra": user.extra });
@@ -162,8 +166,8 @@ fn spec(user: &UserInfo, request: &Attributes, version: &str) -> Value {
         "name": request.name,
     });
     for (selector, requirements) in [
-        ("fieldSelector", of_fields(&request.fields)),
-        ("labelSelector", of_labels(&request.labels)),
+        ("fieldSelector", field_requirements(&request.field_selector)),
+        ("labelSelector", label_requirements(&request.label_selector)),
     ] {
         if !requirements.is_empty() {
             spec["resourceAttributes"][selector] = json!({ "requirements": requirements });
@@ -172,7 +176,7 @@ fn spec(user: &UserInfo, request: &Attributes, version: &str) -> Value {
     spec
 }
 
-fn of_fields(selector: &FieldSelector) -> Vec<Value> {
+fn field_requirements(selector: &FieldSelector) -> Vec<Value> {
     let requirement = |term: &FieldTerm| {
         let operator = if term.equal { "In" } else { "NotIn" };
         json!({ "key": term.path, "operator": operator, "values": [term.value] })
@@ -182,7 +186,7 @@ fn of_fields(selector: &FieldSelector) -> Vec<Value> {
 
 /// Converts a label selector. Requirements that a review cannot express are dropped, which only
 /// broadens the access being checked.
-fn of_labels(selector: &LabelSelector) -> Vec<Value> {
+fn label_requirements(selector: &LabelSelector) -> Vec<Value> {
     let requirement = |requirement: &Requirement| match requirement {
         Requirement::In(key, values) => {
             Some(json!({ "key": key, "operator": "In", "values": values }))
@@ -208,7 +212,7 @@ mod tests {
         authorization::{AuthorizationConfig, AuthorizerConfig},
         testing::{
             self,
-            extension::{Extension, json as answer_json},
+            extension::{Extension, json as json_response},
         },
     };
 
@@ -218,33 +222,33 @@ mod tests {
             Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
                 let review: Value = serde_json::from_slice(request.body()).unwrap();
                 let attributes = &review["spec"]["resourceAttributes"];
-                let wanted = &attributes["resource"];
-                if *wanted == "pods" {
-                    return answer_json(503, &json!({}));
+                let requested_resource = &attributes["resource"];
+                if *requested_resource == "pods" {
+                    return json_response(503, &json!({}));
                 }
-                let own = json!({
+                let field_selector = json!({
                     "requirements": [{
                         "key": "involvedObject.name",
                         "operator": "In",
                         "values": ["a"],
                     }],
                 });
-                let some = json!({
+                let label_selector = json!({
                     "requirements": [{ "key": "b", "operator": "NotIn", "values": ["c"] }],
                 });
-                let is_narrow =
-                    attributes["fieldSelector"] == own && attributes["labelSelector"] == some;
-                let allowed = *wanted != "configmaps"
-                    && (*wanted != "events" || is_narrow)
+                let has_selectors = attributes["fieldSelector"] == field_selector
+                    && attributes["labelSelector"] == label_selector;
+                let allowed = *requested_resource != "configmaps"
+                    && (*requested_resource != "events" || has_selectors)
                     && review["spec"]["user"] == "ann";
-                answer_json(
+                json_response(
                     200,
                     &json!({ "status": { "allowed": allowed, "reason": "it says so" } }),
                 )
             })
             .await;
         let minute = Duration::from_secs(60);
-        let server = webhook.in_kubeconfig("/");
+        let server = webhook.kubeconfig_server("/");
         let version = "v1".to_owned();
         let webhook = Settings {
             name: "default".to_owned(),
@@ -261,26 +265,28 @@ mod tests {
             AuthorizerConfig::Roles,
             AuthorizerConfig::Webhook(webhook),
         ];
-        let authorities = AuthorizationConfig { order, file: None };
-        let settings =
-            crate::settings::Settings { authorities, ..crate::settings::Settings::default() };
+        let authorization = AuthorizationConfig { order, file: None };
+        let settings = crate::settings::Settings {
+            authorities: authorization,
+            ..crate::settings::Settings::default()
+        };
         let handle =
-            testing::server_of(crate::service::Options { settings, ..testing::options() }).await;
+            testing::server_with(crate::service::Options { settings, ..testing::options() }).await;
         let ann = UserInfo::authenticated("ann", [""; 0]);
-        let ask = async |method: Method, path: &str, body: Value| {
+        let send = async |method: Method, path: &str, body: Value| {
             testing::call(&handle, &ann, method, path, &body).await
         };
-        assert_eq!(ask(Method::GET, "/api/v1/secrets", Value::Null).await.0, 200);
-        let (code, refused) = ask(Method::GET, "/api/v1/configmaps", Value::Null).await;
+        assert_eq!(send(Method::GET, "/api/v1/secrets", Value::Null).await.0, 200);
+        let (code, rejected) = send(Method::GET, "/api/v1/configmaps", Value::Null).await;
         assert!(
-            code == 403 && refused["message"].as_str().unwrap().ends_with(": it says so"),
-            "{refused}"
+            code == 403 && rejected["message"].as_str().unwrap().ends_with(": it says so"),
+            "{rejected}"
         );
-        let (code, unknown) = ask(Method::GET, "/api/v1/pods", Value::Null).await;
+        let (code, failed) = send(Method::GET, "/api/v1/pods", Value::Null).await;
         assert_eq!(
-            (code.as_u16(), &unknown["reason"]),
+            (code.as_u16(), &failed["reason"]),
             (500, &json!("InternalError")),
-            "an authorizer error is not a denial: {unknown}"
+            "an authorizer error is not a denial: {failed}"
         );
         let review = |resource: &str| {
             json!({
@@ -290,25 +296,27 @@ mod tests {
         let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
         for (resource, allowed) in [("secrets", true), ("configmaps", false)] {
             assert_eq!(
-                ask(Method::POST, path, review(resource)).await.1["status"]["allowed"],
+                send(Method::POST, path, review(resource)).await.1["status"]["allowed"],
                 allowed,
                 "{resource}"
             );
         }
-        assert_eq!(ask(Method::GET, "/api/v1/events", Value::Null).await.0, 403);
-        let narrow = "/api/v1/events?fieldSelector=involvedObject.name%3Da&labelSelector=b!%3Dc";
+        assert_eq!(send(Method::GET, "/api/v1/events", Value::Null).await.0, 403);
+        let with_selectors =
+            "/api/v1/events?fieldSelector=involvedObject.name%3Da&labelSelector=b!%3Dc";
         assert_eq!(
-            ask(Method::GET, narrow, Value::Null).await.0,
+            send(Method::GET, with_selectors, Value::Null).await.0,
             200,
             "the webhook allows a list with these selectors"
         );
-        let mut narrow = review("events");
-        narrow["spec"]["resourceAttributes"]["fieldSelector"] =
+        let mut with_selectors = review("events");
+        with_selectors["spec"]["resourceAttributes"]["fieldSelector"] =
             json!({ "rawSelector": "involvedObject.name=a" });
         let labels = json!([{ "key": "b", "operator": "NotIn", "values": ["c"] }]);
-        narrow["spec"]["resourceAttributes"]["labelSelector"] = json!({ "requirements": labels });
-        assert_eq!(ask(Method::POST, path, narrow).await.1["status"]["allowed"], true);
-        let status = &ask(Method::POST, path, review("pods")).await.1["status"];
+        with_selectors["spec"]["resourceAttributes"]["labelSelector"] =
+            json!({ "requirements": labels });
+        assert_eq!(send(Method::POST, path, with_selectors).await.1["status"]["allowed"], true);
+        let status = &send(Method::POST, path, review("pods")).await.1["status"];
         assert!(status["allowed"] == false && status["evaluationError"].is_string(), "{status}");
     }
 }

@@ -12,9 +12,9 @@ type Objects = Arc<Vec<Arc<Value>>>;
 
 /// The most recently decoded objects and their version.
 #[derive(Default)]
-pub(super) struct Decoded(Mutex<Option<(CacheVersion, Objects)>>);
+pub(super) struct DecodedObjects(Mutex<Option<(CacheVersion, Objects)>>);
 
-impl Decoded {
+impl DecodedObjects {
     /// Returns the objects for `version`, calling `decode` only if the cached version differs.
     pub(super) fn get(
         &self,
@@ -22,7 +22,7 @@ impl Decoded {
         decode: impl FnOnce() -> Vec<Arc<Value>>,
     ) -> Objects {
         let mut last = self.0.lock();
-        match last.as_ref().filter(|(known, _)| *known == version) {
+        match last.as_ref().filter(|(cached_version, _)| *cached_version == version) {
             Some((_, objects)) => Arc::clone(objects),
             None => {
                 let objects = Arc::new(decode());
@@ -39,7 +39,7 @@ mod tests {
 
     #[test]
     fn unchanged_version_is_decoded_once() {
-        let decoded = Decoded::default();
+        let decoded = DecodedObjects::default();
         let get = |(event_count, window_start), value: i64| {
             let version = CacheVersion { event_count, window_start };
             decoded.get(version, || vec![Arc::new(value.into())])[0].as_i64()

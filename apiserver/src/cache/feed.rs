@@ -32,14 +32,14 @@ use crate::{
 /// during startup.
 const PAGE_SIZE_MIN: i64 = 1000;
 /// Delay before the feed restarts after a failure.
-const RETRY: Duration = Duration::from_millis(100);
+const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// The caches of all stored resources.
 pub struct Caches {
     by_prefix: RwLock<BTreeMap<String, Arc<ResourceCache>>>,
     /// Lock-free lookup for built-in resources; each write reads about a dozen of these caches.
     built_in: ahash::HashMap<String, Arc<ResourceCache>>,
-    definitions: Option<Arc<ResourceCache>>,
+    crds: Option<Arc<ResourceCache>>,
     revision: watch::Sender<i64>,
     subscribers: Subscribers,
     encryption: Encryption,
@@ -51,6 +51,7 @@ pub struct Caches {
 impl Caches {
     /// The cache of a resource; `None` if it is not stored.
     #[must_use]
+    #[deprecated(note = "of=>get")]
     pub fn of(&self, resource: &Resource) -> Option<Arc<ResourceCache>> {
         self.built_in
             .get(&resource.prefix)
@@ -76,14 +77,14 @@ impl Caches {
             .add(kinds.iter().filter_map(|key| self.of(registry::of(key)?)), self.revision())
     }
 
-    /// Publishes that every cache is complete up to `reached`, and wakes subscribers.
-    fn announce(&self, reached: i64) {
+    /// Publishes that every cache is complete up to `synced_revision`, and wakes subscribers.
+    fn publish_revision(&self, synced_revision: i64) {
         self.revision.send_if_modified(|revision| {
-            let forward = reached > *revision;
-            *revision = reached.max(*revision);
-            forward
+            let has_advanced = synced_revision > *revision;
+            *revision = synced_revision.max(*revision);
+            has_advanced
         });
-        self.subscribers.wake();
+        self.subscribers.notify();
     }
 
     /// The revision up to which every cache is currently complete.
@@ -92,7 +93,7 @@ impl Caches {
         *self.revision.borrow()
     }
 
-    fn cache_of_key(&self, key: &str) -> Option<Arc<ResourceCache>> {
+    fn cache_for_key(&self, key: &str) -> Option<Arc<ResourceCache>> {
         let by_prefix = self.by_prefix.read();
         let (prefix, cache) =
             by_prefix.range::<str, _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
@@ -102,36 +103,36 @@ impl Caches {
     /// The resource that a store key belongs to.
     #[must_use]
     pub fn resource_of(&self, key: &str) -> Option<&'static Resource> {
-        self.cache_of_key(key).map(|cache| cache.resource)
+        self.cache_for_key(key).map(|cache| cache.resource)
     }
 
     /// Creates caches for new CRDs, filled at `revision`, and closes the caches of removed
     /// resources.
     async fn sync_crds(&self, kv: &dyn Kv, revision: i64) -> Result<(), Error> {
-        let Some(definitions) =
-            self.definitions.as_ref().filter(|definitions| !self.custom.is_current(definitions))
-        else {
+        let Some(crds) = self.crds.as_ref().filter(|crds| !self.custom.is_current(crds)) else {
             return Ok(());
         };
-        let before = self.custom.table();
-        let table = self.custom.rebuild(definitions);
-        let wanted = table.by_prefix();
+        let old_table = self.custom.table();
+        let table = self.custom.rebuild(crds);
+        let desired = table.by_prefix();
         self.by_prefix.write().retain(|prefix, cache| {
             // A CRD may have been deleted and recreated with a different scope since the last sync.
-            let sort_of = |resource: &Resource| {
+            let custom_and_scope = |resource: &Resource| {
                 (resource.strategy.custom().is_some(), resource.key.namespaced)
             };
-            let is_built_in =
-                registry::of(&cache.resource.key).is_some_and(|known| known.prefix == *prefix);
-            let wanted = wanted.get(prefix.as_str());
-            let kept = is_built_in
-                || wanted.is_some_and(|wanted| sort_of(wanted) == sort_of(cache.resource));
-            if !kept {
+            let is_built_in = registry::of(&cache.resource.key)
+                .is_some_and(|built_in| built_in.prefix == *prefix);
+            let desired = desired.get(prefix.as_str());
+            let is_retained = is_built_in
+                || desired.is_some_and(|desired| {
+                    custom_and_scope(desired) == custom_and_scope(cache.resource)
+                });
+            if !is_retained {
                 cache.close();
             }
-            kept
+            is_retained
         });
-        for (prefix, resource) in wanted {
+        for (prefix, resource) in desired {
             if self.by_prefix.read().contains_key(prefix) {
                 continue;
             }
@@ -141,7 +142,7 @@ impl Caches {
         }
         let by_prefix = self.by_prefix.read();
         table
-            .changed_since(&before)
+            .changed_since(&old_table)
             .filter_map(|prefix| by_prefix.get(prefix))
             .for_each(|cache| cache.end_watches());
         Ok(())
@@ -151,7 +152,7 @@ impl Caches {
         &self,
         cache: &ResourceCache,
         key: &str,
-        pair: &mvccpb::KeyValue,
+        key_value: &mvccpb::KeyValue,
     ) -> Result<CachedObject, DecodeError> {
         // These kinds are numerous and nearly equal. The others stay in one buffer, which a
         // response does not have to copy.
@@ -160,27 +161,27 @@ impl Caches {
             &self.encryption,
             cache.resource,
             key,
-            &pair.value,
-            pair.mod_revision,
+            &key_value.value,
+            key_value.mod_revision,
             templates,
             cache.get(key).as_deref(),
         )
     }
 
     /// Converts a store event to an update, and finds the cache it applies to.
-    fn update_of<'a>(&self, event: &'a mvccpb::Event) -> Option<(Arc<ResourceCache>, Update<'a>)> {
-        let pair = event.kv.as_ref()?;
-        let key = std::str::from_utf8(&pair.key).ok()?;
-        let cache = self.cache_of_key(key)?;
+    fn to_update<'a>(&self, event: &'a mvccpb::Event) -> Option<(Arc<ResourceCache>, Update<'a>)> {
+        let key_value = event.kv.as_ref()?;
+        let key = std::str::from_utf8(&key_value.key).ok()?;
+        let cache = self.cache_for_key(key)?;
         if event.r#type != mvccpb::event::EventType::Put as i32 {
             return Some((cache, Update::Delete(key)));
         }
-        match self.decode(&cache, key, pair) {
+        match self.decode(&cache, key, key_value) {
             Ok(object) => Some((cache, Update::Put(Arc::new(object)))),
             Err(error) => {
-                let why = error.to_string();
-                tracing::error!(key, error = why, "cannot read a stored object");
-                Some((cache, Update::Unreadable(key, why)))
+                let message = error.to_string();
+                tracing::error!(key, error = message, "cannot read a stored object");
+                Some((cache, Update::Unreadable(key, message)))
             }
         }
     }
@@ -215,32 +216,32 @@ impl Caches {
             // A serializable read is enough: this member has already applied the revision of the
             // first response.
             request.serializable = request.revision != 0;
-            let answer = timed("list", cache.resource, kv.range(request.clone())).await?;
+            let response = timed("list", cache.resource, kv.range(request.clone())).await?;
             if request.revision == 0 {
-                request.revision = answer.header.map_or(0, |header| header.revision);
+                request.revision = response.header.map_or(0, |header| header.revision);
             }
-            let behind = answer
+            let next_key = response
                 .kvs
                 .last()
-                .filter(|_| answer.more)
+                .filter(|_| response.more)
                 .map(|last| [&last.key[..], b"\0"].concat().into());
-            for pair in answer.kvs {
-                let Ok(key) = std::str::from_utf8(&pair.key) else { continue };
-                self.encryption.unlock(&pair.value).await;
-                match self.decode(cache, key, &pair) {
+            for key_value in response.kvs {
+                let Ok(key) = std::str::from_utf8(&key_value.key) else { continue };
+                self.encryption.unlock(&key_value.value).await;
+                match self.decode(cache, key, &key_value) {
                     Ok(object) => objects.push(object),
                     Err(error) => {
-                        let why = error.to_string();
-                        tracing::error!(key, error = why, "cannot read a stored object");
-                        unreadable.insert(key.into(), why);
+                        let message = error.to_string();
+                        tracing::error!(key, error = message, "cannot read a stored object");
+                        unreadable.insert(key.into(), message);
                     }
                 }
             }
-            let Some(key) = behind else { break };
+            let Some(key) = next_key else { break };
             request.key = key;
             // The store also counts the keys after each page, so a fixed page size would take
             // quadratic time.
-            request.limit = PAGE_SIZE_MIN.max(answer.count / 4);
+            request.limit = PAGE_SIZE_MIN.max(response.count / 4);
         }
         cache.reset(objects, unreadable, request.revision);
         Ok(request.revision)
@@ -250,27 +251,27 @@ impl Caches {
     fn apply(&self, events: &[mvccpb::Event]) {
         let revision = events.first().map_or(0, revision_of);
         if let [event] = events {
-            if let Some((cache, update)) = self.update_of(event) {
+            if let Some((cache, update)) = self.to_update(event) {
                 cache.apply(revision, [update]);
             }
             return;
         }
-        let mut updates: Vec<_> = events.iter().filter_map(|event| self.update_of(event)).collect();
+        let mut updates: Vec<_> = events.iter().filter_map(|event| self.to_update(event)).collect();
         while let Some(cache) = updates.first().map(|(cache, _)| Arc::clone(cache)) {
-            let (own, others): (Vec<_>, Vec<_>) =
-                updates.into_iter().partition(|(of, _)| Arc::ptr_eq(of, &cache));
-            cache.apply(revision, own.into_iter().map(|(_, update)| update));
+            let (matching, others): (Vec<_>, Vec<_>) =
+                updates.into_iter().partition(|(target, _)| Arc::ptr_eq(target, &cache));
+            cache.apply(revision, matching.into_iter().map(|(_, update)| update));
             updates = others;
         }
     }
 }
 
 fn revision_of(event: &mvccpb::Event) -> i64 {
-    event.kv.as_ref().map_or(0, |pair| pair.mod_revision)
+    event.kv.as_ref().map_or(0, |key_value| key_value.mod_revision)
 }
 
-fn are_of_one_revision(one: &mvccpb::Event, other: &mvccpb::Event) -> bool {
-    revision_of(one) == revision_of(other)
+fn have_same_revision(left: &mvccpb::Event, right: &mvccpb::Event) -> bool {
+    revision_of(left) == revision_of(right)
 }
 
 /// Creates the caches and starts feeding them from the store.
@@ -282,7 +283,7 @@ pub fn start(kv: Arc<dyn Kv>, encryption: Encryption, cancel: CancellationToken)
         (resource.prefix.clone(), Arc::new(ResourceCache::new(resource, resource.prefix.clone())))
     };
     let by_prefix: BTreeMap<String, Arc<ResourceCache>> = stored.map(cache).collect();
-    let definitions = registry::of(&CUSTOM_RESOURCE_DEFINITIONS)
+    let crds = registry::of(&CUSTOM_RESOURCE_DEFINITIONS)
         .and_then(|key| by_prefix.get(&key.prefix))
         .cloned();
     let built_in = by_prefix.clone().into_iter().collect();
@@ -291,7 +292,7 @@ pub fn start(kv: Arc<dyn Kv>, encryption: Encryption, cancel: CancellationToken)
     let caches = Arc::new(Caches {
         by_prefix,
         built_in,
-        definitions,
+        crds,
         revision: watch::channel(0).0,
         subscribers: Subscribers::default(),
         encryption,
@@ -308,28 +309,28 @@ pub fn start(kv: Arc<dyn Kv>, encryption: Encryption, cancel: CancellationToken)
             if let Err(error) = result {
                 tracing::debug!(%error, "restarting the watch cache");
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RESTART_DELAY).await;
         }
     });
     caches
 }
 
 async fn watch_store(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
-    let mut resume = caches.current_revision();
-    if resume == 0 {
-        resume = load(kv, caches).await?;
-        caches.announce(resume);
+    let mut resume_revision = caches.current_revision();
+    if resume_revision == 0 {
+        resume_revision = load(kv, caches).await?;
+        caches.publish_revision(resume_revision);
     }
     // Watch all keys, not only objects: a read index can be any revision, and the caches must reach
     // it.
-    let everything = pb::WatchCreateRequest {
+    let request = pb::WatchCreateRequest {
         key: bytes::Bytes::from_static(b"\0"),
         range_end: bytes::Bytes::from_static(b"\0"),
-        start_revision: resume + 1,
+        start_revision: resume_revision + 1,
         progress_notify: true,
         ..pb::WatchCreateRequest::default()
     };
-    let mut watch = kv.watch(everything).await?;
+    let mut watch = kv.watch(request).await?;
     let mut encryption = caches.encryption.changes();
     // The encryption configuration may have changed since the caches were filled. This is a no-op
     // if all objects were readable.
@@ -354,34 +355,34 @@ async fn watch_store(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
             caches.revision.send_replace(0);
             return Ok(());
         }
-        for events in response.events.chunk_by(are_of_one_revision) {
+        for events in response.events.chunk_by(have_same_revision) {
             for event in events {
-                if let Some(pair) = &event.kv {
-                    caches.encryption.unlock(&pair.value).await;
+                if let Some(key_value) = &event.kv {
+                    caches.encryption.unlock(&key_value.value).await;
                 }
             }
             caches.apply(events);
         }
-        let reached = response
+        let synced_revision = response
             .events
             .iter()
             .filter_map(|event| event.kv.as_ref())
-            .map(|pair| pair.mod_revision)
+            .map(|key_value| key_value.mod_revision)
             .max();
         // A response without events is a progress notification: everything up to its revision was
         // sent.
-        let reached = match (reached, response.header) {
+        let synced_revision = match (synced_revision, response.header) {
             (Some(revision), _) => revision,
             (None, Some(header)) if !response.created => header.revision,
             _ => continue,
         };
-        if let Err(error) = caches.sync_crds(kv, reached).await {
+        if let Err(error) = caches.sync_crds(kv, synced_revision).await {
             // These events are already applied; only a full relist makes the caches consistent
             // again.
             caches.revision.send_replace(0);
             return Err(error);
         }
-        caches.announce(reached);
+        caches.publish_revision(synced_revision);
     }
 }
 

@@ -25,9 +25,9 @@ pub(super) const MISSES_MAX: usize = 8;
 
 /// Hashes strings to save memory. A collision causes an extra selector check, never a missed
 /// object.
-pub(super) fn fingerprint(words: &[&str]) -> u64 {
+pub(super) fn fingerprint(strings: &[&str]) -> u64 {
     let mut hasher = DefaultHasher::new();
-    words.hash(&mut hasher);
+    strings.hash(&mut hasher);
     hasher.finish()
 }
 
@@ -40,18 +40,18 @@ impl LabelIndex {
     pub fn update(
         &mut self,
         key: &Arc<str>,
-        now: Option<&CachedObject>,
-        before: Option<&CachedObject>,
+        new: Option<&CachedObject>,
+        old: Option<&CachedObject>,
     ) {
-        let [now, before] = [now, before].map(|object| object.map(|object| &object.header.labels));
-        if now == before {
+        let [new, old] = [new, old].map(|object| object.map(|object| &object.header.labels));
+        if new == old {
             return;
         }
         let entry = |(label, value)| (fingerprint(&[label, value]), Arc::clone(key));
-        for label in before.into_iter().flat_map(Labels::iter) {
+        for label in old.into_iter().flat_map(Labels::iter) {
             self.0.remove(&entry(label));
         }
-        for label in now.into_iter().flat_map(Labels::iter) {
+        for label in new.into_iter().flat_map(Labels::iter) {
             self.0.insert(entry(label));
         }
     }
@@ -59,10 +59,10 @@ impl LabelIndex {
     /// The first key at or after `from` whose object has `label` set to one of `values`.
     fn first(&self, label: &str, values: &[String], from: &Arc<str>) -> Option<&Arc<str>> {
         let first_with = |value: &String| {
-            let wanted = fingerprint(&[label, value]);
+            let target = fingerprint(&[label, value]);
             self.0
-                .get_next(&(wanted, Arc::clone(from)))
-                .filter(|(found, _)| *found == wanted)
+                .get_next(&(target, Arc::clone(from)))
+                .filter(|(found, _)| *found == target)
                 .map(|(_, key)| key)
         };
         values.iter().filter_map(first_with).min()
@@ -71,14 +71,14 @@ impl LabelIndex {
     /// Seeks forward from `from` without skipping any object that has all the selector's required
     /// labels. `None` if no candidate remains.
     pub fn seek(&self, selector: &LabelSelector, from: &Arc<str>) -> Option<Arc<str>> {
-        named(selector).try_fold(Arc::clone(from), |from, (label, values)| {
+        in_requirements(selector).try_fold(Arc::clone(from), |from, (label, values)| {
             self.first(label, values, &from).cloned()
         })
     }
 }
 
 /// The selector's `=` and `in` requirements, as label keys with their allowed values.
-pub(super) fn named(selector: &LabelSelector) -> impl Iterator<Item = (&str, &[String])> {
+pub(super) fn in_requirements(selector: &LabelSelector) -> impl Iterator<Item = (&str, &[String])> {
     selector.requirements().iter().filter_map(|requirement| match requirement {
         Requirement::In(label, values) => Some((label.as_str(), values.as_slice())),
         _ => None,
@@ -86,8 +86,12 @@ pub(super) fn named(selector: &LabelSelector) -> impl Iterator<Item = (&str, &[S
 }
 
 /// Whether an object meets the selector's `=` and `in` requirements.
-pub(super) fn has_named(object: &CachedObject, selector: &LabelSelector) -> bool {
-    named(selector).all(|(label, values)| {
-        object.header.labels.get(label).is_some_and(|has| values.iter().any(|value| value == has))
+pub(super) fn matches_in_requirements(object: &CachedObject, selector: &LabelSelector) -> bool {
+    in_requirements(selector).all(|(label, values)| {
+        object
+            .header
+            .labels
+            .get(label)
+            .is_some_and(|actual| values.iter().any(|value| value == actual))
     })
 }

@@ -12,10 +12,10 @@
 //! Invariant: an event is in the window if and only if the snapshot contains its effect, and
 //! [`Caches::revision`] is published after both.
 
+mod conversions;
 mod decoded;
 mod feed;
 mod fields;
-mod interest;
 mod labels;
 mod node_changes;
 mod notifications;
@@ -25,15 +25,17 @@ mod policy_pod;
 mod resource;
 mod routing_node;
 mod snapshot;
-mod versions;
+mod watch_scope;
 
+pub use conversions::ConversionCache;
 pub use feed::{Caches, start};
-pub use interest::Interest;
 pub use node_changes::ChangedKey;
 pub use notifications::ChangeReceiver;
 pub use object::{CachedObject, DecodeError, decode_object};
-pub use pagination::Remainder;
+pub use pagination::RemainingRange;
 pub use policy_pod::PolicyPod;
-pub use resource::{CacheVersion, Change, Event, ResourceCache, Subscription, Window, WindowError};
+pub use resource::{
+    CacheVersion, Change, Event, ResourceCache, Subscription, WindowCursor, WindowError,
+};
 pub use snapshot::Snapshot;
-pub use versions::Versions;
+pub use watch_scope::WatchScope;

@@ -14,7 +14,7 @@ pub(super) struct Subscribers(Mutex<Vec<Subscriber>>);
 struct Subscriber {
     /// Each subscribed cache, with its version at the last notification.
     caches: Vec<(Arc<ResourceCache>, Option<CacheVersion>)>,
-    wake: watch::Sender<()>,
+    sender: watch::Sender<()>,
 }
 
 impl Subscribers {
@@ -24,29 +24,30 @@ impl Subscribers {
         caches: impl Iterator<Item = Arc<ResourceCache>>,
         revision: watch::Receiver<i64>,
     ) -> ChangeReceiver {
-        let (wake, own) = watch::channel(());
-        self.0
-            .lock()
-            .push(Subscriber { caches: caches.map(|cache| (cache, None)).collect(), wake });
-        ChangeReceiver { own, revision }
+        let (sender, notifications) = watch::channel(());
+        self.0.lock().push(Subscriber {
+            caches: caches.map(|cache| (cache, None)).collect(),
+            sender: sender,
+        });
+        ChangeReceiver { notifications, revision }
     }
 
     /// Notifies the subscribers of every kind that has changed.
-    pub(super) fn wake(&self) {
-        self.0.lock().retain_mut(|follower| {
+    pub(super) fn notify(&self) {
+        self.0.lock().retain_mut(|subscriber| {
             let mut has_changes = false;
-            for (cache, seen) in &mut follower.caches {
+            for (cache, last_version) in &mut subscriber.caches {
                 let version = Some(cache.version());
-                has_changes |= std::mem::replace(seen, version) != version;
+                has_changes |= std::mem::replace(last_version, version) != version;
             }
-            !has_changes || follower.wake.send(()).is_ok()
+            !has_changes || subscriber.sender.send(()).is_ok()
         });
     }
 }
 
 /// Receives change notifications for a set of kinds.
 pub struct ChangeReceiver {
-    own: watch::Receiver<()>,
+    notifications: watch::Receiver<()>,
     revision: watch::Receiver<i64>,
 }
 
@@ -54,20 +55,20 @@ impl ChangeReceiver {
     /// Waits until the caches are synced and an object of a subscribed kind may have changed.
     /// Cancellation-safe.
     pub async fn changed(&mut self) {
-        if self.own.changed().await.is_err() {
+        if self.notifications.changed().await.is_err() {
             // The caches were dropped.
             std::future::pending::<()>().await;
         }
     }
 
-    /// Like [`Self::changed`] if `retry` is `None`. A caller with failed work passes a delay in
-    /// `retry`; the wait then ends after that delay, with jitter, or when an object of any kind
-    /// changes.
-    pub async fn changed_or_retry(&mut self, retry: Option<Duration>) {
-        let Some(retry) = retry else { return self.changed().await };
+    /// Like [`Self::changed`] if `retry_delay` is `None`. A caller with failed work passes a delay
+    /// in `retry_delay`; the wait then ends after that delay, with jitter, or when an object of any
+    /// kind changes.
+    pub async fn changed_or_retry(&mut self, retry_delay: Option<Duration>) {
+        let Some(retry_delay) = retry_delay else { return self.changed().await };
         drop(
             tokio::time::timeout(
-                retry.mul_f64(rand::random_range(0.5..1.5)),
+                retry_delay.mul_f64(rand::random_range(0.5..1.5)),
                 self.revision.changed(),
             )
             .await,
@@ -90,7 +91,7 @@ mod tests {
         let handle = testing::server().await;
         let storage = &handle.server().storage;
         let mut changes = storage.caches.changes_of(&[SECRETS]);
-        for (plural, name, wakes) in
+        for (plural, name, is_notified) in
             [("configmaps", "a", true), ("configmaps", "b", false), ("secrets", "c", true)]
         {
             let path = format!("/api/v1/namespaces/default/{plural}");
@@ -102,7 +103,7 @@ mod tests {
                 201
             );
             storage.catch_up().await.unwrap();
-            assert_eq!(changes.changed().now_or_never().is_some(), wakes, "{name}");
+            assert_eq!(changes.changed().now_or_never().is_some(), is_notified, "{name}");
         }
     }
 }

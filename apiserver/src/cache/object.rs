@@ -18,7 +18,8 @@ use kontiki_api::{
 use parking_lot::Mutex;
 
 use super::{
-    fields::FieldValues, policy_pod::PolicyPod, routing_node::RoutingNode, versions::Versions,
+    conversions::ConversionCache, fields::FieldValues, policy_pod::PolicyPod,
+    routing_node::RoutingNode,
 };
 use crate::encryption::Encryption;
 
@@ -38,12 +39,12 @@ pub struct CachedObject {
     is_namespaced: bool,
     /// Serial number of a CRD version that serves the stored bytes unchanged; 0 if none is known.
     served_as_stored: AtomicU32,
-    forms: OnceLock<Box<Forms>>,
+    representations: OnceLock<Box<Representations>>,
 }
 
 /// Derived representations of an object, each computed on first use.
 #[derive(Debug, Default)]
-struct Forms {
+struct Representations {
     protobuf: OnceLock<Option<Enveloped>>,
     /// The protobuf `PartialObjectMetadata` message.
     partial: OnceLock<Option<Bytes>>,
@@ -52,7 +53,7 @@ struct Forms {
     routing_node: OnceLock<Box<RoutingNode>>,
     /// The most recently rendered table row.
     row: Mutex<Option<Arc<Row>>>,
-    versions: Versions,
+    versions: ConversionCache,
 }
 
 impl CachedObject {
@@ -73,7 +74,7 @@ impl CachedObject {
             revision,
             is_namespaced,
             served_as_stored,
-            forms: OnceLock::new(),
+            representations: OnceLock::new(),
         }
     }
 
@@ -89,27 +90,27 @@ impl CachedObject {
         if self.is_namespaced { self.key.rsplit('/').nth(1).unwrap_or_default() } else { "" }
     }
 
-    fn forms(&self) -> &Forms {
-        self.forms.get_or_init(Box::default)
+    fn representations(&self) -> &Representations {
+        self.representations.get_or_init(Box::default)
     }
 
     /// The object's UID, memoized because every create reads the UID of its namespace.
     #[must_use]
     pub fn uid(&self) -> &str {
-        self.forms().uid.get_or_init(|| self.encoded.uid().into())
+        self.representations().uid.get_or_init(|| self.encoded.uid().into())
     }
 
     /// The protobuf encoding in the storage version, `resource`. `None` if the kind has no protobuf
     /// schema.
     #[must_use]
     pub fn protobuf(&self, resource: &Resource) -> Option<&Enveloped> {
-        self.forms().protobuf.get_or_init(|| resource.protobuf(&self.encoded)).as_ref()
+        self.representations().protobuf.get_or_init(|| resource.protobuf(&self.encoded)).as_ref()
     }
 
     /// The object as a protobuf `PartialObjectMetadata` message.
     #[must_use]
     pub fn partial_message(&self) -> Option<Bytes> {
-        self.forms()
+        self.representations()
             .partial
             .get_or_init(|| protobuf::partial_message(&self.encoded.metadata()))
             .clone()
@@ -118,36 +119,41 @@ impl CachedObject {
     /// The projection of a pod for NetworkPolicies, shared by all nodes that receive it.
     #[must_use]
     pub fn policy_pod(&self) -> Option<&Arc<PolicyPod>> {
-        self.forms().policy_pod.get_or_init(|| PolicyPod::of(self).map(Arc::new)).as_ref()
+        self.representations()
+            .policy_pod
+            .get_or_init(|| PolicyPod::project(self).map(Arc::new))
+            .as_ref()
     }
 
     /// The `routing` view of a Node, shared by all agents that receive it.
     #[must_use]
     pub fn routing_node(&self) -> &RoutingNode {
-        self.forms().routing_node.get_or_init(|| Box::new(RoutingNode::of(self)))
+        self.representations().routing_node.get_or_init(|| Box::new(RoutingNode::project(self)))
     }
 
     /// The object's table row, cached until it becomes stale.
     #[must_use]
     pub fn row(&self, resource: &Resource, now: Timestamp) -> Arc<Row> {
-        let mut kept = self.forms().row.lock();
-        kept.take_if(|row| !row.is_true(resource, now));
-        Arc::clone(kept.get_or_insert_with(|| Arc::new(Row::of(resource, &self.encoded, now))))
+        let mut cached_row = self.representations().row.lock();
+        cached_row.take_if(|row| !row.is_true(resource, now));
+        Arc::clone(
+            cached_row.get_or_insert_with(|| Arc::new(Row::of(resource, &self.encoded, now))),
+        )
     }
 
     /// Cached conversions to the CRD versions whose result differs from the stored object.
     #[must_use]
-    pub fn versions(&self) -> &Versions {
-        &self.forms().versions
+    pub fn versions(&self) -> &ConversionCache {
+        &self.representations().versions
     }
 
     /// The object in a served version, if the conversion is cached or known to be unnecessary.
     #[must_use]
-    pub fn served(self: &Arc<Self>, served: &Served) -> Option<Arc<Self>> {
+    pub fn cached_conversion(self: &Arc<Self>, served: &Served) -> Option<Arc<Self>> {
         if self.is_served_as_stored(served) {
             Some(Arc::clone(self))
         } else {
-            self.forms.get()?.versions.get(served)
+            self.representations.get()?.versions.get(served)
         }
     }
 
@@ -190,7 +196,7 @@ impl CachedObject {
 
     /// Matches a custom object against both selectors. Its selectable fields change with its CRD,
     /// so they are extracted on demand.
-    fn selected_custom(
+    fn custom_matches_selectors(
         &self,
         served: &Served,
         labels: &LabelSelector,
@@ -213,20 +219,20 @@ impl CachedObject {
             })
             .collect();
         fields.matches(|path| {
-            values.iter().find(|(known, _)| *known == path).map_or("", |(_, value)| value.as_str())
+            values.iter().find(|(field, _)| *field == path).map_or("", |(_, value)| value.as_str())
         })
     }
 
     /// Whether the object matches both selectors.
     #[must_use]
-    pub fn selected(
+    pub fn matches_selectors(
         &self,
         resource: &Resource,
         labels: &LabelSelector,
         fields: &FieldSelector,
     ) -> bool {
         if let Some(served) = resource.strategy.custom().filter(|_| fields.looks_inside()) {
-            return self.selected_custom(&served, labels, fields);
+            return self.custom_matches_selectors(&served, labels, fields);
         }
         let value_of = |path: &str| match path {
             "metadata.name" => self.name(),
@@ -273,12 +279,12 @@ pub(super) fn decode_shared(
     templates: Option<&Mutex<Templates>>,
     previous: Option<&CachedObject>,
 ) -> Result<CachedObject, DecodeError> {
-    let opened = encryption.open(resource, key, stored).map_err(DecodeError::Decrypt)?;
-    let whole = Encoded::from_stored(&opened.value, revision)?;
+    let decrypted = encryption.open(resource, key, stored).map_err(DecodeError::Decrypt)?;
+    let unsplit = Encoded::from_stored(&decrypted.value, revision)?;
     let split = templates.and_then(|templates| {
-        whole.split(&mut templates.lock(), previous.map(|previous| &previous.encoded))
+        unsplit.split(&mut templates.lock(), previous.map(|previous| &previous.encoded))
     });
-    let encoded = split.unwrap_or(whole);
+    let encoded = split.unwrap_or(unsplit);
     let strategy = resource.strategy;
     let same_spec =
         previous.filter(|previous| encoded.shares(&previous.encoded, SectionName::Spec));
@@ -299,10 +305,11 @@ pub(super) fn decode_shared(
     let key = previous.map_or_else(|| Arc::from(key), |previous| Arc::clone(&previous.key));
     let object = CachedObject::new(key, resource.key.namespaced, encoded, header, fields);
     if let Some(previous) = previous
-        && let Some(projection) = previous.forms.get().and_then(|forms| forms.policy_pod.get())
+        && let Some(projection) =
+            previous.representations.get().and_then(|forms| forms.policy_pod.get())
         && PolicyPod::is_unchanged(&object.encoded, &previous.encoded)
     {
-        object.forms().policy_pod.get_or_init(|| projection.clone());
+        object.representations().policy_pod.get_or_init(|| projection.clone());
     }
     Ok(object)
 }

@@ -17,7 +17,7 @@ pub(super) const SNAPSHOT_TTL: Duration = Duration::from_secs(75);
 
 /// The unread key range of a paginated list.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Remainder {
+pub struct RemainingRange {
     /// Key prefix of the whole list.
     pub prefix: String,
     /// Inclusive lower bound of the remaining keys.
@@ -26,45 +26,47 @@ pub struct Remainder {
 
 struct RetainedSnapshot {
     revision: i64,
-    since: Instant,
+    retained_at: Instant,
     snapshot: Snapshot,
     /// Cached `remainingItemCount` values, so that only the first page has to count objects.
-    counts: VecDeque<(Remainder, usize)>,
+    counts: VecDeque<(RemainingRange, usize)>,
 }
 
 /// Snapshots of one resource, oldest first.
 #[derive(Default)]
-pub(super) struct Pages(VecDeque<RetainedSnapshot>);
+pub(super) struct RetainedSnapshots(VecDeque<RetainedSnapshot>);
 
-impl Pages {
+impl RetainedSnapshots {
     /// The unexpired snapshot at `revision`.
-    pub fn of(&self, revision: i64, now: Instant) -> Option<Snapshot> {
-        let kept = self.0.iter().find(|kept| {
-            kept.revision == revision && now.duration_since(kept.since) < SNAPSHOT_TTL
+    pub fn get(&self, revision: i64, now: Instant) -> Option<Snapshot> {
+        let retained = self.0.iter().find(|retained| {
+            retained.revision == revision && now.duration_since(retained.retained_at) < SNAPSHOT_TTL
         })?;
-        Some(kept.snapshot.clone())
+        Some(retained.snapshot.clone())
     }
 
-    /// The cached number of objects in `rest` at `revision`.
-    pub fn counted(&self, revision: i64, rest: &Remainder) -> Option<usize> {
-        let kept = self.0.iter().find(|kept| kept.revision == revision)?;
-        kept.counts.iter().find(|(known, _)| known == rest).map(|(_, count)| *count)
+    /// The cached number of objects in `remainder` at `revision`.
+    pub fn remaining_count(&self, revision: i64, remainder: &RemainingRange) -> Option<usize> {
+        let retained = self.0.iter().find(|retained| retained.revision == revision)?;
+        retained.counts.iter().find(|(key, _)| key == remainder).map(|(_, count)| *count)
     }
 
     /// Retains a snapshot for [`SNAPSHOT_TTL`], evicting the oldest at capacity.
-    pub fn keep(
+    pub fn retain(
         &mut self,
         revision: i64,
         snapshot: &Snapshot,
-        counted: Option<(Remainder, usize)>,
+        remaining_count: Option<(RemainingRange, usize)>,
         now: Instant,
     ) {
         self.expire(now);
         // Using a continue token does not extend its life: the snapshot's age counts from the first
         // page.
-        if let Some(kept) = self.0.iter_mut().find(|kept| kept.revision == revision) {
-            counted.into_iter().for_each(|counted| kept.counts.push_front(counted));
-            kept.counts.truncate(COUNTS_MAX);
+        if let Some(retained) = self.0.iter_mut().find(|retained| retained.revision == revision) {
+            remaining_count
+                .into_iter()
+                .for_each(|remaining_count| retained.counts.push_front(remaining_count));
+            retained.counts.truncate(COUNTS_MAX);
             return;
         }
         while self.0.len() >= SNAPSHOTS_MAX {
@@ -72,15 +74,15 @@ impl Pages {
         }
         self.0.push_back(RetainedSnapshot {
             revision,
-            since: now,
+            retained_at: now,
             snapshot: snapshot.clone(),
-            counts: counted.into_iter().collect(),
+            counts: remaining_count.into_iter().collect(),
         });
     }
 
     /// Drops expired snapshots, which pin updated and deleted objects in memory.
     pub fn expire(&mut self, now: Instant) {
-        self.0.retain(|kept| now.duration_since(kept.since) < SNAPSHOT_TTL);
+        self.0.retain(|retained| now.duration_since(retained.retained_at) < SNAPSHOT_TTL);
     }
 }
 
@@ -90,39 +92,42 @@ mod tests {
 
     #[test]
     fn snapshots_expire_and_are_bounded_in_number() {
-        let begin = Instant::now();
-        let mut pages = Pages::default();
-        pages.keep(7, &Snapshot::default(), None, begin);
-        pages.keep(7, &Snapshot::default(), None, begin + SNAPSHOT_TTL / 2);
-        assert!(pages.of(7, begin + SNAPSHOT_TTL / 2).is_some() && pages.of(8, begin).is_none());
+        let start = Instant::now();
+        let mut pages = RetainedSnapshots::default();
+        pages.retain(7, &Snapshot::default(), None, start);
+        pages.retain(7, &Snapshot::default(), None, start + SNAPSHOT_TTL / 2);
+        assert!(pages.get(7, start + SNAPSHOT_TTL / 2).is_some() && pages.get(8, start).is_none());
         assert!(
-            pages.of(7, begin + SNAPSHOT_TTL).is_none(),
+            pages.get(7, start + SNAPSHOT_TTL).is_none(),
             "later pages do not extend the lifetime of the snapshot"
         );
-        pages.expire(begin + SNAPSHOT_TTL);
+        pages.expire(start + SNAPSHOT_TTL);
         assert!(pages.0.is_empty());
-        (0..100).for_each(|revision| pages.keep(revision, &Snapshot::default(), None, begin));
+        (0..100).for_each(|revision| pages.retain(revision, &Snapshot::default(), None, start));
         assert_eq!(pages.0.len(), SNAPSHOTS_MAX);
-        assert!(pages.of(99, begin).is_some());
+        assert!(pages.get(99, start).is_some());
     }
 
     #[test]
     fn remaining_counts_are_keyed_by_revision_prefix_and_start() {
         let now = Instant::now();
-        let mut pages = Pages::default();
-        let rest = |prefix: &str, start: usize| Remainder {
+        let mut pages = RetainedSnapshots::default();
+        let remainder = |prefix: &str, start: usize| RemainingRange {
             prefix: prefix.into(),
             start: format!("a/b/{start}"),
         };
         (0..100).for_each(|start| {
-            pages.keep(7, &Snapshot::default(), Some((rest("a/", start), 100 - start)), now)
+            pages.retain(7, &Snapshot::default(), Some((remainder("a/", start), 100 - start)), now)
         });
         assert_eq!(
-            [99, 98, 0].map(|start| pages.counted(7, &rest("a/", start))),
+            [99, 98, 0].map(|start| pages.remaining_count(7, &remainder("a/", start))),
             [Some(1), Some(2), None]
         );
         assert_eq!(
-            (pages.counted(8, &rest("a/", 99)), pages.counted(7, &rest("a/b/", 99))),
+            (
+                pages.remaining_count(8, &remainder("a/", 99)),
+                pages.remaining_count(7, &remainder("a/b/", 99))
+            ),
             (None, None)
         );
     }

@@ -9,9 +9,9 @@ use sha2::{Digest, Sha256};
 
 use super::CachedObject;
 
-const SPEC: &[&str] =
+const SPEC_FIELDS: &[&str] =
     &["spec.nodeName", "spec.hostNetwork", "spec.containers.ports", "spec.initContainers.ports"];
-const STATUS: &[&str] = &["status.phase", "status.podIPs"];
+const STATUS_FIELDS: &[&str] = &["status.phase", "status.podIPs"];
 
 /// A pod's name, labels, node, addresses and named ports.
 #[derive(Debug)]
@@ -26,8 +26,8 @@ pub struct PolicyPod {
 }
 
 impl PolicyPod {
-    pub(super) fn of(object: &CachedObject) -> Option<Self> {
-        let pod = object.encoded.parts(Parts::Only(&[SPEC, STATUS]));
+    pub(super) fn project(object: &CachedObject) -> Option<Self> {
+        let pod = object.encoded.parts(Parts::Only(&[SPEC_FIELDS, STATUS_FIELDS]));
         let ports: Vec<Value> = items(&pod, "/spec/containers")
             .chain(items(&pod, "/spec/initContainers"))
             .flat_map(|container| items(container, "/ports"))
@@ -84,7 +84,7 @@ impl PolicyPod {
 
     /// Whether two versions of a pod are known to have the same projection.
     pub(super) fn is_unchanged(new: &Encoded, old: &Encoded) -> bool {
-        let status = |pod: &Encoded| pod.parts(Parts::Only(&[STATUS]));
+        let status = |pod: &Encoded| pod.parts(Parts::Only(&[STATUS_FIELDS]));
         new.shares(old, SectionName::Metadata)
             && new.shares(old, SectionName::Spec)
             && status(new) == status(old)

@@ -14,12 +14,12 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    decoded::Decoded,
-    interest::{Interest, Interests, Queue},
+    decoded::DecodedObjects,
     node_changes::{ChangedKey, NodeChanges},
     object::CachedObject,
-    pagination::{Pages, Remainder},
-    snapshot::{Snapshot, node_field},
+    pagination::{RemainingRange, RetainedSnapshots},
+    snapshot::{Snapshot, node_field_index},
+    watch_scope::{Queue, WatchScope, WatcherIndex},
 };
 
 const WINDOW_EVENTS_MAX: usize = 4096;
@@ -74,7 +74,7 @@ impl Event {
         is_written.then(|| self.json.get_or_init(|| object.encoded.bytes()))
     }
 
-    fn weight(&self) -> usize {
+    fn size_bytes(&self) -> usize {
         match &self.change {
             Change::Put(object, _) | Change::Delete(object) => object.encoded.len(),
         }
@@ -104,7 +104,7 @@ pub struct CacheVersion {
 
 /// A position in a window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Window {
+pub struct WindowCursor {
     next: u64,
     generation: u64,
 }
@@ -116,14 +116,14 @@ struct State {
     unreadable: BTreeMap<Arc<str>, String>,
     events: VecDeque<Arc<Event>>,
     /// Sequence number of the first event in `events`.
-    first: u64,
-    /// Incremented when objects change without an event, which invalidates every [`Window`].
+    first_position: u64,
+    /// Incremented when objects change without an event, which invalidates every [`WindowCursor`].
     generation: u64,
-    bytes: usize,
+    window_bytes: usize,
     /// Every event after this revision is in the window.
-    since: i64,
+    window_start: i64,
     /// Revision of the last event.
-    last: i64,
+    last_revision: i64,
     /// Set for the resources whose objects belong to a node.
     node_changes: Option<NodeChanges>,
 }
@@ -134,32 +134,32 @@ pub struct ResourceCache {
     /// Prefix of the resource's keys in the store, with a trailing slash.
     pub prefix: String,
     /// Cancelled to end the current watches. Stays cancelled once the resource is removed.
-    closed: Mutex<CancellationToken>,
+    watch_cancellation: Mutex<CancellationToken>,
     state: RwLock<State>,
-    interests: Interests,
+    watchers: WatcherIndex,
     /// Snapshots for paginated lists.
-    pages: Mutex<Pages>,
-    decoded: Decoded,
+    retained_snapshots: Mutex<RetainedSnapshots>,
+    decoded: DecodedObjects,
 }
 
 /// A watcher's registration and its queue of pending events. Unregisters on drop.
 pub struct Subscription {
     cache: Arc<ResourceCache>,
-    interest: Interest,
-    name: u64,
+    scope: WatchScope,
+    watcher_id: u64,
     queue: Arc<Queue>,
 }
 
 impl Subscription {
     /// Waits until there may be events to take.
-    pub async fn filled(&self) {
-        self.queue.filled().await;
+    pub async fn wait_for_events(&self) {
+        self.queue.wait_for_events().await;
     }
 
     /// Number of watchers with the same scope, including this one.
     #[must_use]
     pub fn watcher_count(&self) -> usize {
-        self.cache.interests.watcher_count(&self.interest)
+        self.cache.watchers.watcher_count(&self.scope)
     }
 
     /// Takes up to `limit` events in order, exceeding the limit if necessary to complete the last
@@ -174,7 +174,7 @@ impl Subscription {
         }
         let state = self.cache.state.read();
         let event = |position: u64| {
-            let index = usize::try_from(position.checked_sub(state.first)?).ok()?;
+            let index = usize::try_from(position.checked_sub(state.first_position)?).ok()?;
             state.events.get(index).cloned()
         };
         let mut events = positions
@@ -194,43 +194,51 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.cache.interests.remove(&self.interest, self.name);
+        self.cache.watchers.remove(&self.scope, self.watcher_id);
     }
 }
 
 impl ResourceCache {
     #[must_use]
     pub fn new(resource: &'static Resource, prefix: String) -> Self {
-        let interests = Interests::default();
-        let pages = Mutex::default();
-        let closed = Mutex::default();
-        let node_changes = node_field(resource).map(NodeChanges::new);
+        let watchers = WatcherIndex::default();
+        let retained_snapshots = Mutex::default();
+        let cancellation = Mutex::default();
+        let node_changes = node_field_index(resource).map(NodeChanges::new);
         let state = RwLock::new(State {
-            objects: Snapshot::of(resource),
+            objects: Snapshot::new(resource),
             node_changes,
             ..State::default()
         });
-        Self { resource, prefix, closed, state, interests, pages, decoded: Decoded::default() }
+        Self {
+            resource,
+            prefix,
+            watch_cancellation: cancellation,
+            state,
+            watchers: watchers,
+            retained_snapshots: retained_snapshots,
+            decoded: DecodedObjects::default(),
+        }
     }
 
     /// The cancellation token for a watch that is starting. The watch must end when the token is
     /// cancelled.
     #[must_use]
-    pub fn closed(&self) -> CancellationToken {
-        self.closed.lock().clone()
+    pub fn watch_cancellation(&self) -> CancellationToken {
+        self.watch_cancellation.lock().clone()
     }
 
     /// Ends all current and future watches because the resource was removed.
     pub fn close(&self) {
-        self.closed.lock().cancel();
+        self.watch_cancellation.lock().cancel();
     }
 
     /// Ends the current watches, so that clients reconnect and receive objects under the updated
     /// CRD.
     pub fn end_watches(&self) {
-        let mut closed = self.closed.lock();
-        if !closed.is_cancelled() {
-            std::mem::take(&mut *closed).cancel();
+        let mut cancellation = self.watch_cancellation.lock();
+        if !cancellation.is_cancelled() {
+            std::mem::take(&mut *cancellation).cancel();
         }
     }
 
@@ -241,33 +249,33 @@ impl ResourceCache {
         unreadable: BTreeMap<Arc<str>, String>,
         revision: i64,
     ) {
-        let mut snapshot = Snapshot::of(self.resource);
+        let mut snapshot = Snapshot::new(self.resource);
         for object in objects {
             snapshot.insert(&Arc::new(object));
         }
         let mut state = self.state.write();
         state.objects = snapshot;
         state.unreadable = unreadable;
-        self.lose_window(&mut state, revision);
+        self.clear_window(&mut state, revision);
     }
 
     /// Clears the window. Watchers must read events up to `revision` from the store's history.
-    fn lose_window(&self, state: &mut State, revision: i64) {
-        state.first += state.events.len() as u64;
+    fn clear_window(&self, state: &mut State, revision: i64) {
+        state.first_position += state.events.len() as u64;
         state.generation += 1;
         state.events.clear();
-        state.bytes = 0;
-        state.since = revision;
-        state.last = revision;
+        state.window_bytes = 0;
+        state.window_start = revision;
+        state.last_revision = revision;
         if let Some(log) = &mut state.node_changes {
             log.reset(revision);
         }
-        self.interests.lose();
+        self.watchers.invalidate_all();
     }
 
     /// The decryption or decoding error of an object, if it is unreadable.
     #[must_use]
-    pub fn unreadable(&self, key: &str) -> Option<String> {
+    pub fn decode_error(&self, key: &str) -> Option<String> {
         self.state.read().unreadable.get(key).cloned()
     }
 
@@ -281,9 +289,9 @@ impl ResourceCache {
     #[must_use]
     pub fn first_unreadable(&self, prefix: &str) -> Option<(Arc<str>, String)> {
         let state = self.state.read();
-        let (key, why) =
+        let (key, message) =
             state.unreadable.range::<str, _>((Bound::Included(prefix), Bound::Unbounded)).next()?;
-        key.starts_with(prefix).then(|| (Arc::clone(key), why.clone()))
+        key.starts_with(prefix).then(|| (Arc::clone(key), message.clone()))
     }
 
     /// Applies one revision atomically. A client that listed a partial revision would watch from
@@ -299,10 +307,10 @@ impl ResourceCache {
                 }
                 // Hide the previous state too. No event can represent this, so watches fall back to
                 // the store's history and fail there.
-                Update::Unreadable(key, why) => {
+                Update::Unreadable(key, message) => {
                     state.objects.remove(key);
-                    state.unreadable.insert(key.into(), why);
-                    self.lose_window(&mut state, revision);
+                    state.unreadable.insert(key.into(), message);
+                    self.clear_window(&mut state, revision);
                 }
                 Update::Delete(key) => {
                     state.unreadable.remove(key);
@@ -328,20 +336,20 @@ impl ResourceCache {
     pub fn version(&self) -> CacheVersion {
         let state = self.state.read();
         CacheVersion {
-            event_count: state.first + state.events.len() as u64,
-            window_start: state.since,
+            event_count: state.first_position + state.events.len() as u64,
+            window_start: state.window_start,
         }
     }
 
     fn push(&self, state: &mut State, event: Event) {
-        state.last = event.revision;
-        let position = state.first + state.events.len() as u64;
+        state.last_revision = event.revision;
+        let position = state.first_position + state.events.len() as u64;
         if let Some(log) = &mut state.node_changes {
             log.record(&event, Instant::now());
         }
         let event = Arc::new(event);
         state.push(Arc::clone(&event));
-        self.interests.notify(&event.change, position, WINDOW_EVENTS_MAX);
+        self.watchers.notify(&event.change, position, WINDOW_EVENTS_MAX);
     }
 
     /// Subscribes to past and future events in scope after `revision`.
@@ -350,27 +358,27 @@ impl ResourceCache {
     /// Some of the events have been evicted from the window.
     pub fn subscribe(
         self: &Arc<Self>,
-        interest: Interest,
+        scope: WatchScope,
         revision: i64,
     ) -> Result<Subscription, WindowError> {
         let state = self.state.read();
-        if revision < state.since {
+        if revision < state.window_start {
             return Err(WindowError::TooOld);
         }
-        Ok(self.subscribe_within(&state, interest, revision))
+        Ok(self.subscribe_locked(&state, scope, revision))
     }
 
     /// The keys of a node's objects that changed after `revision`, and the revision up to which
-    /// that list is complete. `None` if `interest` does not select a single node, or `revision` is
+    /// that list is complete. `None` if `scope` does not select a single node, or `revision` is
     /// too old.
     #[must_use]
     pub fn node_changes(
         &self,
-        interest: &Interest,
+        scope: &WatchScope,
         revision: i64,
     ) -> Option<(Vec<ChangedKey>, i64)> {
         let state = self.state.read();
-        Some((state.node_changes.as_ref()?.after(interest, revision)?, state.last))
+        Some((state.node_changes.as_ref()?.after(scope, revision)?, state.last_revision))
     }
 
     /// Atomically returns a snapshot, the revision of its last change, and a subscription to later
@@ -378,36 +386,36 @@ impl ResourceCache {
     #[must_use]
     pub fn snapshot_and_subscribe(
         self: &Arc<Self>,
-        interest: Interest,
+        scope: WatchScope,
     ) -> (Snapshot, i64, Subscription) {
         let state = self.state.read();
-        let subscription = self.subscribe_within(&state, interest, i64::MAX);
-        (state.objects.clone(), state.last, subscription)
+        let subscription = self.subscribe_locked(&state, scope, i64::MAX);
+        (state.objects.clone(), state.last_revision, subscription)
     }
 
     /// Queues the matching events after `revision` and registers the watcher. The caller holds the
     /// state lock, so no event can arrive between the two steps.
-    fn subscribe_within(
+    fn subscribe_locked(
         self: &Arc<Self>,
         state: &State,
-        interest: Interest,
+        scope: WatchScope,
         revision: i64,
     ) -> Subscription {
         let queue = Arc::new(Queue::default());
-        let passed = state.events.partition_point(|event| event.revision <= revision);
-        for (offset, event) in state.events.iter().enumerate().skip(passed) {
-            if interest.wants(&event.change) {
-                queue.push(state.first + offset as u64, WINDOW_EVENTS_MAX);
+        let start_index = state.events.partition_point(|event| event.revision <= revision);
+        for (offset, event) in state.events.iter().enumerate().skip(start_index) {
+            if scope.matches(&event.change) {
+                queue.push(state.first_position + offset as u64, WINDOW_EVENTS_MAX);
             }
         }
-        let name = self.interests.add(&interest, &queue);
-        Subscription { cache: Arc::clone(self), interest, name, queue }
+        let watcher_id = self.watchers.add(&scope, &queue);
+        Subscription { cache: Arc::clone(self), scope, watcher_id, queue }
     }
 
     /// Total number of events queued for watchers, a measure of the fan-out cost of writes.
     #[must_use]
     pub fn notification_count(&self) -> u64 {
-        self.interests.touched()
+        self.watchers.notification_count()
     }
 
     #[must_use]
@@ -437,44 +445,49 @@ impl ResourceCache {
     #[must_use]
     pub fn event_count(&self) -> u64 {
         let state = self.state.read();
-        state.first + state.events.len() as u64
+        state.first_position + state.events.len() as u64
     }
 
     /// A snapshot and the revision of its last change.
     #[must_use]
     pub fn snapshot_and_revision(&self) -> (Snapshot, i64) {
         let state = self.state.read();
-        (state.objects.clone(), state.last)
+        (state.objects.clone(), state.last_revision)
     }
 
-    /// The snapshot at `revision`, if nothing has changed since. `complete` is the revision up to
-    /// which the cache is synced.
+    /// The snapshot at `revision`, if nothing has changed since. `synced_revision` is the revision
+    /// up to which the cache is synced.
     #[must_use]
-    pub fn snapshot_at(&self, revision: i64, complete: i64) -> Option<Snapshot> {
+    pub fn snapshot_at(&self, revision: i64, synced_revision: i64) -> Option<Snapshot> {
         let state = self.state.read();
-        (state.last..=complete).contains(&revision).then(|| state.objects.clone())
+        (state.last_revision..=synced_revision).contains(&revision).then(|| state.objects.clone())
     }
 
     /// The snapshot retained for a paginated list at `revision`.
     #[must_use]
-    pub fn kept(&self, revision: i64) -> Option<Snapshot> {
-        self.pages.lock().of(revision, Instant::now())
+    pub fn retained_snapshot(&self, revision: i64) -> Option<Snapshot> {
+        self.retained_snapshots.lock().get(revision, Instant::now())
     }
 
     /// Retains a snapshot for the later pages of a list, with the remaining item count if known.
-    pub fn keep(&self, revision: i64, snapshot: &Snapshot, counted: Option<(Remainder, usize)>) {
-        self.pages.lock().keep(revision, snapshot, counted, Instant::now());
+    pub fn retain_snapshot(
+        &self,
+        revision: i64,
+        snapshot: &Snapshot,
+        remaining_count: Option<(RemainingRange, usize)>,
+    ) {
+        self.retained_snapshots.lock().retain(revision, snapshot, remaining_count, Instant::now());
     }
 
     /// The remaining item count of a paginated list, if the previous page recorded it.
     #[must_use]
-    pub fn counted(&self, revision: i64, rest: &Remainder) -> Option<usize> {
-        self.pages.lock().counted(revision, rest)
+    pub fn remaining_count(&self, revision: i64, remainder: &RemainingRange) -> Option<usize> {
+        self.retained_snapshots.lock().remaining_count(revision, remainder)
     }
 
     /// Drops expired list snapshots and expired entries of the per-node change log.
     pub(super) fn expire(&self, now: Instant) {
-        self.pages.lock().expire(now);
+        self.retained_snapshots.lock().expire(now);
         if let Some(log) = &mut self.state.write().node_changes {
             log.expire(now);
         }
@@ -482,29 +495,41 @@ impl ResourceCache {
 
     /// A snapshot of all objects, and the window position of the first event after the snapshot.
     #[must_use]
-    pub fn snapshot_and_window(&self) -> (Snapshot, Window) {
+    pub fn snapshot_and_cursor(&self) -> (Snapshot, WindowCursor) {
         let state = self.state.read();
         (
             state.objects.clone(),
-            Window { next: state.first + state.events.len() as u64, generation: state.generation },
+            WindowCursor {
+                next: state.first_position + state.events.len() as u64,
+                generation: state.generation,
+            },
         )
     }
 
     /// The window position of the first event after `revision`.
-    pub fn window_after(&self, revision: i64) -> Result<Window, WindowError> {
+    pub fn cursor_after(&self, revision: i64) -> Result<WindowCursor, WindowError> {
         let state = self.state.read();
-        if revision < state.since {
+        if revision < state.window_start {
             return Err(WindowError::TooOld);
         }
-        let passed = state.events.partition_point(|event| event.revision <= revision);
-        Ok(Window { next: state.first + passed as u64, generation: state.generation })
+        let start_index = state.events.partition_point(|event| event.revision <= revision);
+        Ok(WindowCursor {
+            next: state.first_position + start_index as u64,
+            generation: state.generation,
+        })
     }
 
-    /// Reads up to `limit` events and advances `window` past them.
-    pub fn read(&self, window: &mut Window, limit: usize) -> Result<Vec<Arc<Event>>, WindowError> {
+    /// Reads up to `limit` events and advances `cursor` past them.
+    pub fn read(
+        &self,
+        cursor: &mut WindowCursor,
+        limit: usize,
+    ) -> Result<Vec<Arc<Event>>, WindowError> {
         let state = self.state.read();
-        let skip =
-            window.next.checked_sub(state.first).filter(|_| window.generation == state.generation);
+        let skip = cursor
+            .next
+            .checked_sub(state.first_position)
+            .filter(|_| cursor.generation == state.generation);
         let skip = skip.ok_or(WindowError::TooOld)?;
         let events: Vec<_> = state
             .events
@@ -513,22 +538,22 @@ impl ResourceCache {
             .take(limit)
             .cloned()
             .collect();
-        window.next += events.len() as u64;
+        cursor.next += events.len() as u64;
         Ok(events)
     }
 }
 
 impl State {
     fn push(&mut self, event: Arc<Event>) {
-        self.bytes += event.weight();
+        self.window_bytes += event.size_bytes();
         self.events.push_back(event);
         while self.events.len() > WINDOW_EVENTS_MAX
-            || self.bytes > WINDOW_BYTES_MAX && self.events.len() > 1
+            || self.window_bytes > WINDOW_BYTES_MAX && self.events.len() > 1
         {
             if let Some(old) = self.events.pop_front() {
-                self.first += 1;
-                self.bytes -= old.weight();
-                self.since = old.revision;
+                self.first_position += 1;
+                self.window_bytes -= old.size_bytes();
+                self.window_start = old.revision;
             }
         }
     }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{CachedObject, Change};
 
 /// The annotation in which a node announces its pod network mode, MTU and public key.
-const ANNOUNCEMENT: &str = "kontiki.io/pod-network";
+const POD_NETWORK_ANNOTATION: &str = "kontiki.io/pod-network";
 const FIELDS: &[&str] =
     &["metadata.annotations", "spec.podCIDRs", "status.addresses", "status.conditions"];
 
@@ -24,19 +24,19 @@ pub struct RoutingNode {
 }
 
 impl RoutingNode {
-    pub(super) fn of(object: &CachedObject) -> Self {
+    pub(super) fn project(object: &CachedObject) -> Self {
         let node = object.encoded.parts(Parts::Only(&[FIELDS]));
-        let ranges: Vec<&Value> = items(&node, "/spec/podCIDRs").collect();
+        let pod_cidrs: Vec<&Value> = items(&node, "/spec/podCIDRs").collect();
         let addresses: Vec<&Value> = items(&node, "/status/addresses").collect();
         let mut view = json!({
             "kind": "Node",
             "apiVersion": "v1",
             "metadata": { "name": object.name() },
-            "spec": { "podCIDRs": ranges },
+            "spec": { "podCIDRs": pod_cidrs },
             "status": { "addresses": addresses },
         });
-        if let Some(announcement) = node["metadata"]["annotations"].get(ANNOUNCEMENT) {
-            view["metadata"]["annotations"] = json!({ ANNOUNCEMENT: announcement });
+        if let Some(announcement) = node["metadata"]["annotations"].get(POD_NETWORK_ANNOTATION) {
+            view["metadata"]["annotations"] = json!({ POD_NETWORK_ANNOTATION: announcement });
         }
         if items(&node, "/status/conditions")
             .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")

@@ -6,16 +6,16 @@ use imbl::{OrdMap, OrdSet};
 use kontiki_api::{registry::Resource, selector::LabelSelector};
 
 use super::{
-    interest::Interest,
     labels::{self, LabelIndex, MISSES_MAX},
     object::CachedObject,
+    watch_scope::WatchScope,
 };
 
 /// The indexed selectable field: each node lists its own pods and devices.
 const NODE_NAME: &str = "spec.nodeName";
 
 /// Position of [`NODE_NAME`] among a resource's selectable fields.
-pub(super) fn node_field(resource: &Resource) -> Option<usize> {
+pub(super) fn node_field_index(resource: &Resource) -> Option<usize> {
     resource.stored().strategy.selectable_fields().iter().position(|field| *field == NODE_NAME)
 }
 
@@ -25,37 +25,32 @@ pub(super) fn node_field(resource: &Resource) -> Option<usize> {
 pub struct Snapshot {
     by_key: OrdMap<Arc<str>, Arc<CachedObject>>,
     /// Set if the kind has the selectable field [`NODE_NAME`].
-    by_node: Option<Index>,
+    by_node: Option<FieldIndex>,
     by_label: LabelIndex,
 }
 
 /// An index of object keys by the value of a field. An object's entry is updated only when that
 /// value changes.
 #[derive(Clone)]
-struct Index {
+struct FieldIndex {
     /// Position of the field among the selectable ones.
-    field: usize,
+    field_index: usize,
     /// Pairs of field value and object key.
     entries: OrdSet<(Arc<str>, Arc<str>)>,
 }
 
-impl Index {
-    fn update(
-        &mut self,
-        key: &Arc<str>,
-        now: Option<&CachedObject>,
-        before: Option<&CachedObject>,
-    ) {
-        let [now, before] =
-            [now, before].map(|object| object.and_then(|object| object.fields.get(self.field)));
-        if now == before {
+impl FieldIndex {
+    fn update(&mut self, key: &Arc<str>, new: Option<&CachedObject>, old: Option<&CachedObject>) {
+        let [new, old] =
+            [new, old].map(|object| object.and_then(|object| object.fields.get(self.field_index)));
+        if new == old {
             return;
         }
-        if let Some(before) = before {
-            self.entries.remove(&(Arc::from(before), Arc::clone(key)));
+        if let Some(old) = old {
+            self.entries.remove(&(Arc::from(old), Arc::clone(key)));
         }
-        if let Some(now) = now {
-            self.entries.insert((Arc::from(now), Arc::clone(key)));
+        if let Some(new) = new {
+            self.entries.insert((Arc::from(new), Arc::clone(key)));
         }
     }
 }
@@ -64,30 +59,31 @@ type Objects<'a> = Box<dyn Iterator<Item = &'a Arc<CachedObject>> + 'a>;
 
 impl Snapshot {
     /// Creates an empty snapshot with the resource's indexes.
-    pub(super) fn of(resource: &Resource) -> Self {
+    pub(super) fn new(resource: &Resource) -> Self {
         Self {
-            by_node: node_field(resource).map(|field| Index { field, entries: OrdSet::new() }),
+            by_node: node_field_index(resource)
+                .map(|field| FieldIndex { field_index: field, entries: OrdSet::new() }),
             ..Self::default()
         }
     }
 
     /// Inserts an object and returns the one it replaces.
     pub(super) fn insert(&mut self, object: &Arc<CachedObject>) -> Option<Arc<CachedObject>> {
-        let before = self.by_key.insert(Arc::clone(&object.key), Arc::clone(object));
+        let old = self.by_key.insert(Arc::clone(&object.key), Arc::clone(object));
         if let Some(index) = &mut self.by_node {
-            index.update(&object.key, Some(object), before.as_deref());
+            index.update(&object.key, Some(object), old.as_deref());
         }
-        self.by_label.update(&object.key, Some(object), before.as_deref());
-        before
+        self.by_label.update(&object.key, Some(object), old.as_deref());
+        old
     }
 
     pub(super) fn remove(&mut self, key: &str) -> Option<Arc<CachedObject>> {
-        let before = self.by_key.remove(key)?;
+        let old = self.by_key.remove(key)?;
         if let Some(index) = &mut self.by_node {
-            index.update(&before.key, None, Some(&before));
+            index.update(&old.key, None, Some(&old));
         }
-        self.by_label.update(&before.key, None, Some(&before));
-        Some(before)
+        self.by_label.update(&old.key, None, Some(&old));
+        Some(old)
     }
 
     #[must_use]
@@ -111,39 +107,40 @@ impl Snapshot {
     }
 
     /// The objects whose keys begin with a prefix, which ends with a slash.
+    #[deprecated(note = "under=>with_prefix")]
     pub fn under<'a>(
         &'a self,
         prefix: &str,
     ) -> impl Iterator<Item = &'a Arc<CachedObject>> + use<'a> {
-        self.between(prefix, &end_of(prefix))
+        self.between(prefix, &prefix_end(prefix))
     }
 
     /// The objects under `prefix` that match `selector`.
-    pub fn labelled<'a>(
+    pub fn matching_labels<'a>(
         &'a self,
         prefix: &str,
         selector: &'a LabelSelector,
     ) -> impl Iterator<Item = &'a Arc<CachedObject>> + use<'a> {
-        self.candidates(&Interest::Everything, selector, prefix, prefix)
+        self.candidates(&WatchScope::Everything, selector, prefix, prefix)
             .filter(|object| selector.matches(&object.header.labels))
     }
 
-    /// A superset of the objects under `prefix`, from key `start` on, that match `interest` and
+    /// A superset of the objects under `prefix`, from key `start` on, that match `scope` and
     /// `selector`.
     #[must_use]
     pub fn candidates<'a>(
         &'a self,
-        interest: &Interest,
+        scope: &WatchScope,
         selector: &'a LabelSelector,
         prefix: &str,
         start: &str,
     ) -> Objects<'a> {
-        let end = end_of(prefix);
-        match (interest, &self.by_node) {
-            (Interest::Object(key), _) => {
+        let end = prefix_end(prefix);
+        match (scope, &self.by_node) {
+            (WatchScope::Object(key), _) => {
                 Box::new(self.get(key).filter(|_| (start..&*end).contains(&&**key)).into_iter())
             }
-            (Interest::Field(field, value), Some(index)) if *field == index.field => {
+            (WatchScope::Field(field, value), Some(index)) if *field == index.field_index => {
                 let entry = |key: &str| (Arc::from(value.as_str()), Arc::from(key));
                 Box::new(
                     index
@@ -152,15 +149,15 @@ impl Snapshot {
                         .filter_map(|(_, key)| self.get(key)),
                 )
             }
-            _ if labels::named(selector).next().is_some() => {
-                Box::new(self.leaping(selector, start, end))
+            _ if labels::in_requirements(selector).next().is_some() => {
+                Box::new(self.scan_with_seeks(selector, start, end))
             }
             _ => Box::new(self.between(start, &end)),
         }
     }
 
     /// The objects between two keys, skipping long runs that lack a label required by `selector`.
-    fn leaping<'a>(
+    fn scan_with_seeks<'a>(
         &'a self,
         selector: &'a LabelSelector,
         start: &str,
@@ -170,7 +167,7 @@ impl Snapshot {
         let mut misses = 0;
         std::iter::from_fn(move || {
             let object = objects.next()?;
-            misses = if labels::has_named(object, selector) { 0 } else { misses + 1 };
+            misses = if labels::matches_in_requirements(object, selector) { 0 } else { misses + 1 };
             if misses > MISSES_MAX {
                 let next = self.by_label.seek(selector, &object.key);
                 let next = next.as_deref().map_or(end.as_str(), |next| next.min(&end));
@@ -196,7 +193,7 @@ impl Snapshot {
 }
 
 /// The exclusive upper bound for a prefix that ends with `/`. In ASCII, `0` follows `/`.
-fn end_of(prefix: &str) -> String {
+fn prefix_end(prefix: &str) -> String {
     [prefix.strip_suffix('/').unwrap_or(prefix), "0"].concat()
 }
 
@@ -249,10 +246,10 @@ mod tests {
     /// label and two share another.
     #[test]
     fn label_query_skips_non_matching_pods() {
-        let mut snapshot = Snapshot::of(registry::of(&PODS).unwrap());
-        for number in 0..5000 {
-            let labels = json!({"all": "yes", "app": (number % 2500).to_string()});
-            snapshot.insert(&labelled_pod(&format!("/registry/pods/a/{number:04}"), "", &labels));
+        let mut snapshot = Snapshot::new(registry::of(&PODS).unwrap());
+        for index in 0..5000 {
+            let labels = json!({"all": "yes", "app": (index % 2500).to_string()});
+            snapshot.insert(&labelled_pod(&format!("/registry/pods/a/{index:04}"), "", &labels));
         }
         snapshot.insert(&labelled_pod("/registry/pods/b/beyond", "", &json!({"app": "700"})));
         for (selector, found) in
@@ -260,10 +257,10 @@ mod tests {
         {
             let selector = LabelSelector::parse(selector).unwrap();
             let prefix = "/registry/pods/a/";
-            assert_eq!(snapshot.labelled(prefix, &selector).count(), found, "{selector}");
-            let looked_at =
-                snapshot.candidates(&Interest::Everything, &selector, prefix, prefix).count();
-            assert!(looked_at <= (found + 1) * (MISSES_MAX + 2), "{selector}: {looked_at}");
+            assert_eq!(snapshot.matching_labels(prefix, &selector).count(), found, "{selector}");
+            let visited =
+                snapshot.candidates(&WatchScope::Everything, &selector, prefix, prefix).count();
+            assert!(visited <= (found + 1) * (MISSES_MAX + 2), "{selector}: {visited}");
         }
     }
 
@@ -275,7 +272,7 @@ mod tests {
             changes in prop::collection::vec((key(), prop::option::weighted(0.8, (0..12_u8, 0..3_u8))), 0..400),
             start in key(),
         ) {
-            let mut snapshot = Snapshot::of(registry::of(&PODS).unwrap());
+            let mut snapshot = Snapshot::new(registry::of(&PODS).unwrap());
             for (key, labels) in changes {
                 match labels {
                     Some((x, y)) => snapshot.insert(&labelled_pod(&key, "", &json!({
@@ -290,7 +287,7 @@ mod tests {
                 let selector = LabelSelector::parse(selector).unwrap();
                 let is_selected = |object: &&Arc<CachedObject>| selector.matches(&object.header.labels);
                 for (prefix, start) in [("/registry/pods/", "/registry/pods/"), (namespace, &start)] {
-                    let found = snapshot.candidates(&Interest::Everything, &selector, prefix, start).filter(is_selected);
+                    let found = snapshot.candidates(&WatchScope::Everything, &selector, prefix, start).filter(is_selected);
                     let all = snapshot.under(prefix).filter(|object| &*object.key >= start).filter(is_selected);
                     prop_assert_eq!(
                         found.map(|object| &object.key).collect::<Vec<_>>(),
@@ -305,9 +302,9 @@ mod tests {
         #[test]
         fn query_by_node_or_name_visits_only_matching_objects(
             changes in prop::collection::vec((key(), prop::option::weighted(0.7, 0..NODES.len())), 0..300),
-            (one, start) in (key(), key()),
+            (object_key, start) in (key(), key()),
         ) {
-            let mut snapshot = Snapshot::of(registry::of(&PODS).unwrap());
+            let mut snapshot = Snapshot::new(registry::of(&PODS).unwrap());
             let mut model = BTreeMap::new();
             for (key, node) in changes {
                 match node {
@@ -315,22 +312,22 @@ mod tests {
                     None => drop((snapshot.remove(&key), model.remove(&key))),
                 }
             }
-            let field = snapshot.by_node.as_ref().unwrap().field;
+            let field = snapshot.by_node.as_ref().unwrap().field_index;
             let any = LabelSelector::default();
-            let interests = NODES.map(|node| Interest::Field(field, node.into())).into_iter();
-            for interest in interests.chain([Interest::Object(one), Interest::Everything]) {
+            let scopes = NODES.map(|node| WatchScope::Field(field, node.into())).into_iter();
+            for scope in scopes.chain([WatchScope::Object(object_key), WatchScope::Everything]) {
                 let namespace = &start[..=start.rfind('/').unwrap()];
                 for (prefix, start) in [("/registry/pods/", "/registry/pods/"), (namespace, namespace), (namespace, &start)] {
-                    let is_wanted = |(key, node): &(&String, &&str)| key.starts_with(prefix) && key.as_str() >= start && match &interest {
-                        Interest::Field(_, wanted) => wanted == **node,
-                        Interest::Object(wanted) => wanted == *key,
+                    let is_expected = |(key, node): &(&String, &&str)| key.starts_with(prefix) && key.as_str() >= start && match &scope {
+                        WatchScope::Field(_, value) => value == **node,
+                        WatchScope::Object(value) => value == *key,
                         _ => true,
                     };
-                    let found: Vec<&str> = snapshot.candidates(&interest, &any, prefix, start).map(|object| &*object.key).collect();
+                    let found: Vec<&str> = snapshot.candidates(&scope, &any, prefix, start).map(|object| &*object.key).collect();
                     prop_assert_eq!(
                         found,
                         model.iter()
-                            .filter(is_wanted)
+                            .filter(is_expected)
                             .map(|(key, _)| key.as_str())
                             .collect::<Vec<_>>(),
                     );

@@ -27,41 +27,41 @@ use tokio_util::sync::CancellationToken;
 use super::deletion::delete_objects;
 use crate::{
     cache::Snapshot,
-    handlers::{ownership, write::Part},
+    handlers::{managed_fields, write::WriteTarget},
     service::Handle,
-    storage::{Guard, Outcome},
+    storage::{KeyClaims, Mutation},
 };
 
 /// Delay before a failed or blocked sync is retried.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Field manager of this controller's writes, as in Kubernetes.
-const MANAGER: &str = "kube-apiserver";
+const FIELD_MANAGER: &str = "kube-apiserver";
 
 /// Reconciles CRDs until cancelled.
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let Some(resource) = registry::of(&CUSTOM_RESOURCE_DEFINITIONS) else { return };
     let Some(cache) = handle.server().storage.caches.of(resource) else { return };
     let mut updates = handle.server().storage.caches.changes_of(&[CUSTOM_RESOURCE_DEFINITIONS]);
-    let mut overview = Overview::default();
-    let mut seen = None;
-    let mut unfinished = false;
+    let mut summaries = CrdSummaries::default();
+    let mut synced_version = None;
+    let mut needs_retry = false;
     loop {
-        let changes = cache.version();
-        if unfinished || seen != Some(changes) {
-            seen = Some(changes);
-            let definitions = overview.update(&cache.snapshot());
-            unfinished = !sync(&handle, resource, &definitions, &mut overview).await;
+        let version = cache.version();
+        if needs_retry || synced_version != Some(version) {
+            synced_version = Some(version);
+            let crds = summaries.update(&cache.snapshot());
+            needs_retry = !sync(&handle, resource, &crds, &mut summaries).await;
         }
         if cancel
-            .run_until_cancelled(updates.changed_or_retry(unfinished.then_some(RETRY)))
+            .run_until_cancelled(updates.changed_or_retry(needs_retry.then_some(RETRY_DELAY)))
             .await
             .is_none()
         {
             return;
         }
-        if unfinished {
+        if needs_retry {
             // Each deleted object creates a revision; coalesce them into one sync.
-            tokio::time::sleep(RETRY / 10).await;
+            tokio::time::sleep(RETRY_DELAY / 10).await;
         }
     }
 }
@@ -69,77 +69,81 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
 /// A summary of each CRD, kept between syncs to avoid decoding: a cluster may have a thousand CRDs
 /// of a megabyte each.
 #[derive(Default)]
-struct Overview(BTreeMap<String, CrdSummary>);
+struct CrdSummaries(BTreeMap<String, CrdSummary>);
 
 struct CrdSummary {
     revision: i64,
     uid: String,
     group: String,
     /// `status.acceptedNames`.
-    accepted: Names,
+    accepted_names: Names,
     has_all_names: bool,
     /// Whether this revision is fully reconciled.
-    is_settled: bool,
+    is_reconciled: bool,
 }
 
-impl Overview {
+impl CrdSummaries {
     /// Updates the summaries and returns the CRDs to sync. A CRD needs a sync if it changed, is not
     /// fully reconciled, or has a name conflict that a change in its group may have resolved.
-    fn update(&mut self, now: &Snapshot) -> Vec<Value> {
-        let names: BTreeSet<&str> = now.values().map(|object| object.name()).collect();
+    fn update(&mut self, snapshot: &Snapshot) -> Vec<Value> {
+        let names: BTreeSet<&str> = snapshot.values().map(|object| object.name()).collect();
         let mut changed_groups = BTreeSet::new();
-        self.0.retain(|name, known| {
-            let is_there = names.contains(name.as_str());
-            if !is_there {
-                changed_groups.insert(known.group.clone());
+        self.0.retain(|name, summary| {
+            let exists = names.contains(name.as_str());
+            if !exists {
+                changed_groups.insert(summary.group.clone());
             }
-            is_there
+            exists
         });
-        for object in now.values() {
-            if self.0.get(object.name()).is_none_or(|known| known.revision != object.revision) {
-                let known = CrdSummary::of(&object.encoded.value(), object.revision);
-                changed_groups.insert(known.group.clone());
-                self.0.insert(object.name().to_owned(), known);
+        for object in snapshot.values() {
+            if self.0.get(object.name()).is_none_or(|summary| summary.revision != object.revision) {
+                let summary = CrdSummary::new(&object.encoded.value(), object.revision);
+                changed_groups.insert(summary.group.clone());
+                self.0.insert(object.name().to_owned(), summary);
             }
         }
-        let waits = |known: &CrdSummary| {
-            !known.is_settled || !known.has_all_names && changed_groups.contains(&known.group)
+        let needs_sync = |summary: &CrdSummary| {
+            !summary.is_reconciled
+                || !summary.has_all_names && changed_groups.contains(&summary.group)
         };
-        let waiting = now.values().filter(|object| self.0.get(object.name()).is_some_and(waits));
-        waiting.map(|object| object.encoded.value()).collect()
+        let pending =
+            snapshot.values().filter(|object| self.0.get(object.name()).is_some_and(needs_sync));
+        pending.map(|object| object.encoded.value()).collect()
     }
 
     /// Marks a CRD as reconciled and records its accepted names, so that the next CRD cannot claim
     /// them.
-    fn settle(&mut self, definition: &Value, accepted: Names) -> bool {
-        if let Some(known) = self.0.get_mut(meta::name(definition)) {
-            known.accepted = accepted;
-            known.is_settled = true;
+    fn mark_reconciled(&mut self, crd: &Value, accepted: Names) -> bool {
+        if let Some(summary) = self.0.get_mut(meta::name(crd)) {
+            summary.accepted_names = accepted;
+            summary.is_reconciled = true;
         }
         true
     }
 
     /// The names accepted for the other CRDs in the same group.
-    fn taken(&self, definition: &Value) -> Taken {
-        let mut taken = Taken::default();
-        for other in self.0.values().filter(|other| {
-            definition["spec"]["group"] == *other.group && other.uid != meta::uid(definition)
-        }) {
-            taken.add(&other.accepted);
+    fn used_names(&self, crd: &Value) -> Taken {
+        let mut used_names = Taken::default();
+        for other in self
+            .0
+            .values()
+            .filter(|other| crd["spec"]["group"] == *other.group && other.uid != meta::uid(crd))
+        {
+            used_names.add(&other.accepted_names);
         }
-        taken
+        used_names
     }
 }
 
 impl CrdSummary {
-    fn of(definition: &Value, revision: i64) -> Self {
+    fn new(crd: &Value, revision: i64) -> Self {
         Self {
             revision,
-            uid: meta::uid(definition).to_owned(),
-            group: text(definition, "/spec/group").to_owned(),
-            accepted: Names::parse(&definition["status"]["acceptedNames"]),
-            has_all_names: has_condition(definition, "NamesAccepted"),
-            is_settled: false,
+            uid: meta::uid(crd).to_owned(),
+            group: text(crd, "/spec/group").to_owned(),
+            accepted_names: Names::parse(&crd["status"]["acceptedNames"]),
+            has_all_names: has_condition(crd, "NamesAccepted"),
+            is_reconciled: false,
         }
     }
 }
@@ -148,96 +152,103 @@ impl CrdSummary {
 async fn sync(
     handle: &Handle,
     resource: &'static Resource,
-    definitions: &[Value],
-    overview: &mut Overview,
+    crds: &[Value],
+    summaries: &mut CrdSummaries,
 ) -> bool {
-    let mut done = true;
+    let mut all_reconciled = true;
     // Sync terminating CRDs last, so that they do not delay new ones.
-    let (going, coming): (Vec<&Value>, Vec<&Value>) =
-        definitions.iter().partition(|definition| meta::is_deleting(definition));
-    for definition in coming.into_iter().chain(going) {
-        let worked = if meta::is_deleting(definition) {
-            finish(handle, resource, definition).await
+    let (terminating, active): (Vec<&Value>, Vec<&Value>) =
+        crds.iter().partition(|crd| meta::is_deleting(crd));
+    for crd in active.into_iter().chain(terminating) {
+        let result = if meta::is_deleting(crd) {
+            finalize(handle, resource, crd).await
         } else {
-            let accepted = accept(handle, resource, definition, &overview.taken(definition)).await;
-            accepted.map(|names| overview.settle(definition, names))
+            let accepted = accept_names(handle, resource, crd, &summaries.used_names(crd)).await;
+            accepted.map(|names| summaries.mark_reconciled(crd, names))
         };
-        match worked {
-            Ok(finished) => done &= finished,
+        match result {
+            Ok(is_reconciled) => all_reconciled &= is_reconciled,
             Err(status) if status.code == 404 => {}
             Err(status) => {
                 tracing::debug!(
-                    crd = meta::name(definition),
+                    crd = meta::name(crd),
                     %status,
                     "cannot sync the CRD; retrying",
                 );
-                done = false;
+                all_reconciled = false;
             }
         }
     }
-    done
+    all_reconciled
 }
 
 /// Accepts a CRD's non-conflicting names and returns its resulting `acceptedNames`.
-async fn accept(
+async fn accept_names(
     handle: &Handle,
     resource: &'static Resource,
-    definition: &Value,
-    taken: &Taken,
+    crd: &Value,
+    used_names: &Taken,
 ) -> Result<Names, Status> {
     let now = Timestamp::now();
-    let next = reconcile(definition, taken, now);
+    let next = reconcile(crd, used_names, now);
     let names = Names::parse(&next["status"]["acceptedNames"]);
-    if next == *definition {
+    if next == *crd {
         return Ok(names);
     }
     let change = |current: &Value| {
         Some(if meta::is_deleting(current) {
             current.clone()
         } else {
-            reconcile(current, taken, now)
+            reconcile(current, used_names, now)
         })
     };
-    write(handle, resource, definition, now, change).await.map(|()| names)
+    update_status(handle, resource, crd, now, change).await.map(|()| names)
 }
 
-/// Updates a CRD's status as [`MANAGER`]. Deletes the CRD if `change` returns `None`.
-async fn write(
+/// Updates a CRD's status as [`FIELD_MANAGER`]. Deletes the CRD if `change` returns `None`.
+async fn update_status(
     handle: &Handle,
     resource: &'static Resource,
-    definition: &Value,
+    crd: &Value,
     now: Timestamp,
     change: impl Fn(&Value) -> Option<Value>,
 ) -> Result<(), Status> {
     let change = |current: Value| {
         // The change does not apply to a CRD that was recreated under the same name.
-        if meta::uid(&current) != meta::uid(definition) {
+        if meta::uid(&current) != meta::uid(crd) {
             return Err(Status::not_found(
                 resource.key.group,
                 resource.key.plural,
-                meta::name(definition),
+                meta::name(crd),
             ));
         }
         let Some(mut next) = change(&current) else {
-            return Ok(Outcome::Remove(current, Guard::default()));
+            return Ok(Mutation::Remove(current, KeyClaims::default()));
         };
-        ownership::updated(resource, Part::Status, &current, &mut next, MANAGER, now);
-        Ok(Outcome::Store(next, Guard::default()))
+        managed_fields::record_update(
+            resource,
+            WriteTarget::Status,
+            &current,
+            &mut next,
+            FIELD_MANAGER,
+            now,
+        );
+        Ok(Mutation::Store(next, KeyClaims::default()))
     };
-    handle.server().storage.change(resource, "", meta::name(definition), change).await.map(drop)
+    handle.server().storage.update_with(resource, "", meta::name(crd), change).await.map(drop)
 }
 
 /// Deletes a terminating CRD's objects, then removes its cleanup finalizer. Returns whether cleanup
 /// is complete.
-pub(super) async fn finish(
+pub(super) async fn finalize(
     handle: &Handle,
     resource: &'static Resource,
-    definition: &Value,
+    crd: &Value,
 ) -> Result<bool, Status> {
-    if !meta::finalizers(definition).any(|name| name == CLEANUP_FINALIZER) {
+    if !meta::finalizers(crd).any(|name| name == CLEANUP_FINALIZER) {
         return Ok(true);
     }
-    let deleted = delete_objects(&handle.server().storage, resource, definition).await;
+    let deleted = delete_objects(&handle.server().storage, resource, crd).await;
     let now = Timestamp::now();
     let is_done = matches!(deleted, Ok(true));
     let (status, reason, message) = match &deleted {
@@ -259,18 +270,18 @@ pub(super) async fn finish(
             return Some(next);
         }
         if is_done {
-            let kept: Vec<Value> = meta::finalizers(current)
+            let finalizers: Vec<Value> = meta::finalizers(current)
                 .filter(|name| *name != CLEANUP_FINALIZER)
                 .map(Value::from)
                 .collect();
-            if kept.is_empty() {
+            if finalizers.is_empty() {
                 return None;
             }
-            meta::set(&mut next, "finalizers", kept);
+            meta::set(&mut next, "finalizers", finalizers);
         }
         set_condition(&mut next, "Terminating", status, reason, &message, now);
         Some(next)
     };
-    write(handle, resource, definition, now, change).await?;
+    update_status(handle, resource, crd, now, change).await?;
     deleted
 }

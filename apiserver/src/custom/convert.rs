@@ -24,21 +24,24 @@ use crate::{
 };
 
 /// How long a conversion webhook may take.
-const DEADLINE: Duration = Duration::from_secs(30);
+const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum concurrent ConversionReview requests per list.
 const CONCURRENT_REVIEWS: usize = 4;
 
-fn version_of(object: &Value) -> &str {
+fn api_version(object: &Value) -> &str {
     object["apiVersion"].as_str().unwrap_or_default()
 }
 
 /// Applies the defaults of the version in which the object is stored. The served version's defaults
 /// are not applied after conversion.
-fn defaulted(served: &Served, mut object: Value) -> Result<Value, Status> {
-    let own = version_of(&object).rsplit('/').next().unwrap_or_default();
-    let own = served.definition.versions.iter().position(|version| version.name == own);
-    if let Some(own) = own.and_then(|index| Served::new(&served.definition, index)) {
-        own.clean_stored(&mut object)?;
+fn apply_stored_defaults(served: &Served, mut object: Value) -> Result<Value, Status> {
+    let stored_version = api_version(&object).rsplit('/').next().unwrap_or_default();
+    let stored_version =
+        served.definition.versions.iter().position(|version| version.name == stored_version);
+    if let Some(stored_version) =
+        stored_version.and_then(|index| Served::new(&served.definition, index))
+    {
+        stored_version.clean_stored(&mut object)?;
     }
     Ok(object)
 }
@@ -48,20 +51,24 @@ fn needs_webhook(served: &Served, object: &CachedObject) -> bool {
     served.definition.webhook.is_some() && object.encoded.api_version() != served.api_version()
 }
 
-fn only(shown: Vec<Arc<CachedObject>>) -> Result<Arc<CachedObject>, Status> {
-    shown.into_iter().next().ok_or_else(|| Status::internal_error("conversion returned no object"))
+fn single_object(results: Vec<Arc<CachedObject>>) -> Result<Arc<CachedObject>, Status> {
+    results
+        .into_iter()
+        .next()
+        .ok_or_else(|| Status::internal_error("conversion returned no object"))
 }
 
 impl Storage {
     /// Converts a stored object to the served version. Built-in kinds are returned unchanged.
     pub async fn to_served(&self, resource: &Resource, object: Value) -> Result<Value, Status> {
         let Some(served) = resource.strategy.custom() else { return Ok(object) };
-        let wanted = served.api_version();
-        let object = defaulted(&served, object)?;
-        if version_of(&object) == wanted {
+        let desired_version = served.api_version();
+        let object = apply_stored_defaults(&served, object)?;
+        if api_version(&object) == desired_version {
             return Ok(object);
         }
-        let mut converted = self.convert(&served.definition, &wanted, vec![object]).await?;
+        let mut converted =
+            self.convert(&served.definition, &desired_version, vec![object]).await?;
         let mut object = converted.pop().unwrap_or_default();
         served.prune(&mut object)?;
         Ok(object)
@@ -74,12 +81,12 @@ impl Storage {
         object: &'a Value,
     ) -> Result<Cow<'a, Value>, Status> {
         let Some(served) = resource.strategy.custom() else { return Ok(Cow::Borrowed(object)) };
-        let own = &served.version().name;
+        let served_version = &served.version().name;
         let storage = served
             .definition
             .versions
             .iter()
-            .position(|version| version.storage && version.name != *own);
+            .position(|version| version.storage && version.name != *served_version);
         let Some(storage) = storage.and_then(|index| Served::new(&served.definition, index)) else {
             return Ok(Cow::Borrowed(object));
         };
@@ -91,7 +98,7 @@ impl Storage {
     }
 
     /// Round-trips an object through the storage version.
-    pub async fn as_read_back<'a>(
+    pub async fn round_trip<'a>(
         &self,
         resource: &Resource,
         object: &'a Value,
@@ -104,143 +111,152 @@ impl Storage {
 
     /// Converts a cached object to the served version. Watches and lists of the same revision share
     /// one webhook call.
-    pub async fn serve_one(
+    pub async fn convert_shared(
         &self,
         resource: &Resource,
         object: Arc<CachedObject>,
     ) -> Result<Arc<CachedObject>, Status> {
         let Some(served) = resource.strategy.custom() else { return Ok(object) };
         if !needs_webhook(&served, &object) {
-            return self.serve_uncached(resource, object).await;
+            return self.convert_fresh(resource, object).await;
         }
-        let ask = || {
+        let convert = || {
             let storage = self.clone();
             let served = served.clone();
             let object = Arc::clone(&object);
-            async move { only(storage.serve_cached(&served, vec![object]).await?) }.boxed()
+            async move { single_object(storage.convert_and_cache(&served, vec![object]).await?) }
+                .boxed()
         };
-        object.versions().get_or_convert(&served, ask).await
+        object.versions().get_or_convert(&served, convert).await
     }
 
     /// Converts a cached object to the served version without reusing a webhook result: as in
     /// Kubernetes, a consistent GET always calls the webhook.
-    pub async fn serve_uncached(
+    pub async fn convert_fresh(
         &self,
         resource: &Resource,
         object: Arc<CachedObject>,
     ) -> Result<Arc<CachedObject>, Status> {
         let Some(served) = resource.strategy.custom() else { return Ok(object) };
-        match object.served(&served).filter(|_| !needs_webhook(&served, &object)) {
-            Some(known) => Ok(known),
-            None => only(self.serve_cached(&served, vec![object]).await?),
+        match object.cached_conversion(&served).filter(|_| !needs_webhook(&served, &object)) {
+            Some(cached) => Ok(cached),
+            None => single_object(self.convert_and_cache(&served, vec![object]).await?),
         }
     }
 
     /// Converts cached objects to the served version. Objects without a cached conversion are
     /// converted in batches.
-    pub async fn serve_all(
+    pub async fn convert_all(
         &self,
         resource: &Resource,
         objects: Vec<Arc<CachedObject>>,
     ) -> Result<Vec<Arc<CachedObject>>, Status> {
         let Some(served) = resource.strategy.custom() else { return Ok(objects) };
-        let known: Vec<_> = objects.iter().map(|object| object.served(&served)).collect();
-        let unknown = objects
+        let cached: Vec<_> =
+            objects.iter().map(|object| object.cached_conversion(&served)).collect();
+        let uncached = objects
             .into_iter()
-            .zip(&known)
-            .filter(|(_, known)| known.is_none())
+            .zip(&cached)
+            .filter(|(_, cached)| cached.is_none())
             .map(|(object, _)| object)
             .collect();
-        let mut made = self.serve_cached(&served, unknown).await?.into_iter();
-        Ok(known.into_iter().filter_map(|known| known.or_else(|| made.next())).collect())
+        let mut converted = self.convert_and_cache(&served, uncached).await?.into_iter();
+        Ok(cached.into_iter().filter_map(|cached| cached.or_else(|| converted.next())).collect())
     }
 
     /// Converts cached objects and caches the results.
-    async fn serve_cached(
+    async fn convert_and_cache(
         &self,
         served: &Served,
         objects: Vec<Arc<CachedObject>>,
     ) -> Result<Vec<Arc<CachedObject>>, Status> {
-        let wanted = served.api_version();
-        let mut shown = Vec::with_capacity(objects.len());
+        let desired_version = served.api_version();
+        let mut results = Vec::with_capacity(objects.len());
         // Webhook calls are batched. Without a webhook, decode one object at a time to save memory.
-        let at_once = if served.definition.webhook.is_some() { objects.len().max(1) } else { 1 };
-        for objects in objects.chunks(at_once) {
-            let whole = objects
+        let batch_size = if served.definition.webhook.is_some() { objects.len().max(1) } else { 1 };
+        for objects in objects.chunks(batch_size) {
+            let decoded = objects
                 .iter()
-                .map(|object| defaulted(served, object.encoded.value()))
+                .map(|object| apply_stored_defaults(served, object.encoded.value()))
                 .collect::<Result<_, _>>()?;
-            for (object, mut converted) in
-                objects.iter().zip(self.convert(&served.definition, &wanted, whole).await?)
+            for (object, mut converted) in objects
+                .iter()
+                .zip(self.convert(&served.definition, &desired_version, decoded).await?)
             {
-                if object.encoded.api_version() != wanted {
+                if object.encoded.api_version() != desired_version {
                     served.prune(&mut converted)?;
                 }
-                shown.push(keep(served, object, &converted)?);
+                results.push(cache_conversion(served, object, &converted)?);
             }
         }
-        Ok(shown)
+        Ok(results)
     }
 
-    /// Converts objects to the `wanted` version. Objects already in that version are not sent to
-    /// the webhook.
+    /// Converts objects to the `desired_version` version. Objects already in that version are not
+    /// sent to the webhook.
     pub(crate) async fn convert(
         &self,
-        definition: &Definition,
-        wanted: &str,
+        crd: &Definition,
+        desired_version: &str,
         objects: Vec<Value>,
     ) -> Result<Vec<Value>, Status> {
-        if objects.iter().all(|object| version_of(object) == wanted) {
+        if objects.iter().all(|object| api_version(object) == desired_version) {
             return Ok(objects);
         }
-        let Some(conversion) = &definition.webhook else {
+        let Some(conversion) = &crd.webhook else {
             let renamed = objects.into_iter().map(|mut object| {
-                object["apiVersion"] = wanted.into();
+                object["apiVersion"] = desired_version.into();
                 object
             });
             return Ok(renamed.collect());
         };
         // Boxed so that this rare path does not enlarge the future of nearly every request.
-        Box::pin(self.convert_by_webhook(definition, conversion, wanted, objects)).await
+        Box::pin(self.convert_by_webhook(crd, conversion, desired_version, objects)).await
     }
 
     async fn convert_by_webhook(
         &self,
-        definition: &Definition,
+        crd: &Definition,
         conversion: &Value,
-        wanted: &str,
+        desired_version: &str,
         objects: Vec<Value>,
     ) -> Result<Vec<Value>, Status> {
-        let from = objects
+        let source_version = objects
             .iter()
-            .map(version_of)
-            .find(|version| *version != wanted)
+            .map(api_version)
+            .find(|version| *version != desired_version)
             .unwrap_or_default()
             .to_owned();
-        let refuse = |error: anyhow::Error| {
-            let kind = &definition.names.kind;
+        let to_status = |error: anyhow::Error| {
+            let kind = &crd.names.kind;
             Status::failure(
                 500,
                 "",
-                format!("conversion webhook for {from}, Kind={kind} {error:#}"),
+                format!("conversion webhook for {source_version}, Kind={kind} {error:#}"),
             )
         };
         let webhook = &conversion["webhook"];
         let target = Target::of_client_config(&webhook["clientConfig"])
-            .map_err(|error| refuse(anyhow!("failed: {error:#}")))?;
-        let others: Vec<&Value> =
-            objects.iter().filter(|object| version_of(object) != wanted).collect();
-        let mut converted = Vec::with_capacity(others.len());
-        for some in review::batches(&others).chunks(CONCURRENT_REVIEWS) {
-            let answers = try_join_all(
-                some.iter().map(|objects| self.call_webhook(webhook, &target, wanted, objects)),
+            .map_err(|error| to_status(anyhow!("failed: {error:#}")))?;
+        let unconverted: Vec<&Value> =
+            objects.iter().filter(|object| api_version(object) != desired_version).collect();
+        let mut converted = Vec::with_capacity(unconverted.len());
+        for batches in review::split_into_batches(&unconverted).chunks(CONCURRENT_REVIEWS) {
+            let responses = try_join_all(
+                batches
+                    .iter()
+                    .map(|objects| self.call_webhook(webhook, &target, desired_version, objects)),
             )
             .await;
-            converted.extend(answers.map_err(refuse)?.into_iter().flatten());
+            converted.extend(responses.map_err(to_status)?.into_iter().flatten());
         }
         let mut converted = converted.into_iter();
         let next = |object: Value| {
-            if version_of(&object) == wanted { object } else { converted.next().unwrap_or(object) }
+            if api_version(&object) == desired_version {
+                object
+            } else {
+                converted.next().unwrap_or(object)
+            }
         };
         Ok(objects.into_iter().map(next).collect())
     }
@@ -249,42 +265,46 @@ impl Storage {
         &self,
         webhook: &Value,
         target: &Target,
-        wanted: &str,
+        desired_version: &str,
         objects: &[&Value],
     ) -> anyhow::Result<Vec<Value>> {
-        let review =
-            review::build_request(webhook, &uuid::Uuid::new_v4().to_string(), wanted, objects)
-                .context("failed")?;
-        let answer = outbound::post_json(
+        let review = review::build_request(
+            webhook,
+            &uuid::Uuid::new_v4().to_string(),
+            desired_version,
+            objects,
+        )
+        .context("failed")?;
+        let response = outbound::post_json(
             self,
             target,
             None,
-            &target.path_with_timeout(DEADLINE),
+            &target.path_with_timeout(WEBHOOK_TIMEOUT),
             &review,
-            DEADLINE,
+            WEBHOOK_TIMEOUT,
         )
         .await;
-        review::converted(&review, &answer.map_err(|error| anyhow!("failed: {error:#}"))?)
+        review::parse_response(&review, &response.map_err(|error| anyhow!("failed: {error:#}"))?)
     }
 }
 
 /// Caches a conversion result on the source object and returns it.
-fn keep(
+fn cache_conversion(
     served: &Served,
     object: &Arc<CachedObject>,
-    made: &Value,
+    converted: &Value,
 ) -> Result<Arc<CachedObject>, Status> {
-    let bytes = stored_bytes(made);
+    let bytes = stored_bytes(converted);
     if object.encoded.is_stored_as(&bytes) {
         object.set_served_as_stored(served);
         return Ok(Arc::clone(object));
     }
     let encoded = Encoded::from_stored(&bytes, object.encoded.resource_version());
-    let made = Arc::new(
+    let converted = Arc::new(
         object.with_encoded(encoded.map_err(|error| Status::internal_error(error.to_string()))?),
     );
-    object.versions().keep(served, Arc::clone(&made));
-    Ok(made)
+    object.versions().insert(served, Arc::clone(&converted));
+    Ok(converted)
 }
 
 #[cfg(test)]
@@ -308,14 +328,14 @@ mod tests {
             &[&original],
         )
         .unwrap();
-        let answered = |objects: Value, result: Value| {
+        let parse = |objects: Value, result: Value| {
             let response = json!({"uid": "u", "result": result, "convertedObjects": objects});
-            let answer = json!({
+            let response_review = json!({
                 "apiVersion": "apiextensions.k8s.io/v1",
                 "kind": "ConversionReview",
                 "response": response,
             });
-            review::converted(&request, &answer).map_err(|error| format!("{error:#}"))
+            review::parse_response(&request, &response_review).map_err(|error| format!("{error:#}"))
         };
         let success = json!({"status": "Success"});
         let object = |metadata: Value| {
@@ -326,9 +346,9 @@ mod tests {
                 "spec": 1,
             })
         };
-        let good = object(json!({"name": "x", "generation": 9, "labels": {"b": "2"}}));
-        let kept = object(json!({"name": "x", "generation": 3, "labels": {"b": "2"}}));
-        assert_eq!(answered(json!([good]), success.clone()), Ok(vec![kept]));
+        let valid = object(json!({"name": "x", "generation": 9, "labels": {"b": "2"}}));
+        let restored = object(json!({"name": "x", "generation": 3, "labels": {"b": "2"}}));
+        assert_eq!(parse(json!([valid]), success.clone()), Ok(vec![restored]));
         for (objects, expected) in [
             (json!([]), "returned 0 objects, expected 1"),
             (
@@ -346,9 +366,9 @@ mod tests {
                  converted object",
             ),
         ] {
-            assert_eq!(answered(objects, success.clone()), Err(expected.to_owned()));
+            assert_eq!(parse(objects, success.clone()), Err(expected.to_owned()));
         }
         let failed = json!({"status": "Failed", "message": "no way"});
-        assert_eq!(answered(json!([]), failed), Err("failed: no way".to_owned()));
+        assert_eq!(parse(json!([]), failed), Err("failed: no way".to_owned()));
     }
 }

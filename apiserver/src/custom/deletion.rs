@@ -13,7 +13,7 @@ use crate::{cache::CachedObject, handlers::delete, storage::Storage};
 /// Maximum deletions per sync, so that other CRDs are not starved.
 const DELETIONS_MAX: usize = 500;
 /// Concurrent deletions, which can share a disk sync.
-const DELETIONS_AT_ONCE: usize = 16;
+const CONCURRENT_DELETIONS: usize = 16;
 
 /// Deletes a batch of a CRD's objects and returns whether none remain. An object remains until its
 /// finalizers are removed.
@@ -22,25 +22,25 @@ const DELETIONS_AT_ONCE: usize = 16;
 /// An object cannot be read or deleted; 404 if the CRD does not exist.
 pub async fn delete_objects(
     storage: &Storage,
-    definitions: &Resource,
-    definition: &Value,
+    crd_resource: &Resource,
+    crd: &Value,
 ) -> Result<bool, Status> {
-    let name = meta::name(definition);
+    let name = meta::name(crd);
     // The CRD may have been established just before its deletion, so wait until the resource table
     // is up to date.
     storage.catch_up().await?;
     let Some(resource) = storage.caches.custom.table().stored(name) else { return Ok(true) };
-    storage.all_readable(resource, &resource.prefix)?;
+    storage.check_readable(resource, &resource.prefix)?;
     let objects = storage.caches.of(resource).map(|cache| cache.snapshot()).unwrap_or_default();
     // Another server may have finished the cleanup, and the CRD may have been recreated. Checking
     // the UID after taking the snapshot proves that the objects belong to the terminating CRD.
-    if storage.get(definitions, "", name).await?.uid() != meta::uid(definition) {
-        return Err(Status::not_found(definitions.key.group, definitions.key.plural, name));
+    if storage.get(crd_resource, "", name).await?.uid() != meta::uid(crd) {
+        return Err(Status::not_found(crd_resource.key.group, crd_resource.key.plural, name));
     }
-    let standing: Vec<_> =
+    let undeleted: Vec<_> =
         objects.values().filter(|object| !object.header.is_deleting).take(DELETIONS_MAX).collect();
-    for some in standing.chunks(DELETIONS_AT_ONCE) {
-        try_join_all(some.iter().map(|object| delete_object(storage, resource, object))).await?;
+    for batch in undeleted.chunks(CONCURRENT_DELETIONS) {
+        try_join_all(batch.iter().map(|object| delete_object(storage, resource, object))).await?;
     }
     storage.catch_up().await?;
     Ok(storage.caches.of(resource).is_none_or(|cache| cache.snapshot().is_empty()))
@@ -51,7 +51,7 @@ async fn delete_object(
     resource: &Resource,
     object: &CachedObject,
 ) -> Result<(), Status> {
-    match delete::without_admission(storage, resource, object).await {
+    match delete::delete_without_admission(storage, resource, object).await {
         // 404 and 409 are expected: other servers delete the same objects concurrently.
         Err(status) if !matches!(status.code, 404 | 409) => Err(status),
         _ => Ok(()),

@@ -16,8 +16,8 @@ const OBJECTS_MAX: usize = 500;
 const BYTES_MAX: usize = 1 << 20;
 
 /// Splits objects into batches that each fit in one ConversionReview.
-pub fn batches<'o, 'v>(mut objects: &'o [&'v Value]) -> Vec<&'o [&'v Value]> {
-    let mut parts = Vec::new();
+pub fn split_into_batches<'o, 'v>(mut objects: &'o [&'v Value]) -> Vec<&'o [&'v Value]> {
+    let mut batches = Vec::new();
     while !objects.is_empty() {
         let mut bytes = 0;
         let fits = |object: &&&Value| {
@@ -25,11 +25,11 @@ pub fn batches<'o, 'v>(mut objects: &'o [&'v Value]) -> Vec<&'o [&'v Value]> {
             bytes <= BYTES_MAX
         };
         let count = objects.iter().take(OBJECTS_MAX).take_while(fits).count().max(1);
-        let (part, rest) = objects.split_at(count);
-        parts.push(part);
+        let (batch, rest) = objects.split_at(count);
+        batches.push(batch);
         objects = rest;
     }
-    parts
+    batches
 }
 
 /// Builds a ConversionReview request in the first supported version of the webhook's
@@ -37,22 +37,22 @@ pub fn batches<'o, 'v>(mut objects: &'o [&'v Value]) -> Vec<&'o [&'v Value]> {
 pub fn build_request(
     webhook: &Value,
     uid: &str,
-    wanted: &str,
+    desired_version: &str,
     objects: &[&Value],
 ) -> Result<Value> {
-    let read = webhook["conversionReviewVersions"]
+    let offered = webhook["conversionReviewVersions"]
         .as_array()
         .into_iter()
         .flatten()
         .filter_map(Value::as_str);
-    let version = read
+    let version = offered
         .into_iter()
         .find(|version| VERSIONS.contains(version))
         .context("no supported conversion review versions")?;
     Ok(json!({
         "kind": "ConversionReview",
         "apiVersion": format!("apiextensions.k8s.io/{version}"),
-        "request": { "uid": uid, "desiredAPIVersion": wanted, "objects": objects },
+        "request": { "uid": uid, "desiredAPIVersion": desired_version, "objects": objects },
     }))
 }
 
@@ -61,33 +61,38 @@ pub fn build_request(
 ///
 /// # Errors
 /// The response is invalid. The message continues the sentence "conversion webhook for ...".
-pub fn converted(review: &Value, answer: &Value) -> Result<Vec<Value>> {
+pub fn parse_response(review: &Value, response_review: &Value) -> Result<Vec<Value>> {
     let request = &review["request"];
     let uid = request["uid"].as_str().unwrap_or_default();
-    let wanted = request["desiredAPIVersion"].as_str().unwrap_or_default();
+    let desired_version = request["desiredAPIVersion"].as_str().unwrap_or_default();
     let requested = request["objects"].as_array().map(Vec::as_slice).unwrap_or_default();
-    check_response(review, answer, uid).context("failed")?;
-    let objects = answer["response"]["convertedObjects"].as_array().cloned().unwrap_or_default();
+    check_response(review, response_review, uid).context("failed")?;
+    let objects =
+        response_review["response"]["convertedObjects"].as_array().cloned().unwrap_or_default();
     if objects.len() != requested.len() {
         bail!("returned {} objects, expected {}", objects.len(), requested.len());
     }
     let is_list = requested.len() > 1;
     let restore = |(index, (object, original)): (usize, (Value, &Value))| {
-        let at =
-            |what: &str| if is_list { format!("{what} at index {index}") } else { what.to_owned() };
-        check_kind(wanted, &object, original).with_context(|| {
+        let locate = |subject: &str| {
+            if is_list { format!("{subject} at index {index}") } else { subject.to_owned() }
+        };
+        check_kind(desired_version, &object, original).with_context(|| {
             format!(
                 "returned invalid {}object at index {index}",
                 if is_list { "converted " } else { "" }
             )
         })?;
         check_identity(&object, original).with_context(|| {
-            format!("returned invalid {}", at(if is_list { "converted object" } else { "object" }))
-        })?;
-        restored(object, original).with_context(|| {
             format!(
                 "returned invalid {}",
-                at(if is_list { "metadata in object" } else { "metadata" })
+                locate(if is_list { "converted object" } else { "object" })
+            )
+        })?;
+        restore_metadata(object, original).with_context(|| {
+            format!(
+                "returned invalid {}",
+                locate(if is_list { "metadata in object" } else { "metadata" })
             )
         })
     };
@@ -96,20 +101,22 @@ pub fn converted(review: &Value, answer: &Value) -> Result<Vec<Value>> {
 
 /// Checks that the response matches the request and reports success. For v1beta1, only success is
 /// checked.
-fn check_response(review: &Value, answer: &Value, uid: &str) -> Result<()> {
-    let response = &answer["response"];
+fn check_response(review: &Value, response_review: &Value, uid: &str) -> Result<()> {
+    let response = &response_review["response"];
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     if review["apiVersion"] == "apiextensions.k8s.io/v1" {
-        if answer["apiVersion"] != review["apiVersion"] || answer["kind"] != review["kind"] {
-            let version = text(&answer["apiVersion"]);
-            let kind = text(&answer["kind"]);
+        if response_review["apiVersion"] != review["apiVersion"]
+            || response_review["kind"] != review["kind"]
+        {
+            let version = text(&response_review["apiVersion"]);
+            let kind = text(&response_review["kind"]);
             let version = if version.is_empty() { "/" } else { &version };
-            let wanted = "apiextensions.k8s.io/v1, Kind=ConversionReview";
-            bail!("expected webhook response of {wanted}, got {version}, Kind={kind}");
+            let expected = "apiextensions.k8s.io/v1, Kind=ConversionReview";
+            bail!("expected webhook response of {expected}, got {version}, Kind={kind}");
         }
-        let found = text(&response["uid"]);
-        if response.is_object() && found != uid {
-            bail!("expected response.uid={uid:?}, got {found:?}");
+        let actual = text(&response["uid"]);
+        if response.is_object() && actual != uid {
+            bail!("expected response.uid={uid:?}, got {actual:?}");
         }
     }
     if !response.is_object() {
@@ -124,32 +131,32 @@ fn check_response(review: &Value, answer: &Value, uid: &str) -> Result<()> {
     }
 }
 
-fn check_kind(wanted: &str, object: &Value, original: &Value) -> Result<()> {
-    for (what, field, expected) in [
-        ("groupVersion", "apiVersion", wanted),
+fn check_kind(desired_version: &str, object: &Value, original: &Value) -> Result<()> {
+    for (label, field, expected) in [
+        ("groupVersion", "apiVersion", desired_version),
         ("kind", "kind", original["kind"].as_str().unwrap_or_default()),
     ] {
-        let found = object[field].as_str().unwrap_or_default();
-        if found != expected {
-            bail!("invalid {what} (expected {expected}, received {found})");
+        let actual = object[field].as_str().unwrap_or_default();
+        if actual != expected {
+            bail!("invalid {label} (expected {expected}, received {actual})");
         }
     }
     Ok(())
 }
 
 fn check_identity(object: &Value, original: &Value) -> Result<()> {
-    for (what, field) in [("name", "name"), ("namespace", "namespace"), ("UID", "uid")] {
-        let was = meta::text(original, field);
-        let is = meta::text(object, field);
-        if was != is {
-            bail!("must have the same {what}: {was} != {is}");
+    for (label, field) in [("name", "name"), ("namespace", "namespace"), ("UID", "uid")] {
+        let old = meta::text(original, field);
+        let new = meta::text(object, field);
+        if old != new {
+            bail!("must have the same {label}: {old} != {new}");
         }
     }
     Ok(())
 }
 
 /// Restores the original metadata, except for labels and annotations, which the webhook may change.
-fn restored(mut object: Value, original: &Value) -> Result<Value> {
+fn restore_metadata(mut object: Value, original: &Value) -> Result<Value> {
     let changed = object["metadata"].take();
     object["metadata"] = original["metadata"].clone();
     for field in ["labels", "annotations"] {
@@ -173,7 +180,7 @@ fn restored(mut object: Value, original: &Value) -> Result<Value> {
             match errors.as_slice() {
                 [] => {}
                 [error] => bail!("{error}"),
-                several => bail!("[{}]", several.join(", ")),
+                messages => bail!("[{}]", messages.join(", ")),
             }
         }
         meta::set(&mut object, field, value.clone());
@@ -186,7 +193,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn asked(versions: &Value, objects: &[&Value]) -> Value {
+    fn request(versions: &Value, objects: &[&Value]) -> Value {
         build_request(&json!({ "conversionReviewVersions": versions }), "u", "g/v2", objects)
             .unwrap()
     }
@@ -198,15 +205,20 @@ mod tests {
             [(json!(["v1beta1"]), "v1beta1"), (json!(["v9", "v1", "v1beta1"]), "v1")]
         {
             assert_eq!(
-                asked(&versions, &[&object])["apiVersion"],
+                request(&versions, &[&object])["apiVersion"],
                 format!("apiextensions.k8s.io/{version}")
             );
         }
         // A v1beta1 response may omit `apiVersion`, `kind` and `uid`.
-        let made = json!({"apiVersion": "g/v2", "kind": "K", "metadata": {"name": "x"}});
-        let plain =
-            json!({"response": {"result": {"status": "Success"}, "convertedObjects": [made]}});
-        assert_eq!(converted(&asked(&json!(["v1beta1"]), &[&object]), &plain).unwrap(), vec![made]);
-        assert!(converted(&asked(&json!(["v1"]), &[&object]), &plain).is_err());
+        let converted_object =
+            json!({"apiVersion": "g/v2", "kind": "K", "metadata": {"name": "x"}});
+        let minimal_response = json!({
+            "response": {"result": {"status": "Success"}, "convertedObjects": [converted_object]},
+        });
+        assert_eq!(
+            parse_response(&request(&json!(["v1beta1"]), &[&object]), &minimal_response).unwrap(),
+            vec![converted_object]
+        );
+        assert!(parse_response(&request(&json!(["v1"]), &[&object]), &minimal_response).is_err());
     }
 }

@@ -24,8 +24,8 @@ pub struct CustomResources {
 #[derive(Default)]
 pub struct Table {
     /// Version of the CRD cache from which the table was built.
-    pub(crate) changes: CacheVersion,
-    definitions: BTreeMap<String, CrdEntry>,
+    pub(crate) cache_version: CacheVersion,
+    crds: BTreeMap<String, CrdEntry>,
     by_path: HashMap<String, &'static Resource>,
     revisions: HashMap<&'static str, Vec<i64>>,
     /// Served resources, in the order of discovery.
@@ -58,7 +58,7 @@ impl CustomResources {
         let (group, version) = api_version.split_once('/')?;
         self.table
             .read()
-            .of_group(group)
+            .group_resources(group)
             .iter()
             .find(|resource| resource.key.kind == kind && resource.key.version == version)
             .copied()
@@ -76,30 +76,30 @@ impl CustomResources {
     }
 
     /// Whether the table reflects the current contents of the CRD cache.
-    pub(crate) fn is_current(&self, definitions: &ResourceCache) -> bool {
-        self.table.read().changes == definitions.version()
+    pub(crate) fn is_current(&self, crds: &ResourceCache) -> bool {
+        self.table.read().cache_version == crds.version()
     }
 
     /// Rebuilds the table, parsing only the CRDs that changed.
-    pub(crate) fn rebuild(&self, definitions: &ResourceCache) -> Arc<Table> {
-        let changes = definitions.version();
+    pub(crate) fn rebuild(&self, crds: &ResourceCache) -> Arc<Table> {
+        let cache_version = crds.version();
         let old = self.table();
-        let mut table = Table { changes, ..Table::default() };
-        for object in definitions.snapshot().values() {
+        let mut table = Table { cache_version, ..Table::default() };
+        for object in crds.snapshot().values() {
             let name = object.name().to_owned();
-            let known = match old.definitions.get(&name) {
-                Some(known) if known.revision == object.revision => known.clone(),
-                before => self.read(object, before.map(|known| &*known.definition)),
+            let entry = match old.crds.get(&name) {
+                Some(entry) if entry.revision == object.revision => entry.clone(),
+                previous => self.parse_crd(object, previous.map(|entry| &*entry.definition)),
             };
-            for resource in &known.resources {
+            for resource in &entry.resources {
                 let key = resource.key;
                 table.by_path.insert(path(key.group, key.version, key.plural), resource);
                 table.resources.push(resource);
             }
-            if let Some(served) = known.resources.first() {
-                table.revisions.entry(served.key.group).or_default().push(known.revision);
+            if let Some(served) = entry.resources.first() {
+                table.revisions.entry(served.key.group).or_default().push(entry.revision);
             }
-            table.definitions.insert(name, known);
+            table.crds.insert(name, entry);
         }
         table.resources.sort_by_key(|resource| {
             (resource.key.group, versions::rank(resource.key.version), resource.key.plural)
@@ -109,17 +109,16 @@ impl CustomResources {
         table
     }
 
-    fn read(&self, object: &CachedObject, before: Option<&Definition>) -> CrdEntry {
-        let definition = Arc::new(Definition::parse_after(&object.encoded.value(), before));
-        let mut resources =
-            if definition.is_served { self.entries.of(&definition) } else { Vec::new() };
+    fn parse_crd(&self, object: &CachedObject, previous: Option<&Definition>) -> CrdEntry {
+        let crd = Arc::new(Definition::parse_after(&object.encoded.value(), previous));
+        let mut resources = if crd.is_served { self.entries.of(&crd) } else { Vec::new() };
         resources.retain(|resource| registry::of(&resource.key).is_none());
-        let stored = if definition.is_served { self.entries.stored(&definition) } else { None };
+        let stored = if crd.is_served { self.entries.stored(&crd) } else { None };
         // A built-in kind with the same storage prefix takes precedence.
         let stored = stored.filter(|stored| {
             registry::all().iter().all(|built_in| built_in.prefix != stored.prefix)
         });
-        CrdEntry { revision: object.revision, definition, resources, stored }
+        CrdEntry { revision: object.revision, definition: crd, resources, stored }
     }
 }
 
@@ -128,32 +127,32 @@ impl Table {
     /// cache. Prefers a served version.
     #[must_use]
     pub fn by_prefix(&self) -> BTreeMap<&str, &'static Resource> {
-        let of = |known: &CrdEntry| known.resources.first().copied().or(known.stored);
-        self.definitions
+        let resource_of = |entry: &CrdEntry| entry.resources.first().copied().or(entry.stored);
+        self.crds
             .values()
-            .filter_map(of)
+            .filter_map(resource_of)
             .map(|resource| (resource.prefix.as_str(), resource))
             .collect()
     }
 
-    /// Storage prefixes of the CRDs whose spec or names differ from those in `before`.
-    pub fn changed_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a str> {
-        let changed = move |(name, known): (&String, &'a CrdEntry)| {
-            let old = before
-                .definitions
+    /// Storage prefixes of the CRDs whose spec or names differ from those in `previous`.
+    pub fn changed_since<'a>(&'a self, previous: &'a Self) -> impl Iterator<Item = &'a str> {
+        let changed = move |(name, entry): (&String, &'a CrdEntry)| {
+            let old = previous
+                .crds
                 .get(name)
-                .filter(|old| !old.definition.has_same_spec_and_names(&known.definition));
-            old.and(known.resources.first().copied().or(known.stored))
+                .filter(|old| !old.definition.has_same_spec_and_names(&entry.definition));
+            old.and(entry.resources.first().copied().or(entry.stored))
                 .map(|resource| resource.prefix.as_str())
         };
-        self.definitions.iter().filter_map(changed)
+        self.crds.iter().filter_map(changed)
     }
 
     /// The resource for direct access to a CRD's stored objects; `None` if the CRD was never
     /// established.
     #[must_use]
-    pub fn stored(&self, definition: &str) -> Option<&'static Resource> {
-        self.definitions.get(definition)?.stored
+    pub fn stored(&self, crd: &str) -> Option<&'static Resource> {
+        self.crds.get(crd)?.stored
     }
 
     /// All served versions of a resource, including the given one.
@@ -161,7 +160,7 @@ impl Table {
         &'a self,
         resource: &'a Resource,
     ) -> impl Iterator<Item = &'static Resource> + 'a {
-        self.of_group(resource.key.group)
+        self.group_resources(resource.key.group)
             .iter()
             .filter(|other| other.prefix == resource.prefix)
             .copied()
@@ -170,15 +169,13 @@ impl Table {
     /// Whether a CRD of a group is waiting to be established.
     #[must_use]
     pub fn has_unserved(&self, group: &str) -> bool {
-        let mut definitions = self.definitions.values().map(|known| &known.definition);
-        definitions.any(|definition| {
-            definition.group == group && !definition.is_served && !definition.is_terminating
-        })
+        let mut crds = self.crds.values().map(|entry| &entry.definition);
+        crds.any(|crd| crd.group == group && !crd.is_served && !crd.is_terminating)
     }
 
     /// The served resources of a group.
     #[must_use]
-    pub fn of_group(&self, group: &str) -> &[&'static Resource] {
+    pub fn group_resources(&self, group: &str) -> &[&'static Resource] {
         let first = self.resources.partition_point(|resource| resource.key.group < group);
         let from = &self.resources[first..];
         &from[..from.partition_point(|resource| resource.key.group == group)]

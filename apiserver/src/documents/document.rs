@@ -37,12 +37,14 @@ impl Document {
         let answer = head(call, media, &self.hash);
         if answer.status() == StatusCode::NOT_MODIFIED {
             answer
-        } else if self.packed.suits(&call.headers) && !pretty::is_wanted(&call.info, &call.headers)
+        } else if self.packed.should_send_compressed(&call.headers)
+            && !pretty::is_requested(&call.info, &call.headers)
         {
-            self.packed.as_body_of(answer)
+            self.packed.set_compressed_body(answer)
         } else {
-            answer
-                .map(|_| self.plain.clone().map_or_else(|| self.packed.unpacked(), response::full))
+            answer.map(|_| {
+                self.plain.clone().map_or_else(|| self.packed.decompressed_body(), response::full)
+            })
         }
     }
 }

@@ -86,7 +86,7 @@ impl Basis {
             Name::OpenApiV3(group, _) => {
                 Self::Group(group, served.custom.revisions_of(group).to_vec())
             }
-            _ => Self::Everything(served.custom.changes, Arc::clone(&served.others)),
+            _ => Self::Everything(served.custom.cache_version, Arc::clone(&served.others)),
         }
     }
 
@@ -94,7 +94,7 @@ impl Basis {
         match self {
             Self::Group(group, revisions) => served.custom.revisions_of(group) == revisions,
             Self::Everything(changes, others) => {
-                *changes == served.custom.changes && others.is_described_as(&served.others)
+                *changes == served.custom.cache_version && others.is_described_as(&served.others)
             }
         }
     }

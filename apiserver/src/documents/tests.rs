@@ -10,7 +10,7 @@ use super::*;
 use crate::{
     auth::UserInfo,
     service::Handle,
-    testing::{Answer, call, eventually, send, server},
+    testing::{BufferedResponse, call, eventually, send, server},
 };
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
@@ -24,7 +24,7 @@ fn versions(field: &str) -> Value {
     json!([{"name": "v1", "served": true, "storage": true, "schema": schema}])
 }
 
-async fn get(handle: &Handle, path: &str, headers: &[(&str, &str)]) -> Answer {
+async fn get(handle: &Handle, path: &str, headers: &[(&str, &str)]) -> BufferedResponse {
     send(handle, Method::GET, path, headers, "").await
 }
 
@@ -138,7 +138,7 @@ async fn document_supports_gzip_and_if_none_match() {
     let handle = server().await;
     let path = "/openapi/v3/api/v1";
     let gzip = ("accept-encoding", "gzip");
-    let unpacked = |answer: &Answer| {
+    let unpacked = |answer: &BufferedResponse| {
         let mut text = String::new();
         assert_eq!(answer.headers[header::CONTENT_ENCODING], "gzip");
         flate2::read::GzDecoder::new(&*answer.body).read_to_string(&mut text).unwrap();

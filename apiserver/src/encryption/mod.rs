@@ -217,7 +217,7 @@ impl Encryption {
             group: stored_as.group.to_owned(),
             resource: stored_as.plural.to_owned(),
         };
-        let key = &configured.root.stored(key);
+        let key = &configured.root.store_key(key);
         act(Some((
             chain,
             TransformContext { key, resource: &name.to_string(), metrics: &configured.metrics },

@@ -17,7 +17,7 @@ use super::{Activator, Encryption, Rules, metrics, metrics::Metrics, reload::Rel
 use crate::{
     service::{Handle, Options},
     storage::root::Root,
-    testing::{self, Answer, eventually},
+    testing::{self, BufferedResponse, eventually},
 };
 
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
@@ -59,7 +59,7 @@ fn rules(rules: &[Value]) -> Arc<Rules> {
 async fn server(rules: Arc<Rules>) -> (Handle, watch::Sender<Arc<Rules>>) {
     let (sender, receiver) = watch::channel(rules);
     let encryption = Encryption::of(receiver, Metrics::new("a"), true, Root::default());
-    let handle = testing::server_of(Options { encryption, ..testing::options() }).await;
+    let handle = testing::server_with(Options { encryption, ..testing::options() }).await;
     (handle, sender)
 }
 
@@ -69,7 +69,7 @@ async fn stored(handle: &Handle, key: &str) -> Bytes {
     handle.server().options.kv.range(request).await.unwrap().kvs[0].value.clone()
 }
 
-async fn ask(handle: &Handle, method: Method, path: &str, body: &Value) -> Answer {
+async fn ask(handle: &Handle, method: Method, path: &str, body: &Value) -> BufferedResponse {
     let media =
         if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
     let body = if body.is_null() { String::new() } else { body.to_string() };
@@ -88,7 +88,7 @@ async fn create(handle: &Handle, name: &str) -> Value {
     answer.json()
 }
 
-async fn read(handle: &Handle, name: &str) -> Answer {
+async fn read(handle: &Handle, name: &str) -> BufferedResponse {
     ask(handle, Method::GET, &format!("{SECRETS}/{name}"), &Value::Null).await
 }
 
@@ -350,7 +350,7 @@ async fn transformations_are_counted_in_metrics() {
     let mut registry = Registry::default();
     metrics.register(&mut registry);
     let encryption = Encryption::of(receiver, metrics, false, Root::default());
-    let handle = testing::server_of(Options { encryption, ..testing::options() }).await;
+    let handle = testing::server_with(Options { encryption, ..testing::options() }).await;
     create(&handle, "s").await;
     assert_eq!(read(&handle, "s").await.code, StatusCode::OK);
     let mut text = String::new();

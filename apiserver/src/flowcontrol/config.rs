@@ -13,7 +13,7 @@ use crate::{
 
 /// The FlowSchema, priority level and flow assigned to a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Class {
+pub struct Classification {
     /// Name of the FlowSchema.
     pub schema: String,
     pub schema_uid: String,
@@ -33,9 +33,9 @@ pub struct LevelSpec {
     /// `nominalConcurrencyShares`.
     pub shares: u32,
     /// Percentage of the nominal seats that other levels may borrow.
-    pub lendable: u32,
+    pub lendable_percent: u32,
     /// Borrowing limit as a percentage of the nominal seats; `None` means no limit.
-    pub borrowing: Option<u32>,
+    pub borrowing_limit_percent: Option<u32>,
     /// With `None`, excess requests are rejected.
     pub queuing: Option<Queuing>,
 }
@@ -52,16 +52,16 @@ pub struct Queuing {
 /// All FlowSchemas, in precedence order, and all priority levels.
 #[derive(Clone, Debug)]
 pub struct Configuration {
-    schemas: Vec<Schema>,
+    schemas: Vec<FlowSchema>,
     /// Priority levels by name.
     pub levels: BTreeMap<String, LevelSpec>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-struct Schema {
+struct FlowSchema {
     metadata: Meta,
-    spec: SchemaSpec,
+    spec: FlowSchemaSpec,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -73,11 +73,11 @@ struct Meta {
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct SchemaSpec {
+struct FlowSchemaSpec {
     matching_precedence: i64,
     priority_level_configuration: Meta,
     distinguisher_method: Option<Distinguisher>,
-    rules: Vec<Rules>,
+    rules: Vec<PolicyRulesWithSubjects>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -88,10 +88,10 @@ struct Distinguisher {
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Rules {
+struct PolicyRulesWithSubjects {
     subjects: Vec<Subject>,
     resource_rules: Vec<ResourceRule>,
-    non_resource_rules: Vec<PathRule>,
+    non_resource_rules: Vec<NonResourceRule>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -100,12 +100,12 @@ struct Subject {
     kind: String,
     user: Option<Meta>,
     group: Option<Meta>,
-    service_account: Option<Account>,
+    service_account: Option<ServiceAccountSubject>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-struct Account {
+struct ServiceAccountSubject {
     namespace: String,
     name: String,
 }
@@ -122,30 +122,32 @@ struct ResourceRule {
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-struct PathRule {
+struct NonResourceRule {
     verbs: Vec<String>,
     #[serde(rename = "nonResourceURLs")]
     urls: Vec<String>,
 }
 
-fn has(list: &[String], item: &str) -> bool {
-    list.iter().any(|own| own == "*" || own == item)
+fn contains_or_wildcard(list: &[String], item: &str) -> bool {
+    list.iter().any(|entry| entry == "*" || entry == item)
 }
 
 impl Subject {
-    fn covers(&self, user: &UserInfo) -> bool {
-        let any = |name: &str, own: &str| name == "*" || name == own;
+    fn matches(&self, user: &UserInfo) -> bool {
+        let name_matches = |name: &str, actual: &str| name == "*" || name == actual;
         match self.kind.as_str() {
-            "User" => self.user.as_ref().is_some_and(|one| any(&one.name, &user.name)),
-            "Group" => self
-                .group
-                .as_ref()
-                .is_some_and(|group| user.groups.iter().any(|own| any(&group.name, own))),
+            "User" => {
+                self.user.as_ref().is_some_and(|subject| name_matches(&subject.name, &user.name))
+            }
+            "Group" => self.group.as_ref().is_some_and(|group| {
+                user.groups.iter().any(|actual| name_matches(&group.name, actual))
+            }),
             "ServiceAccount" => {
-                let own = user::split_service_account_name(&user.name);
-                let wanted = self.service_account.as_ref();
-                own.zip(wanted).is_some_and(|((namespace, name), wanted)| {
-                    wanted.namespace == namespace && any(&wanted.name, name)
+                let actual = user::split_service_account_name(&user.name);
+                let subject_account = self.service_account.as_ref();
+                actual.zip(subject_account).is_some_and(|((namespace, name), subject_account)| {
+                    subject_account.namespace == namespace
+                        && name_matches(&subject_account.name, name)
                 })
             }
             _ => false,
@@ -154,38 +156,39 @@ impl Subject {
 }
 
 impl ResourceRule {
-    fn covers(&self, info: &RequestInfo) -> bool {
-        let place = if info.namespace.is_empty() {
+    fn matches(&self, info: &RequestInfo) -> bool {
+        let matches_scope = if info.namespace.is_empty() {
             self.cluster_scope
         } else {
-            has(&self.namespaces, &info.namespace)
+            contains_or_wildcard(&self.namespaces, &info.namespace)
         };
-        place
-            && has(&self.verbs, &info.verb)
-            && has(&self.api_groups, &info.group)
-            && has(&self.resources, &info.qualified_resource())
+        matches_scope
+            && contains_or_wildcard(&self.verbs, &info.verb)
+            && contains_or_wildcard(&self.api_groups, &info.group)
+            && contains_or_wildcard(&self.resources, &info.qualified_resource())
     }
 }
 
-impl PathRule {
-    fn covers(&self, info: &RequestInfo) -> bool {
+impl NonResourceRule {
+    fn matches(&self, info: &RequestInfo) -> bool {
         // A path also matches its subpaths, with or without a trailing `*`.
-        let under = |own: &String| {
-            let directory = own.trim_end_matches('*').trim_end_matches('/');
+        let is_parent = |actual: &String| {
+            let directory = actual.trim_end_matches('*').trim_end_matches('/');
             info.path.strip_prefix(directory).is_some_and(|rest| rest.starts_with('/'))
         };
-        has(&self.verbs, &info.verb) && (has(&self.urls, &info.path) || self.urls.iter().any(under))
+        contains_or_wildcard(&self.verbs, &info.verb)
+            && (contains_or_wildcard(&self.urls, &info.path) || self.urls.iter().any(is_parent))
     }
 }
 
-impl Rules {
-    fn covers(&self, user: &UserInfo, info: &RequestInfo) -> bool {
-        let what = if info.is_resource {
-            self.resource_rules.iter().any(|rule| rule.covers(info))
+impl PolicyRulesWithSubjects {
+    fn matches(&self, user: &UserInfo, info: &RequestInfo) -> bool {
+        let matches_request = if info.is_resource {
+            self.resource_rules.iter().any(|rule| rule.matches(info))
         } else {
-            self.non_resource_rules.iter().any(|rule| rule.covers(info))
+            self.non_resource_rules.iter().any(|rule| rule.matches(info))
         };
-        what && self.subjects.iter().any(|subject| subject.covers(user))
+        matches_request && self.subjects.iter().any(|subject| subject.matches(user))
     }
 }
 
@@ -193,7 +196,7 @@ impl Default for Configuration {
     fn default() -> Self {
         let objects: Vec<Value> =
             defaults::objects().into_iter().map(|(_, object)| object).collect();
-        Self::of(&objects)
+        Self::from_objects(&objects)
     }
 }
 
@@ -201,21 +204,21 @@ impl Configuration {
     /// Parses FlowSchemas and PriorityLevelConfigurations, adding any mandatory ones that are
     /// missing.
     #[must_use]
-    pub fn of(objects: &[Value]) -> Self {
+    pub fn from_objects(objects: &[Value]) -> Self {
         let mut configuration = Self { schemas: Vec::new(), levels: BTreeMap::new() };
-        let is_there = |object: &Value| {
-            objects.iter().any(|own| {
-                own["kind"] == object["kind"]
-                    && own["metadata"]["name"] == object["metadata"]["name"]
+        let exists = |object: &Value| {
+            objects.iter().any(|stored| {
+                stored["kind"] == object["kind"]
+                    && stored["metadata"]["name"] == object["metadata"]["name"]
             })
         };
         let mandatory: Vec<Value> =
-            defaults::mandatory().into_iter().filter(|object| !is_there(object)).collect();
+            defaults::mandatory().into_iter().filter(|object| !exists(object)).collect();
         for object in objects.iter().chain(&mandatory) {
             if object["kind"] == "PriorityLevelConfiguration" {
                 let name = object["metadata"]["name"].as_str().unwrap_or_default();
-                configuration.levels.insert(name.to_owned(), level(object));
-            } else if let Ok(schema) = Schema::deserialize(object) {
+                configuration.levels.insert(name.to_owned(), parse_level(object));
+            } else if let Ok(schema) = FlowSchema::deserialize(object) {
                 configuration.schemas.push(schema);
             }
         }
@@ -223,31 +226,33 @@ impl Configuration {
         configuration
             .schemas
             .retain(|schema| levels.contains_key(&schema.spec.priority_level_configuration.name));
-        configuration.schemas.sort_by(|one, other| {
-            let key =
-                |schema: &Schema| (schema.spec.matching_precedence, schema.metadata.name.clone());
-            key(one).cmp(&key(other))
+        configuration.schemas.sort_by(|left, right| {
+            let key = |schema: &FlowSchema| {
+                (schema.spec.matching_precedence, schema.metadata.name.clone())
+            };
+            key(left).cmp(&key(right))
         });
         configuration
     }
 
     /// Names of the FlowSchemas that reference a priority level.
     pub fn schemas_of<'a>(&'a self, level: &'a str) -> impl Iterator<Item = &'a str> {
-        let leads = move |schema: &&Schema| schema.spec.priority_level_configuration.name == level;
-        self.schemas.iter().filter(leads).map(|schema| schema.metadata.name.as_str())
+        let references =
+            move |schema: &&FlowSchema| schema.spec.priority_level_configuration.name == level;
+        self.schemas.iter().filter(references).map(|schema| schema.metadata.name.as_str())
     }
 
     /// Classifies a request by the first matching FlowSchema.
     #[must_use]
-    pub fn classify(&self, user: &UserInfo, info: &RequestInfo) -> Class {
+    pub fn classify(&self, user: &UserInfo, info: &RequestInfo) -> Classification {
         let covers =
-            |schema: &&Schema| schema.spec.rules.iter().any(|rules| rules.covers(user, info));
+            |schema: &&FlowSchema| schema.spec.rules.iter().any(|rules| rules.matches(user, info));
         let Some(schema) = self.schemas.iter().find(covers) else {
-            return Class {
+            return Classification {
                 schema: "catch-all".into(),
                 level: "catch-all".into(),
                 flow: user.name.clone(),
-                ..Class::default()
+                ..Classification::default()
             };
         };
         let level = schema.spec.priority_level_configuration.name.clone();
@@ -258,7 +263,7 @@ impl Configuration {
                 _ => String::new(),
             };
         let level_uid = self.levels.get(&level).map(|level| level.uid.clone()).unwrap_or_default();
-        Class {
+        Classification {
             schema: schema.metadata.name.clone(),
             schema_uid: schema.metadata.uid.clone(),
             level,
@@ -268,26 +273,33 @@ impl Configuration {
     }
 }
 
-fn level(object: &Value) -> LevelSpec {
+fn parse_level(object: &Value) -> LevelSpec {
     let spec = &object["spec"];
     let exempt = spec["type"] == "Exempt";
-    let part = if exempt { &spec["exempt"] } else { &spec["limited"] };
-    let number = |value: &Value| value.as_u64().and_then(|number| u32::try_from(number).ok());
-    let queuing = &part["limitResponse"]["queuing"];
-    let size = |field: &str, default: usize| {
-        queuing[field].as_u64().and_then(|size| usize::try_from(size).ok()).unwrap_or(default)
+    let settings = if exempt { &spec["exempt"] } else { &spec["limited"] };
+    let as_u32 = |value: &Value| value.as_u64().and_then(|as_u32| u32::try_from(as_u32).ok());
+    let queuing = &settings["limitResponse"]["queuing"];
+    let queuing_field = |field: &str, default: usize| {
+        queuing[field]
+            .as_u64()
+            .and_then(|queuing_field| usize::try_from(queuing_field).ok())
+            .unwrap_or(default)
     };
-    let queues = part["limitResponse"]["type"] == "Queue";
+    let has_queues = settings["limitResponse"]["type"] == "Queue";
     LevelSpec {
         uid: object["metadata"]["uid"].as_str().unwrap_or_default().to_owned(),
         exempt,
-        shares: number(&part["nominalConcurrencyShares"]).unwrap_or(if exempt { 0 } else { 30 }),
-        lendable: number(&part["lendablePercent"]).unwrap_or(0),
-        borrowing: number(&part["borrowingLimitPercent"]),
-        queuing: queues.then(|| Queuing {
-            queues: size("queues", 64).max(1),
-            hand_size: size("handSize", 8).max(1),
-            queue_length_limit: size("queueLengthLimit", 50).max(1),
+        shares: as_u32(&settings["nominalConcurrencyShares"]).unwrap_or(if exempt {
+            0
+        } else {
+            30
+        }),
+        lendable_percent: as_u32(&settings["lendablePercent"]).unwrap_or(0),
+        borrowing_limit_percent: as_u32(&settings["borrowingLimitPercent"]),
+        queuing: has_queues.then(|| Queuing {
+            queues: queuing_field("queues", 64).max(1),
+            hand_size: queuing_field("handSize", 8).max(1),
+            queue_length_limit: queuing_field("queueLengthLimit", 50).max(1),
         }),
     }
 }
@@ -302,7 +314,7 @@ mod tests {
     fn default_classification_matches_kubernetes() {
         let configuration = Configuration::default();
         let node = UserInfo::authenticated("system:node:n", ["system:nodes"]);
-        let account = |namespace: &str| UserInfo::service_account(namespace, "a", "");
+        let service_account = |namespace: &str| UserInfo::service_account(namespace, "a", "");
         for (user, method, path, schema, level, flow) in [
             (UserInfo::apiserver(), "GET", "/api/v1/pods", "exempt", "exempt", ""),
             (UserInfo::anonymous(), "GET", "/readyz", "probes", "exempt", ""),
@@ -340,7 +352,7 @@ mod tests {
                 "a",
             ),
             (
-                account("kube-system"),
+                service_account("kube-system"),
                 "GET",
                 "/api/v1/pods",
                 "kube-system-service-accounts",
@@ -348,7 +360,7 @@ mod tests {
                 "",
             ),
             (
-                account("b"),
+                service_account("b"),
                 "GET",
                 "/api/v1/pods",
                 "service-accounts",
@@ -379,7 +391,7 @@ mod tests {
 
     #[test]
     fn empty_configuration_includes_mandatory_objects() {
-        let configuration = Configuration::of(&[]);
+        let configuration = Configuration::from_objects(&[]);
         assert_eq!(configuration.levels.keys().collect::<Vec<_>>(), ["catch-all", "exempt"]);
         let info = RequestInfo::parse(&Method::GET, &"/api/v1/pods".parse().unwrap());
         assert_eq!(configuration.classify(&UserInfo::anonymous(), &info).schema, "catch-all");

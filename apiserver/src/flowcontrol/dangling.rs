@@ -18,32 +18,32 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     cache::ResourceCache,
     service::ApiServer,
-    storage::{Guard, Outcome},
+    storage::{KeyClaims, Mutation},
 };
 
 /// Delay before a failed update is retried.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 const CONDITION: &str = "Dangling";
 
 /// Reconciles the condition whenever FlowSchemas or priority levels change, until cancelled.
 pub async fn run(server: &ApiServer, cancel: CancellationToken) {
-    let followed = [FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS]
+    let caches = [FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS]
         .map(|key| server.storage.caches.of(registry::of(&key)?));
-    let [Some(schemas), Some(levels)] = followed else { return };
+    let [Some(schemas), Some(levels)] = caches else { return };
     let mut changes =
         server.storage.caches.changes_of(&[FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS]);
-    let mut seen = None;
-    let mut unfinished = false;
+    let mut synced_versions = None;
+    let mut needs_retry = false;
     loop {
         let versions = (schemas.version(), levels.version());
-        if unfinished || seen != Some(versions) {
-            seen = Some(versions);
+        if needs_retry || synced_versions != Some(versions) {
+            synced_versions = Some(versions);
             let names: BTreeSet<String> =
                 values(&levels).iter().map(|level| meta::name(level).to_owned()).collect();
-            unfinished = !sync_all(server, &values(&schemas), &names).await;
+            needs_retry = !sync_all(server, &values(&schemas), &names).await;
         }
         if cancel
-            .run_until_cancelled(changes.changed_or_retry(unfinished.then_some(RETRY)))
+            .run_until_cancelled(changes.changed_or_retry(needs_retry.then_some(RETRY_DELAY)))
             .await
             .is_none()
         {
@@ -60,14 +60,16 @@ fn values(cache: &ResourceCache) -> Vec<Value> {
 async fn sync_all(server: &ApiServer, schemas: &[Value], levels: &BTreeSet<String>) -> bool {
     let Some(resource) = registry::of(&FLOW_SCHEMAS) else { return true };
     let mut is_done = true;
-    for schema in schemas.iter().filter(|schema| is_due(schema, levels)) {
+    for schema in schemas.iter().filter(|schema| needs_update(schema, levels)) {
         let change = |mut current: Value| {
-            if is_due(&current, levels) {
+            if needs_update(&current, levels) {
                 set_dangling(&mut current, levels, Timestamp::now());
             }
-            Ok(Outcome::Store(current, Guard::default()))
+            Ok(Mutation::Store(current, KeyClaims::default()))
         };
-        if let Err(status) = server.storage.change(resource, "", meta::name(schema), change).await {
+        if let Err(status) =
+            server.storage.update_with(resource, "", meta::name(schema), change).await
+        {
             tracing::debug!(
                 schema = meta::name(schema),
                 %status,
@@ -79,20 +81,20 @@ async fn sync_all(server: &ApiServer, schemas: &[Value], levels: &BTreeSet<Strin
     is_done
 }
 
-fn level(schema: &Value) -> &str {
+fn level_name(schema: &Value) -> &str {
     text(schema, "/spec/priorityLevelConfiguration/name")
 }
 
 /// The desired condition, without `lastTransitionTime`.
-fn condition(schema: &Value, levels: &BTreeSet<String>) -> [(&'static str, String); 4] {
-    let (status, reason, end) = if levels.contains(level(schema)) {
+fn desired_condition(schema: &Value, levels: &BTreeSet<String>) -> [(&'static str, String); 4] {
+    let (status, reason, suffix) = if levels.contains(level_name(schema)) {
         ("False", "Found", "and it exists")
     } else {
         ("True", "NotFound", "but there is no such object")
     };
     let message = format!(
-        "This FlowSchema references the PriorityLevelConfiguration object named {:?} {end}",
-        level(schema)
+        "This FlowSchema references the PriorityLevelConfiguration object named {:?} {suffix}",
+        level_name(schema)
     );
     [
         ("type", CONDITION.into()),
@@ -106,18 +108,19 @@ fn conditions(schema: &Value) -> impl Iterator<Item = &Value> {
     schema["status"]["conditions"].as_array().into_iter().flatten()
 }
 
-fn is_due(schema: &Value, levels: &BTreeSet<String>) -> bool {
-    let wanted = condition(schema, levels);
-    !conditions(schema).any(|found| wanted.iter().all(|(field, value)| found[*field] == **value))
+fn needs_update(schema: &Value, levels: &BTreeSet<String>) -> bool {
+    let desired = desired_condition(schema, levels);
+    !conditions(schema)
+        .any(|existing| desired.iter().all(|(field, value)| existing[*field] == **value))
 }
 
 fn set_dangling(schema: &mut Value, levels: &BTreeSet<String>, now: Timestamp) {
-    let mut fields: Value = condition(schema, levels)
+    let mut fields: Value = desired_condition(schema, levels)
         .into_iter()
         .map(|(field, value)| (field.to_owned(), json!(value)))
         .collect();
     fields["lastTransitionTime"] = json!(meta::time(now));
-    let others = conditions(schema).filter(|found| found["type"] != CONDITION).cloned();
+    let others = conditions(schema).filter(|existing| existing["type"] != CONDITION).cloned();
     schema["status"]["conditions"] = others.chain([fields]).collect();
 }
 
@@ -135,8 +138,8 @@ mod tests {
     #[tokio::test]
     async fn dangling_condition_tracks_priority_level_existence() {
         let handle = server().await;
-        let follower = handle.clone();
-        tokio::spawn(async move { run(follower.server(), CancellationToken::new()).await });
+        let controller = handle.clone();
+        tokio::spawn(async move { run(controller.server(), CancellationToken::new()).await });
         let group = "/apis/flowcontrol.apiserver.k8s.io/v1";
         let spec = json!({ "priorityLevelConfiguration": { "name": "slow" } });
         let schema = json!({ "metadata": { "name": "s" }, "spec": spec });
@@ -149,18 +152,18 @@ mod tests {
         )
         .await;
         assert_eq!(code, 201, "{body}");
-        let becomes = async |status: &str, message: &str| {
+        let wait_for_condition = async |status: &str, message: &str| {
             eventually(async || {
                 let path = format!("{group}/flowschemas/s");
-                let (_, found) =
+                let (_, existing) =
                     call(&handle, &UserInfo::apiserver(), Method::GET, &path, &Value::Null).await;
-                let condition = &found["status"]["conditions"][0];
+                let condition = &existing["status"]["conditions"][0];
                 (condition["status"] == status)
                     .then(|| assert!(text(condition, "/message").ends_with(message), "{condition}"))
             })
             .await;
         };
-        becomes("True", "named \"slow\" but there is no such object").await;
+        wait_for_condition("True", "named \"slow\" but there is no such object").await;
         let limited =
             json!({ "nominalConcurrencyShares": 1, "limitResponse": { "type": "Reject" } });
         let level = json!({
@@ -170,6 +173,6 @@ mod tests {
         let path = format!("{group}/prioritylevelconfigurations");
         let (code, body) = call(&handle, &UserInfo::apiserver(), Method::POST, &path, &level).await;
         assert_eq!(code, 201, "{body}");
-        becomes("False", "named \"slow\" and it exists").await;
+        wait_for_condition("False", "named \"slow\" and it exists").await;
     }
 }

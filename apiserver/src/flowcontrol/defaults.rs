@@ -70,8 +70,9 @@ pub fn objects() -> Vec<(ResourceKey, Value)> {
 
 /// The objects that apply even if they are missing from the store.
 pub fn mandatory() -> Vec<Value> {
-    let named = |object: &Value| MANDATORY.iter().any(|name| object["metadata"]["name"] == *name);
-    objects().into_iter().map(|(_, object)| object).filter(named).collect()
+    let is_mandatory =
+        |object: &Value| MANDATORY.iter().any(|name| object["metadata"]["name"] == *name);
+    objects().into_iter().map(|(_, object)| object).filter(is_mandatory).collect()
 }
 
 fn object(key: &ResourceKey, name: &str, spec: Value) -> Value {
@@ -121,43 +122,43 @@ fn users(names: &[&str]) -> Vec<Value> {
     names.iter().map(|name| json!({ "kind": "User", "user": { "name": name } })).collect()
 }
 
-fn system_accounts() -> Value {
+fn kube_system_service_accounts() -> Value {
     json!({
         "kind": "ServiceAccount",
         "serviceAccount": { "namespace": "kube-system", "name": "*" },
     })
 }
 
-fn resource(verbs: &[&str], group: &str, resources: &[&str], cluster: bool) -> Value {
+fn resource_rule(verbs: &[&str], group: &str, resources: &[&str], cluster_scope: bool) -> Value {
     let mut rule = json!({
         "verbs": verbs,
         "apiGroups": [group],
         "resources": resources,
         "namespaces": ["*"],
     });
-    if cluster {
+    if cluster_scope {
         rule["clusterScope"] = json!(true);
     }
     rule
 }
 
 /// A rule that matches every request of the given subjects.
-fn everything(subjects: Vec<Value>) -> Value {
+fn match_all_rule(subjects: Vec<Value>) -> Value {
     json!({
         "subjects": subjects,
-        "resourceRules": [resource(&["*"], "*", &["*"], true)],
+        "resourceRules": [resource_rule(&["*"], "*", &["*"], true)],
         "nonResourceRules": [{ "verbs": ["*"], "nonResourceURLs": ["*"] }],
     })
 }
 
-fn schema(name: &str, level: &str, precedence: u32, by: &str, rules: &Value) -> Value {
+fn schema(name: &str, level: &str, precedence: u32, distinguisher: &str, rules: &Value) -> Value {
     let mut spec = json!({
         "priorityLevelConfiguration": { "name": level },
         "matchingPrecedence": precedence,
         "rules": [rules],
     });
-    if !by.is_empty() {
-        spec["distinguisherMethod"] = json!({ "type": by });
+    if !distinguisher.is_empty() {
+        spec["distinguisherMethod"] = json!({ "type": distinguisher });
     }
     object(&FLOW_SCHEMAS, name, spec)
 }
@@ -165,58 +166,61 @@ fn schema(name: &str, level: &str, precedence: u32, by: &str, rules: &Value) -> 
 fn schemas() -> Vec<Value> {
     const CONTROLLERS: &str = "system:kube-controller-manager";
     const SCHEDULER: &str = "system:kube-scheduler";
-    let everybody = || groups(&["system:unauthenticated", "system:authenticated"]);
+    let all_users = || groups(&["system:unauthenticated", "system:authenticated"]);
     let probes = json!({
-        "subjects": everybody(),
+        "subjects": all_users(),
         "nonResourceRules": [{
             "verbs": ["get"],
             "nonResourceURLs": ["/healthz", "/readyz", "/livez"],
         }],
     });
     let mut leaders = users(&[CONTROLLERS, SCHEDULER]);
-    leaders.push(system_accounts());
-    let leases = |verbs: &[&str]| resource(verbs, "coordination.k8s.io", &["leases"], false);
+    leaders.push(kube_system_service_accounts());
+    let leases = |verbs: &[&str]| resource_rule(verbs, "coordination.k8s.io", &["leases"], false);
     let election =
         json!({ "subjects": leaders, "resourceRules": [leases(&["get", "create", "update"])] });
     let nodes = json!({
         "subjects": groups(&["system:nodes"]),
-        "resourceRules": [resource(&["*"], "", &["nodes", "nodes/status"], true), leases(&["*"])],
+        "resourceRules": [
+            resource_rule(&["*"], "", &["nodes", "nodes/status"], true),
+            leases(&["*"]),
+        ],
     });
     vec![
-        schema("exempt", "exempt", 1, "", &everything(groups(&["system:masters"]))),
+        schema("exempt", "exempt", 1, "", &match_all_rule(groups(&["system:masters"]))),
         schema("probes", "exempt", 2, "", &probes),
         schema("system-leader-election", "leader-election", 100, "ByUser", &election),
         schema("system-node-high", "node-high", 400, "ByUser", &nodes),
-        schema("system-nodes", "system", 500, "ByUser", &everything(groups(&["system:nodes"]))),
+        schema("system-nodes", "system", 500, "ByUser", &match_all_rule(groups(&["system:nodes"]))),
         schema(
             "kube-controller-manager",
             "workload-high",
             800,
             "ByNamespace",
-            &everything(users(&[CONTROLLERS])),
+            &match_all_rule(users(&[CONTROLLERS])),
         ),
         schema(
             "kube-scheduler",
             "workload-high",
             800,
             "ByNamespace",
-            &everything(users(&[SCHEDULER])),
+            &match_all_rule(users(&[SCHEDULER])),
         ),
         schema(
             "kube-system-service-accounts",
             "workload-high",
             900,
             "ByNamespace",
-            &everything(vec![system_accounts()]),
+            &match_all_rule(vec![kube_system_service_accounts()]),
         ),
         schema(
             "service-accounts",
             "workload-low",
             9000,
             "ByUser",
-            &everything(groups(&["system:serviceaccounts"])),
+            &match_all_rule(groups(&["system:serviceaccounts"])),
         ),
-        schema("global-default", "global-default", 9900, "ByUser", &everything(everybody())),
-        schema("catch-all", "catch-all", 10000, "ByUser", &everything(everybody())),
+        schema("global-default", "global-default", 9900, "ByUser", &match_all_rule(all_users())),
+        schema("catch-all", "catch-all", 10000, "ByUser", &match_all_rule(all_users())),
     ]
 }

@@ -12,15 +12,15 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{
-    config::{Class, Configuration},
+    config::{Classification, Configuration},
     dump,
-    level::{Level, Refusal, Waiting},
-    metrics::{Metrics, Seats},
+    level::{Level, QueuedRequest, RejectionReason},
+    metrics::{ExecutionGuard, Metrics},
 };
-use crate::{auth::UserInfo, limits::REQUEST_DEADLINE, request::RequestInfo};
+use crate::{auth::UserInfo, limits::REQUEST_TIMEOUT, request::RequestInfo};
 
 /// Longest wait for a seat.
-const WAIT_MAX: Duration = Duration::from_secs(REQUEST_DEADLINE.as_secs() / 4);
+const WAIT_MAX: Duration = Duration::from_secs(REQUEST_TIMEOUT.as_secs() / 4);
 
 /// Admits, queues or rejects requests according to their priority level.
 pub struct Dispatcher {
@@ -37,52 +37,56 @@ struct State {
     levels: BTreeMap<String, Level>,
     waiting: HashMap<u64, oneshot::Sender<()>>,
     running: HashMap<u64, Running>,
-    next: u64,
-    in_use: u32,
+    next_id: u64,
+    seats_in_use: u32,
 }
 
 struct Running {
     seats: u32,
     queue: Option<usize>,
-    since: Instant,
+    started_at: Instant,
 }
 
 /// Held while a request is queued. Counts it as cancelled if dropped before dispatch or timeout.
 struct WaitGuard<'a> {
     dispatcher: &'a Dispatcher,
-    class: &'a Class,
-    began: Instant,
-    is_over: bool,
+    class: &'a Classification,
+    started_at: Instant,
+    is_finished: bool,
 }
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        if !self.is_over {
-            self.dispatcher.metrics.refused(self.class, Refusal::Cancelled, self.began.elapsed());
+        if !self.is_finished {
+            self.dispatcher.metrics.record_rejection(
+                self.class,
+                RejectionReason::Cancelled,
+                self.started_at.elapsed(),
+            );
         }
     }
 }
 
 /// A request's seats or queue position, released on drop.
 pub struct Permit {
-    gate: Arc<Dispatcher>,
+    dispatcher: Arc<Dispatcher>,
     level: String,
     id: u64,
     /// Updates the execution gauges. Set once the request is dispatched.
-    seats: Option<Seats>,
+    seats: Option<ExecutionGuard>,
 }
 
 impl Dispatcher {
     /// Creates a dispatcher with `seats` in total and the default configuration.
     pub fn new(seats: u32, registry: &mut prometheus_client::registry::Registry) -> Self {
-        let gate = Self {
+        let dispatcher = Self {
             state: Mutex::default(),
             metrics: Metrics::register(registry),
             hasher: ahash::RandomState::with_seed(7),
             seats,
         };
-        gate.configure(Configuration::default());
-        gate
+        dispatcher.configure(Configuration::default());
+        dispatcher
     }
 
     /// Applies a new configuration. Queued requests stay queued.
@@ -94,19 +98,19 @@ impl Dispatcher {
         for (name, spec) in &configuration.levels {
             let nominal = (u64::from(self.seats) * u64::from(spec.shares)).div_ceil(total);
             let nominal = u32::try_from(nominal).unwrap_or(self.seats);
-            self.metrics.nominal(name, nominal);
-            state.levels.entry(name.clone()).or_default().set(spec.clone(), nominal);
+            self.metrics.set_nominal_seats(name, nominal);
+            state.levels.entry(name.clone()).or_default().configure(spec.clone(), nominal);
         }
-        let known = |name: &String, level: &Level| {
-            configuration.levels.contains_key(name) || level.waiting() > 0 || level.in_use > 0
+        let is_in_use = |name: &String, level: &Level| {
+            configuration.levels.contains_key(name) || level.waiting() > 0 || level.seats_in_use > 0
         };
-        state.levels.retain(|name, level| known(name, level));
+        state.levels.retain(|name, level| is_in_use(name, level));
         state.configuration = configuration;
-        self.serve(&mut state);
+        self.dispatch_queued(&mut state);
     }
 
     /// Assigns a request to a FlowSchema, priority level and flow.
-    pub fn classify(&self, user: &UserInfo, info: &RequestInfo) -> Class {
+    pub fn classify(&self, user: &UserInfo, info: &RequestInfo) -> Classification {
         self.state.lock().configuration.classify(user, info)
     }
 
@@ -114,32 +118,36 @@ impl Dispatcher {
     pub fn dump(&self) -> String {
         let state = self.state.lock();
         let rows = state.levels.iter().map(|(name, level)| {
-            let tally = self.metrics.tally(name, state.configuration.schemas_of(name));
-            let is_leaving = !state.configuration.levels.contains_key(name);
-            dump::row(name, level, is_leaving, &tally)
+            let counts = self.metrics.level_counts(name, state.configuration.schemas_of(name));
+            let is_quiescing = !state.configuration.levels.contains_key(name);
+            dump::row(name, level, is_quiescing, &counts)
         });
         dump::table(rows)
     }
 
     /// Waits for seats. Returns 429 if the request cannot be queued or times out.
-    pub async fn enter(self: &Arc<Self>, class: &Class, seats: u32) -> Result<Permit, Status> {
-        let began = Instant::now();
+    pub async fn acquire(
+        self: &Arc<Self>,
+        class: &Classification,
+        seats: u32,
+    ) -> Result<Permit, Status> {
+        let started_at = Instant::now();
         let flow = self.hasher.hash_one((&class.schema, &class.flow));
-        let refuse = |refusal| {
-            self.metrics.refused(class, refusal, began.elapsed());
+        let reject = |reason| {
+            self.metrics.record_rejection(class, reason, started_at.elapsed());
             Status::too_many_requests("Too many requests, please try again later.", 1)
         };
-        let (mut permit, turn) = self.admit_or_enqueue(class, seats, flow).map_err(refuse)?;
-        if let Some(turn) = turn {
-            let _waits = self.metrics.waits(class);
-            let mut guard = WaitGuard { dispatcher: self, class, began, is_over: false };
-            let turn = tokio::time::timeout(WAIT_MAX, turn).await;
-            guard.is_over = true;
-            if !matches!(turn, Ok(Ok(()))) {
-                return Err(refuse(Refusal::TimeOut));
+        let (mut permit, wakeup) = self.admit_or_enqueue(class, seats, flow).map_err(reject)?;
+        if let Some(wakeup) = wakeup {
+            let _queued = self.metrics.track_queued(class);
+            let mut guard = WaitGuard { dispatcher: self, class, started_at, is_finished: false };
+            let wakeup = tokio::time::timeout(WAIT_MAX, wakeup).await;
+            guard.is_finished = true;
+            if !matches!(wakeup, Ok(Ok(()))) {
+                return Err(reject(RejectionReason::TimeOut));
             }
         }
-        permit.seats = Some(self.metrics.dispatched(class, seats, began.elapsed()));
+        permit.seats = Some(self.metrics.record_dispatch(class, seats, started_at.elapsed()));
         Ok(permit)
     }
 
@@ -147,39 +155,39 @@ impl Dispatcher {
     /// dispatch.
     fn admit_or_enqueue(
         self: &Arc<Self>,
-        class: &Class,
+        class: &Classification,
         seats: u32,
         flow: u64,
-    ) -> Result<(Permit, Option<oneshot::Receiver<()>>), Refusal> {
+    ) -> Result<(Permit, Option<oneshot::Receiver<()>>), RejectionReason> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        let lent = state.lent_to(&class.level);
-        let free = self.seats.saturating_sub(state.in_use);
-        state.next += 1;
-        let id = state.next;
+        let borrowable = state.borrowable_seats(&class.level);
+        let free = self.seats.saturating_sub(state.seats_in_use);
+        state.next_id += 1;
+        let id = state.next_id;
         let permit =
-            || Permit { gate: Arc::clone(self), level: class.level.clone(), id, seats: None };
+            || Permit { dispatcher: Arc::clone(self), level: class.level.clone(), id, seats: None };
         let Some(level) = state.levels.get_mut(&class.level) else { return Ok((permit(), None)) };
         if level.spec.exempt {
             return Ok((permit(), None));
         }
-        let seats = seats.clamp(1, level.nominal.max(1));
-        if level.waiting() == 0 && level.fits(seats, lent.min(free)) {
-            level.in_use += seats;
-            state.in_use += seats;
-            state.running.insert(id, Running { seats, queue: None, since: Instant::now() });
+        let seats = seats.clamp(1, level.nominal_seats.max(1));
+        if level.waiting() == 0 && level.fits(seats, borrowable.min(free)) {
+            level.seats_in_use += seats;
+            state.seats_in_use += seats;
+            state.running.insert(id, Running { seats, queue: None, started_at: Instant::now() });
             return Ok((permit(), None));
         }
-        level.enqueue(Waiting { id, seats }, flow)?;
+        level.enqueue(QueuedRequest { id, seats }, flow)?;
         let (sender, receiver) = oneshot::channel();
         state.waiting.insert(id, sender);
         let permit = permit();
-        self.serve(state);
+        self.dispatch_queued(state);
         Ok((permit, Some(receiver)))
     }
 
     /// Dispatches queued requests while seats are available.
-    fn serve(&self, state: &mut State) {
+    fn dispatch_queued(&self, state: &mut State) {
         let names: Vec<String> = state
             .levels
             .iter()
@@ -188,50 +196,60 @@ impl Dispatcher {
             .collect();
         for name in names {
             loop {
-                let lent = state.lent_to(&name).min(self.seats.saturating_sub(state.in_use));
+                let borrowable = state
+                    .borrowable_seats(&name)
+                    .min(self.seats.saturating_sub(state.seats_in_use));
                 let Some((next, queue)) =
-                    state.levels.get_mut(&name).and_then(|level| level.dispatch(lent))
+                    state.levels.get_mut(&name).and_then(|level| level.dispatch(borrowable))
                 else {
                     break;
                 };
-                state.in_use += next.seats;
+                state.seats_in_use += next.seats;
                 state.running.insert(
                     next.id,
-                    Running { seats: next.seats, queue: Some(queue), since: Instant::now() },
+                    Running { seats: next.seats, queue: Some(queue), started_at: Instant::now() },
                 );
-                if let Some(turn) = state.waiting.remove(&next.id) {
+                if let Some(wakeup) = state.waiting.remove(&next.id) {
                     // If the request was cancelled, dropping its permit releases the seats.
-                    let _ = turn.send(());
+                    let _ = wakeup.send(());
                 }
             }
         }
     }
 
-    fn leave(&self, level: &str, id: u64) {
+    fn release(&self, level: &str, id: u64) {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         state.waiting.remove(&id);
         match (state.running.remove(&id), state.levels.get_mut(level)) {
             (Some(running), Some(level)) => {
-                state.in_use = state.in_use.saturating_sub(running.seats);
-                level.finish(running.seats, running.queue, running.since.elapsed().as_secs_f64());
-                self.serve(state);
+                state.seats_in_use = state.seats_in_use.saturating_sub(running.seats);
+                level.finish(
+                    running.seats,
+                    running.queue,
+                    running.started_at.elapsed().as_secs_f64(),
+                );
+                self.dispatch_queued(state);
             }
-            (None, Some(level)) => level.leave(id),
+            (None, Some(level)) => level.remove_queued(id),
             (_, None) => {}
         }
     }
 }
 
 impl State {
-    fn lent_to(&self, level: &str) -> u32 {
-        self.levels.iter().filter(|(name, _)| *name != level).map(|(_, level)| level.lends()).sum()
+    fn borrowable_seats(&self, level: &str) -> u32 {
+        self.levels
+            .iter()
+            .filter(|(name, _)| *name != level)
+            .map(|(_, level)| level.lendable_seats())
+            .sum()
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.gate.leave(&self.level, self.id);
+        self.dispatcher.release(&self.level, self.id);
     }
 }
 
@@ -242,68 +260,73 @@ mod tests {
 
     use super::*;
 
-    fn class(level: &str, flow: &str) -> Class {
-        Class { schema: level.into(), level: level.into(), flow: flow.into(), ..Class::default() }
+    fn class(level: &str, flow: &str) -> Classification {
+        Classification {
+            schema: level.into(),
+            level: level.into(),
+            flow: flow.into(),
+            ..Classification::default()
+        }
     }
 
     #[tokio::test]
     async fn full_level_queues_only_its_own_requests() {
-        let gate = Arc::new(Dispatcher::new(49, &mut Registry::default()));
+        let dispatcher = Arc::new(Dispatcher::new(49, &mut Registry::default()));
         // With 49 seats and 245 shares in total, the leader-election level gets 2 seats and lends
         // none.
-        let one = gate.enter(&class("leader-election", "a"), 1).await.unwrap();
+        let first = dispatcher.acquire(&class("leader-election", "a"), 1).await.unwrap();
         let other = class("leader-election", "b");
-        let mut held = vec![one];
+        let mut held = vec![first];
         while let Ok(Ok(permit)) =
-            tokio::time::timeout(Duration::from_millis(20), gate.enter(&other, 1)).await
+            tokio::time::timeout(Duration::from_millis(20), dispatcher.acquire(&other, 1)).await
         {
             held.push(permit);
         }
-        let taken = held.len();
-        assert!((2..49).contains(&taken), "{taken}");
-        let _of_another_level = gate.enter(&class("node-high", "n"), 1).await.unwrap();
-        let _exempt = gate.enter(&class("exempt", ""), 10).await.unwrap();
-        let waits = tokio::spawn({
-            let gate = Arc::clone(&gate);
-            async move { gate.enter(&other, 1).await.is_ok() }
+        let held_count = held.len();
+        assert!((2..49).contains(&held_count), "{held_count}");
+        let _other_level = dispatcher.acquire(&class("node-high", "n"), 1).await.unwrap();
+        let _exempt = dispatcher.acquire(&class("exempt", ""), 10).await.unwrap();
+        let queued = tokio::spawn({
+            let dispatcher = Arc::clone(&dispatcher);
+            async move { dispatcher.acquire(&other, 1).await.is_ok() }
         });
         tokio::task::yield_now().await;
-        assert!(!waits.is_finished());
+        assert!(!queued.is_finished());
         held.clear();
-        assert!(waits.await.unwrap());
+        assert!(queued.await.unwrap());
     }
 
     #[test]
     fn maximum_shares_do_not_overflow() {
-        let gate = Dispatcher::new(600, &mut Registry::default());
+        let dispatcher = Dispatcher::new(600, &mut Registry::default());
         let mut configuration = Configuration::default();
         for level in configuration.levels.values_mut() {
             level.shares = u32::MAX;
-            level.borrowing = Some(u32::MAX);
+            level.borrowing_limit_percent = Some(u32::MAX);
         }
-        gate.configure(configuration);
-        let state = gate.state.lock();
+        dispatcher.configure(configuration);
+        let state = dispatcher.state.lock();
         assert!(
             state
                 .levels
                 .values()
-                .all(|level| (1..=600).contains(&level.nominal) && level.fits(1, 0))
+                .all(|level| (1..=600).contains(&level.nominal_seats) && level.fits(1, 0))
         );
     }
 
     #[tokio::test]
     async fn full_level_without_queues_returns_429() {
-        let gate = Arc::new(Dispatcher::new(49, &mut Registry::default()));
+        let dispatcher = Arc::new(Dispatcher::new(49, &mut Registry::default()));
         let mut held = Vec::new();
-        let refused = loop {
-            match gate.enter(&class("catch-all", "a"), 1).await {
+        let rejected = loop {
+            match dispatcher.acquire(&class("catch-all", "a"), 1).await {
                 Ok(permit) => held.push(permit),
                 Err(status) => break status,
             }
         };
-        assert_eq!((refused.code, refused.details.unwrap().retry_after_seconds), (429, 1));
+        assert_eq!((rejected.code, rejected.details.unwrap().retry_after_seconds), (429, 1));
         held.clear();
-        assert_eq!(gate.state.lock().in_use, 0);
-        assert!(gate.enter(&class("catch-all", "a"), 1).await.is_ok());
+        assert_eq!(dispatcher.state.lock().seats_in_use, 0);
+        assert!(dispatcher.acquire(&class("catch-all", "a"), 1).await.is_ok());
     }
 }

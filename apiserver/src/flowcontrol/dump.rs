@@ -3,11 +3,11 @@
 //!
 //! <https://kubernetes.io/docs/reference/debug-cluster/flow-control/>
 
-use super::{level::Level, metrics::Tally};
+use super::{level::Level, metrics::LevelCounts};
 
 pub type Row = [String; 10];
 
-const HEAD: [&str; 10] = [
+const HEADER: [&str; 10] = [
     "PriorityLevelName",
     "ActiveQueues",
     "IsIdle",
@@ -23,35 +23,35 @@ const HEAD: [&str; 10] = [
 const WIDTH_MIN: usize = 8;
 
 /// Formats the state and request counts of a priority level.
-pub fn row(name: &str, level: &Level, is_leaving: bool, tally: &Tally) -> Row {
-    let is_idle = level.waiting() == 0 && tally.executing == 0;
+pub fn row(name: &str, level: &Level, is_quiescing: bool, counts: &LevelCounts) -> Row {
+    let is_idle = level.waiting() == 0 && counts.executing == 0;
     [
         name.to_owned(),
         level.active_queues().to_string(),
         is_idle.to_string(),
-        is_leaving.to_string(),
+        is_quiescing.to_string(),
         level.waiting().to_string(),
-        tally.executing.to_string(),
-        tally.dispatched.to_string(),
-        tally.refused.to_string(),
-        tally.timed_out.to_string(),
-        tally.cancelled.to_string(),
+        counts.executing.to_string(),
+        counts.dispatched.to_string(),
+        counts.rejected.to_string(),
+        counts.timed_out.to_string(),
+        counts.cancelled.to_string(),
     ]
 }
 
 /// Renders the header and rows as aligned, comma-separated columns.
 pub fn table(rows: impl Iterator<Item = Row>) -> String {
-    let rows: Vec<Row> = std::iter::once(HEAD.map(str::to_owned)).chain(rows).collect();
+    let rows: Vec<Row> = std::iter::once(HEADER.map(str::to_owned)).chain(rows).collect();
     let width = |column: usize| {
         rows.iter().map(|row| row[column].len() + 2).max().unwrap_or(0).max(WIDTH_MIN)
     };
-    let widths: Vec<usize> = (0..HEAD.len() - 1).map(width).collect();
+    let widths: Vec<usize> = (0..HEADER.len() - 1).map(width).collect();
     let line = |row: &Row| {
         let cells = row.iter().zip(&widths).map(|(cell, &width)| {
             let cell = format!("{cell},");
             format!("{cell:width$}")
         });
-        cells.collect::<String>() + &row[HEAD.len() - 1] + "\n"
+        cells.collect::<String>() + &row[HEADER.len() - 1] + "\n"
     };
     rows.iter().map(line).collect()
 }
@@ -62,31 +62,31 @@ mod tests {
 
     use prometheus_client::registry::Registry;
 
-    use crate::flowcontrol::{Class, Dispatcher};
+    use crate::flowcontrol::{Classification, Dispatcher};
 
     #[tokio::test]
     async fn dump_shows_executing_and_cancelled_requests() {
-        let gate = Arc::new(Dispatcher::new(1, &mut Registry::default()));
-        let class = Class {
+        let dispatcher = Arc::new(Dispatcher::new(1, &mut Registry::default()));
+        let class = Classification {
             schema: "global-default".into(),
             level: "global-default".into(),
-            ..Class::default()
+            ..Classification::default()
         };
-        let held = gate.enter(&class, 1).await;
+        let held = dispatcher.acquire(&class, 1).await;
         assert!(held.is_ok());
-        let waiting = gate.enter(&class, 1);
+        let waiting = dispatcher.acquire(&class, 1);
         assert!(
             futures::FutureExt::now_or_never(waiting).is_none(),
             "the second request waits for the only seat"
         );
-        let shown = gate.dump();
-        let lines: Vec<&str> = shown.lines().collect();
+        let dump = dispatcher.dump();
+        let lines: Vec<&str> = dump.lines().collect();
         assert!(lines[0].starts_with(
             "PriorityLevelName, ActiveQueues, IsIdle, IsQuiescing, WaitingRequests, "
         ));
-        let own = lines.iter().find(|line| line.starts_with("global-default,"));
-        let own: Vec<&str> =
-            own.map(|line| line.split(',').map(str::trim).collect()).unwrap_or_default();
-        assert_eq!(own, ["global-default", "0", "false", "false", "0", "1", "1", "0", "0", "1"]);
+        let row = lines.iter().find(|line| line.starts_with("global-default,"));
+        let row: Vec<&str> =
+            row.map(|line| line.split(',').map(str::trim).collect()).unwrap_or_default();
+        assert_eq!(row, ["global-default", "0", "false", "false", "0", "1", "1", "0", "0", "1"]);
     }
 }

@@ -9,7 +9,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use super::{config::Class, level::Refusal};
+use super::{config::Classification, level::RejectionReason};
 use crate::metrics::InFlight;
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -26,7 +26,7 @@ struct WaitLabels {
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct RefusalLabels {
+struct RejectionLabels {
     priority_level: String,
     flow_schema: String,
     reason: &'static str,
@@ -38,32 +38,32 @@ struct LevelLabels {
 }
 
 impl Labels {
-    fn of(class: &Class) -> Self {
+    fn new(class: &Classification) -> Self {
         Self { priority_level: class.level.clone(), flow_schema: class.schema.clone() }
     }
 }
 
 /// Counts a request and its seats as executing until dropped.
-pub struct Seats {
+pub struct ExecutionGuard {
     _executing: InFlight,
-    taken: Gauge,
+    seats_gauge: Gauge,
     seats: u32,
 }
 
-impl Drop for Seats {
+impl Drop for ExecutionGuard {
     fn drop(&mut self) {
-        self.taken.dec_by(self.seats.into());
+        self.seats_gauge.dec_by(self.seats.into());
     }
 }
 
 /// Request counts of one priority level.
 #[derive(Debug, Default)]
-pub struct Tally {
+pub struct LevelCounts {
     /// Number of requests currently executing. The other fields are cumulative.
     pub executing: i64,
     pub dispatched: u64,
     /// Rejected because of a full queue or the concurrency limit.
-    pub refused: u64,
+    pub rejected: u64,
     /// Timed out while queued.
     pub timed_out: u64,
     /// Cancelled by the client while queued.
@@ -72,11 +72,11 @@ pub struct Tally {
 
 pub struct Metrics {
     dispatched: Family<Labels, Counter>,
-    refused: Family<RefusalLabels, Counter>,
+    rejected: Family<RejectionLabels, Counter>,
     executing: Family<Labels, Gauge>,
     seats: Family<Labels, Gauge>,
     waiting: Family<Labels, Gauge>,
-    waits: Family<WaitLabels, Histogram>,
+    wait_duration: Family<WaitLabels, Histogram>,
     nominal: Family<LevelLabels, Gauge>,
 }
 
@@ -86,11 +86,11 @@ impl Metrics {
             [0.0, 0.005, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 15.0, 30.0];
         let metrics = Self {
             dispatched: Family::default(),
-            refused: Family::default(),
+            rejected: Family::default(),
             executing: Family::default(),
             seats: Family::default(),
             waiting: Family::default(),
-            waits: histograms(|| Histogram::new(BUCKETS)),
+            wait_duration: histograms(|| Histogram::new(BUCKETS)),
             nominal: Family::default(),
         };
         let name = |name: &str| format!("apiserver_flowcontrol_{name}");
@@ -99,7 +99,7 @@ impl Metrics {
             "Requests dispatched for execution",
             metrics.dispatched.clone(),
         );
-        registry.register(name("rejected_requests"), "Requests rejected", metrics.refused.clone());
+        registry.register(name("rejected_requests"), "Requests rejected", metrics.rejected.clone());
         registry.register(
             name("current_executing_requests"),
             "Requests currently executing",
@@ -118,7 +118,7 @@ impl Metrics {
         registry.register(
             name("request_wait_duration_seconds"),
             "Time that requests spend queued",
-            metrics.waits.clone(),
+            metrics.wait_duration.clone(),
         );
         registry.register(
             name("nominal_limit_seats"),
@@ -128,57 +128,74 @@ impl Metrics {
         metrics
     }
 
-    pub fn nominal(&self, level: &str, seats: u32) {
+    pub fn set_nominal_seats(&self, level: &str, seats: u32) {
         self.nominal
             .get_or_create(&LevelLabels { priority_level: level.to_owned() })
             .set(i64::from(seats));
     }
 
     /// Counts a request as queued until the returned guard is dropped.
-    pub fn waits(&self, class: &Class) -> InFlight {
-        InFlight::begin(&self.waiting.get_or_create(&Labels::of(class)))
+    pub fn track_queued(&self, class: &Classification) -> InFlight {
+        InFlight::begin(&self.waiting.get_or_create(&Labels::new(class)))
     }
 
     /// Records a dispatch, and counts the request as executing until the returned guard is dropped.
-    pub fn dispatched(&self, class: &Class, seats: u32, waited: Duration) -> Seats {
-        let flow = Labels::of(class);
+    pub fn record_dispatch(
+        &self,
+        class: &Classification,
+        seats: u32,
+        wait_duration: Duration,
+    ) -> ExecutionGuard {
+        let flow = Labels::new(class);
         self.dispatched.get_or_create(&flow).inc();
         let executing = InFlight::begin(&self.executing.get_or_create(&flow));
-        let taken = self.seats.get_or_create(&flow).clone();
-        taken.inc_by(seats.into());
-        self.waits.get_or_create(&WaitLabels { execute: true, flow }).observe(waited.as_secs_f64());
-        Seats { _executing: executing, taken, seats }
+        let seats_gauge = self.seats.get_or_create(&flow).clone();
+        seats_gauge.inc_by(seats.into());
+        self.wait_duration
+            .get_or_create(&WaitLabels { execute: true, flow })
+            .observe(wait_duration.as_secs_f64());
+        ExecutionGuard { _executing: executing, seats_gauge, seats }
     }
 
     /// Sums a priority level's request counts over the given FlowSchemas.
-    pub fn tally<'a>(&self, level: &str, schemas: impl Iterator<Item = &'a str>) -> Tally {
-        let mut tally = Tally::default();
+    pub fn level_counts<'a>(
+        &self,
+        level: &str,
+        schemas: impl Iterator<Item = &'a str>,
+    ) -> LevelCounts {
+        let mut counts = LevelCounts::default();
         for schema in schemas {
             let flow = Labels { priority_level: level.to_owned(), flow_schema: schema.to_owned() };
-            let refused = |refusal: Refusal| {
+            let rejected = |reason: RejectionReason| {
                 let priority_level = level.to_owned();
                 let flow_schema = schema.to_owned();
                 let labels =
-                    RefusalLabels { priority_level, flow_schema, reason: refusal.reason() };
-                self.refused.get(&labels).map_or(0, |counter| counter.get())
+                    RejectionLabels { priority_level, flow_schema, reason: reason.label() };
+                self.rejected.get(&labels).map_or(0, |counter| counter.get())
             };
-            tally.executing += self.executing.get(&flow).map_or(0, |gauge| gauge.get());
-            tally.dispatched += self.dispatched.get(&flow).map_or(0, |counter| counter.get());
-            tally.refused += refused(Refusal::QueueFull) + refused(Refusal::ConcurrencyLimit);
-            tally.timed_out += refused(Refusal::TimeOut);
-            tally.cancelled += refused(Refusal::Cancelled);
+            counts.executing += self.executing.get(&flow).map_or(0, |gauge| gauge.get());
+            counts.dispatched += self.dispatched.get(&flow).map_or(0, |counter| counter.get());
+            counts.rejected +=
+                rejected(RejectionReason::QueueFull) + rejected(RejectionReason::ConcurrencyLimit);
+            counts.timed_out += rejected(RejectionReason::TimeOut);
+            counts.cancelled += rejected(RejectionReason::Cancelled);
         }
-        tally
+        counts
     }
 
-    pub fn refused(&self, class: &Class, refusal: Refusal, waited: Duration) {
+    pub fn record_rejection(
+        &self,
+        class: &Classification,
+        reason: RejectionReason,
+        wait_duration: Duration,
+    ) {
         let priority_level = class.level.clone();
         let flow_schema = class.schema.clone();
-        self.refused
-            .get_or_create(&RefusalLabels { priority_level, flow_schema, reason: refusal.reason() })
+        self.rejected
+            .get_or_create(&RejectionLabels { priority_level, flow_schema, reason: reason.label() })
             .inc();
-        self.waits
-            .get_or_create(&WaitLabels { execute: false, flow: Labels::of(class) })
-            .observe(waited.as_secs_f64());
+        self.wait_duration
+            .get_or_create(&WaitLabels { execute: false, flow: Labels::new(class) })
+            .observe(wait_duration.as_secs_f64());
     }
 }

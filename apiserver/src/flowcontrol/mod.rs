@@ -16,10 +16,10 @@ mod dump;
 mod level;
 mod metrics;
 mod sync;
-mod width;
+mod work_estimator;
 
-pub use config::{Class, Configuration};
+pub use config::{Classification, Configuration};
 pub use defaults::{mandatory, objects};
 pub use dispatcher::{Dispatcher, Permit};
 pub use sync::start;
-pub use width::seats;
+pub use work_estimator::seats;

@@ -15,32 +15,32 @@ use crate::cache::{Caches, ResourceCache};
 
 /// Spawns a task that syncs from the watch cache until cancelled. The defaults apply while the
 /// cache is unsynced or empty.
-pub fn start(caches: Arc<Caches>, gate: Arc<Dispatcher>, cancel: CancellationToken) {
+pub fn start(caches: Arc<Caches>, dispatcher: Arc<Dispatcher>, cancel: CancellationToken) {
     tokio::spawn(async move {
         tokio::select! {
             () = cancel.cancelled() => {}
-            () = sync_loop(&caches, &gate) => {}
+            () = sync_loop(&caches, &dispatcher) => {}
         }
     });
 }
 
-async fn sync_loop(caches: &Caches, gate: &Dispatcher) {
+async fn sync_loop(caches: &Caches, dispatcher: &Dispatcher) {
     let keys = [PRIORITY_LEVEL_CONFIGURATIONS, FLOW_SCHEMAS];
-    let followed: Vec<Arc<ResourceCache>> =
+    let watched: Vec<Arc<ResourceCache>> =
         keys.iter().filter_map(|key| caches.of(registry::of(key)?)).collect();
     let mut changes = caches.changes_of(&keys);
     loop {
         changes.changed().await;
-        let objects: Vec<Value> = followed
+        let objects: Vec<Value> = watched
             .iter()
             .flat_map(|cache| {
                 cache.snapshot().values().map(|object| object.encoded.value()).collect::<Vec<_>>()
             })
             .collect();
-        gate.configure(if objects.is_empty() {
+        dispatcher.configure(if objects.is_empty() {
             Configuration::default()
         } else {
-            Configuration::of(&objects)
+            Configuration::from_objects(&objects)
         });
     }
 }

@@ -281,6 +281,6 @@ mod tests {
             info(Operation::object(Method::GET, Some(&pods), odd).unwrap().parameter("x", odd))
                 .unwrap();
         assert_eq!((info.verb.as_str(), info.name.as_str()), ("get", odd));
-        assert_eq!(info.repeated, [("x".to_owned(), odd.to_owned())]);
+        assert_eq!(info.query_pairs, [("x".to_owned(), odd.to_owned())]);
     }
 }

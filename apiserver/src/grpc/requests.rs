@@ -15,7 +15,7 @@ use super::{reply::HEADER_BYTES, status};
 use crate::{
     auth::{UserInfo, user::USER_ANONYMOUS},
     handlers::body,
-    limits::BODY_DEADLINE,
+    limits::BODY_TIMEOUT,
     response::Body,
 };
 
@@ -115,7 +115,7 @@ impl Requests {
                 }
             }
         };
-        let read = tokio::time::timeout(BODY_DEADLINE, read).await.map_err(|_| late())?;
+        let read = tokio::time::timeout(BODY_TIMEOUT, read).await.map_err(|_| late())?;
         if matches!(self.state, State::Skip(_)) {
             body::drain(self.body).await;
         }
@@ -124,7 +124,7 @@ impl Requests {
 
     /// Reads the message that starts a stream.
     pub async fn first<M: Message + Default>(&mut self) -> Result<M, Status> {
-        tokio::time::timeout(BODY_DEADLINE, self.next())
+        tokio::time::timeout(BODY_TIMEOUT, self.next())
             .await
             .map_err(|_| late())??
             .ok_or_else(missing)

@@ -12,7 +12,7 @@ use tonic_health::{ServingStatus, server::HealthReporter};
 use tonic_reflection::server::Builder;
 use tower::ServiceExt;
 
-use crate::{handlers::health, limits::BODY_DEADLINE, response::Body, service::Handle};
+use crate::{handlers::health, limits::BODY_TIMEOUT, response::Body, service::Handle};
 
 /// Maximum request size, kept small because these services require no authorization.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -31,10 +31,10 @@ pub(super) fn routes(handle: Handle) -> Routes {
         .prepare()
 }
 
-/// Serves a call. Its request stream is cut off after [`BODY_DEADLINE`].
+/// Serves a call. Its request stream is cut off after [`BODY_TIMEOUT`].
 pub(super) fn call(routes: Routes, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
     let in_time = |body: Body| {
-        StreamBody::new(BodyStream::new(body).take_until(tokio::time::sleep(BODY_DEADLINE)))
+        StreamBody::new(BodyStream::new(body).take_until(tokio::time::sleep(BODY_TIMEOUT)))
     };
     let response = routes.oneshot(request.map(in_time).map(tonic::body::Body::new));
     response.map(|response| response.unwrap_or_else(|never| match never {}).map(boxed)).boxed()

@@ -206,7 +206,7 @@ impl Target {
 
 async fn authorize_discovery(caller: &Caller) -> Result<(), Status> {
     let attributes =
-        Attributes::of_request(&RequestInfo::parse(&Method::GET, &Uri::from_static("/apis")));
+        Attributes::from_request(&RequestInfo::parse(&Method::GET, &Uri::from_static("/apis")));
     caller.server().access.authorize(&caller.user, &attributes).await
 }
 

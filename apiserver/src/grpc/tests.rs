@@ -9,7 +9,7 @@ use serde_json::Value;
 use tonic::Code;
 
 use super::*;
-use crate::{limits::BODY_DEADLINE, response, testing};
+use crate::{limits::BODY_TIMEOUT, response, testing};
 
 type Channel = tower::util::BoxCloneService<Request<tonic::body::Body>, Response<Body>, Infallible>;
 
@@ -111,7 +111,7 @@ async fn call_times_out_if_request_message_never_arrives() {
             Result<http_body::Frame<Bytes>, Infallible>,
         >());
         let response = tokio::time::timeout(
-            BODY_DEADLINE * 2,
+            BODY_TIMEOUT * 2,
             grpc.call(UserInfo::anonymous(), call_of(path, silence)),
         )
         .await;

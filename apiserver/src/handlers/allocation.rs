@@ -18,11 +18,11 @@ use serde_json::Value;
 use crate::{
     addresses::{self, AllocationError, AllocationInputs, NODE_PORTS_PREFIX, ServiceNetwork},
     service::ApiServer,
-    storage::{Guard, Seen, keys, store_failure},
+    storage::{KeyClaims, RangeRead, keys, store_failure},
 };
 
 /// Maximum retries after allocation conflicts.
-const ATTEMPTS: u32 = 32;
+const ATTEMPTS_MAX: u32 = 32;
 
 /// Allocation state of one Service write, kept across retries.
 pub struct Allocation<'a> {
@@ -32,7 +32,7 @@ pub struct Allocation<'a> {
     /// UIDs for the IPAddress objects, generated on first use.
     uids: LazyLock<[String; 2]>,
     /// Store keys of the node ports that were allocated at the last conflict.
-    ports: BTreeSet<String>,
+    allocated_port_keys: BTreeSet<String>,
     attempts: u32,
 }
 
@@ -43,13 +43,13 @@ impl<'a> Allocation<'a> {
             is_dry_run,
             random: rand::random(),
             uids: LazyLock::new(|| std::array::from_fn(|_| uuid::Uuid::new_v4().to_string())),
-            ports: BTreeSet::new(),
+            allocated_port_keys: BTreeSet::new(),
             attempts: 0,
         }
     }
 
     /// Sets the IP families of a Service from the cluster's Service networks.
-    pub fn complete(&self, service: &mut Value, old: Option<&Value>) -> Result<(), Status> {
+    pub fn set_ip_families(&self, service: &mut Value, old: Option<&Value>) -> Result<(), Status> {
         let families: Vec<_> =
             self.server.options.service_networks.iter().map(ServiceNetwork::family).collect();
         let name = meta::name(service).to_owned();
@@ -59,25 +59,30 @@ impl<'a> Allocation<'a> {
 
     /// Assigns missing cluster IPs and node ports, and returns the keys that the write claims and
     /// releases. Syncs the cache before rejecting, in case a ServiceCIDR is new.
-    pub async fn guard(&self, service: &mut Value, old: Option<&Value>) -> Result<Guard, Status> {
+    pub async fn allocate(
+        &self,
+        service: &mut Value,
+        old: Option<&Value>,
+    ) -> Result<KeyClaims, Status> {
         let requested = service.clone();
         // Fast path: with few keys, the transaction itself checks that they are free.
-        if let Ok(guard) = self.choose(service, old, &self.ports)
-            && guard.take.len() <= if self.is_dry_run { 0 } else { Guard::UNSEEN_MAX }
+        if let Ok(key_claims) = self.choose(service, old, &self.allocated_port_keys)
+            && key_claims.acquire.len()
+                <= if self.is_dry_run { 0 } else { KeyClaims::UNCHECKED_CLAIMS_MAX }
         {
-            return Ok(guard);
+            return Ok(key_claims);
         }
         self.server.storage.catch_up().await?;
-        let (ports, seen) = self.allocated_ports().await?;
+        let (ports, range_read) = self.allocated_ports().await?;
         *service = requested;
-        let guard = self.choose(service, old, &ports)?;
-        let taken = guard.take.iter().filter(|claim| ports.contains(&claim.key));
-        let refusals: Vec<AllocationError> =
-            taken.filter_map(|claim| claim.refusal.clone()).collect();
-        if refusals.is_empty() {
-            Ok(Guard { seen: Some(seen), ..guard })
+        let key_claims = self.choose(service, old, &ports)?;
+        let conflicts = key_claims.acquire.iter().filter(|claim| ports.contains(&claim.key));
+        let errors: Vec<AllocationError> =
+            conflicts.filter_map(|claim| claim.conflict_error.clone()).collect();
+        if errors.is_empty() {
+            Ok(KeyClaims { range_read: Some(range_read), ..key_claims })
         } else {
-            Err(to_status(meta::name(service), refusals))
+            Err(to_status(meta::name(service), errors))
         }
     }
 
@@ -88,30 +93,30 @@ impl<'a> Allocation<'a> {
         service: &mut Value,
         old: Option<&Value>,
         ports: &BTreeSet<String>,
-    ) -> Result<Guard, Status> {
-        let known = registry::of(&IP_ADDRESSES)
+    ) -> Result<KeyClaims, Status> {
+        let ip_addresses = registry::of(&IP_ADDRESSES)
             .and_then(|resource| self.server.storage.caches.of(resource));
-        let taken = |key: &str| {
-            ports.contains(key) || known.as_ref().is_some_and(|cache| cache.get(key).is_some())
+        let is_allocated = |key: &str| {
+            ports.contains(key)
+                || ip_addresses.as_ref().is_some_and(|cache| cache.get(key).is_some())
         };
         let cidrs = registry::of(&SERVICE_CIDRS)
             .and_then(|resource| self.server.storage.caches.of(resource));
         let cidrs = cidrs.map(|cache| cache.snapshot()).unwrap_or_default();
-        let (added, closed) =
+        let (added, terminating) =
             addresses::declared(cidrs.values().map(|object| object.encoded.value()));
-        let choice = AllocationInputs {
+        let inputs = AllocationInputs {
             networks: self.server.options.service_networks,
             node_ports: self.server.options.settings.node_ports,
             added: &added,
-            closed: &closed,
+            closed: &terminating,
             random: self.random,
-            taken: &taken,
+            taken: &is_allocated,
             uids: &self.uids,
             now: Timestamp::now(),
         };
         let name = meta::name(service).to_owned();
-        addresses::allocate(service, old, &choice)
-            .map_err(|refusal| to_status(&name, vec![refusal]))
+        addresses::allocate(service, old, &inputs).map_err(|error| to_status(&name, vec![error]))
     }
 
     /// Prepares a retry after another write claimed a key first.
@@ -121,49 +126,53 @@ impl<'a> Allocation<'a> {
     pub async fn on_conflict(
         &mut self,
         name: &str,
-        refusals: Vec<AllocationError>,
+        errors: Vec<AllocationError>,
     ) -> Result<(), Status> {
-        if !refusals.is_empty() {
-            return Err(to_status(name, refusals));
+        if !errors.is_empty() {
+            return Err(to_status(name, errors));
         }
         self.attempts += 1;
-        if self.attempts > ATTEMPTS {
+        if self.attempts > ATTEMPTS_MAX {
             return Err(Status::internal_error(format!(
                 "failed to allocate a serviceIP for Service {name:?}: range is full"
             )));
         }
         self.random = rand::random();
-        (self.ports, _) = self.allocated_ports().await?;
+        (self.allocated_port_keys, _) = self.allocated_ports().await?;
         Ok(())
     }
 
     /// Reads the keys of all allocated node ports from the store.
-    async fn allocated_ports(&self) -> Result<(BTreeSet<String>, Seen), Status> {
+    async fn allocated_ports(&self) -> Result<(BTreeSet<String>, RangeRead), Status> {
         let request = pb::RangeRequest {
             key: Bytes::from_static(NODE_PORTS_PREFIX.as_bytes()),
             range_end: keys::range_end(NODE_PORTS_PREFIX),
             keys_only: true,
             ..pb::RangeRequest::default()
         };
-        let found =
+        let response =
             self.server.storage.kv.range(request).await.map_err(|error| store_failure(&error))?;
-        let seen = Seen {
+        let range_read = RangeRead {
             prefix: NODE_PORTS_PREFIX,
-            revision: found.header.map_or(0, |header| header.revision),
+            revision: response.header.map_or(0, |header| header.revision),
         };
         Ok((
-            found.kvs.iter().map(|pair| String::from_utf8_lossy(&pair.key).into_owned()).collect(),
-            seen,
+            response
+                .kvs
+                .iter()
+                .map(|key_value| String::from_utf8_lossy(&key_value.key).into_owned())
+                .collect(),
+            range_read,
         ))
     }
 }
 
 /// Converts allocation failures to a 422, or to a 500 if any of them is an internal error.
-fn to_status(name: &str, refusals: Vec<AllocationError>) -> Status {
+fn to_status(name: &str, failures: Vec<AllocationError>) -> Status {
     let mut errors = Vec::new();
-    for refusal in refusals {
-        match refusal {
-            AllocationError::Internal(why) => return Status::internal_error(why),
+    for failure in failures {
+        match failure {
+            AllocationError::Internal(message) => return Status::internal_error(message),
             AllocationError::Field(error) => errors.push(error),
         }
     }

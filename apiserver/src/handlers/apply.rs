@@ -19,9 +19,9 @@ use kontiki_api::{
 use serde_json::{Map, Value};
 
 use super::{
+    managed_fields,
     options::{self, WriteOptions},
-    ownership,
-    write::{self, FieldManagement, Part},
+    write::{self, FieldManagement, WriteTarget},
     yaml,
 };
 use crate::{
@@ -37,16 +37,16 @@ pub const MEDIA_TYPE: &str = "application/apply-patch+yaml";
 const CREATE_ATTEMPTS: u32 = 4;
 
 /// A parsed apply request.
-pub struct Applied {
+pub struct ApplyRequest {
     config: Value,
     pub options: WriteOptions,
     /// Messages about duplicate keys in the YAML document.
-    repeated: Vec<String>,
+    duplicate_keys: Vec<String>,
     now: Timestamp,
 }
 
 /// The resource or subresource that an apply targets.
-pub struct Target {
+pub struct ApplyTarget {
     /// The schema of a built-in kind.
     pub type_: Option<&'static Type>,
     /// Used to convert managed fields from other versions. `None` for a synthesized object such as
@@ -59,52 +59,52 @@ pub struct Target {
     /// Empty for the main resource.
     pub subresource: &'static str,
     /// Fields that this endpoint does not write.
-    pub ignored: FieldSet,
+    pub ignored_fields: FieldSet,
 }
 
 /// Parses an apply request.
 ///
 /// # Errors
 /// 422 for invalid options, 400 for an invalid body.
-pub fn read(call: &Call) -> Result<Applied, Status> {
-    let options = options::of_write(call, "PatchOptions", true)?;
-    let undecodable = |error: &str| Status::bad_request(format!("error decoding YAML: {error}"));
+pub fn parse(call: &Call) -> Result<ApplyRequest, Status> {
+    let options = options::parse(call, "PatchOptions", true)?;
+    let decode_error = |error: &str| Status::bad_request(format!("error decoding YAML: {error}"));
     let document = yaml::decode(&call.body)
-        .map_err(|error| undecodable(&format!("error converting YAML to JSON: {error}")))?;
+        .map_err(|error| decode_error(&format!("error converting YAML to JSON: {error}")))?;
     let config = match document.value {
         Value::Null => Value::Object(Map::new()),
         object @ Value::Object(_) => object,
-        _ => return Err(undecodable("the body is not an object")),
+        _ => return Err(decode_error("the body is not an object")),
     };
-    Ok(Applied { config, options, repeated: document.repeated, now: Timestamp::now() })
+    Ok(ApplyRequest { config, options, duplicate_keys: document.repeated, now: Timestamp::now() })
 }
 
-impl Applied {
+impl ApplyRequest {
     /// Merges the applied configuration into the live object.
     ///
     /// # Errors
     /// See [`managed::apply`]. Also 400 for duplicate keys with `fieldValidation=Strict`.
-    pub fn onto(
+    pub fn apply_to(
         &self,
         live: Option<&Value>,
-        target: &Target,
+        target: &ApplyTarget,
         warnings: &Warnings,
     ) -> Result<Value, Status> {
-        let object = self.merged(live, target)?;
+        let object = self.merge(live, target)?;
         match self.options.validation {
-            FieldValidation::Strict if !self.repeated.is_empty() => {
-                let error = yaml::unmarshal_error(&self.repeated);
+            FieldValidation::Strict if !self.duplicate_keys.is_empty() => {
+                let error = yaml::unmarshal_error(&self.duplicate_keys);
                 return Err(Status::bad_request(format!(
                     "error strict decoding YAML: error converting YAML to JSON: {error}"
                 )));
             }
-            FieldValidation::Warn => warnings.extend(self.repeated.iter().cloned()),
+            FieldValidation::Warn => warnings.extend(self.duplicate_keys.iter().cloned()),
             FieldValidation::Strict | FieldValidation::Ignore => {}
         }
         Ok(object)
     }
 
-    fn merged(&self, live: Option<&Value>, target: &Target) -> Result<Value, Status> {
+    fn merge(&self, live: Option<&Value>, target: &ApplyTarget) -> Result<Value, Status> {
         let writer = Writer {
             manager: &self.options.manager,
             api_version: &target.api_version,
@@ -116,23 +116,25 @@ impl Applied {
             writer,
             kind: target.kind,
             force: self.options.force,
-            ignored: &target.ignored,
+            ignored: &target.ignored_fields,
         };
         if let Some(served) = &target.custom {
             let versions = Defined(served);
-            let mut object = served.owned(|owned| {
-                managed::apply(owned, &versions, live, &application(&self.config))
+            let mut object = served.owned(|schema| {
+                managed::apply(schema, &versions, live, &application(&self.config))
             })?;
             served.clean_applied(&mut object)?;
             return Ok(object);
         }
         let type_ = target.type_.ok_or_else(|| Status::internal_error("the kind has no schema"))?;
-        let owned = Owned::of(type_);
+        let schema = Owned::of(type_);
         let object = match target.resource {
             Some(resource) => {
-                managed::apply(&owned, &BuiltIn(resource), live, &application(&self.config))?
+                managed::apply(&schema, &BuiltIn(resource), live, &application(&self.config))?
             }
-            None => managed::apply(&owned, &OneVersion(&owned), live, &application(&self.config))?,
+            None => {
+                managed::apply(&schema, &OneVersion(&schema), live, &application(&self.config))?
+            }
         };
         patch::clean(object, live, type_, &self.config)
     }
@@ -143,21 +145,21 @@ pub async fn apply(
     server: &ApiServer,
     call: &Call,
     resource: &'static Resource,
-    part: Part,
+    write_target: WriteTarget,
 ) -> Result<Response<Body>, Status> {
-    let applied = read(call)?;
-    let target = Target {
+    let apply_request = parse(call)?;
+    let target = ApplyTarget {
         type_: resource.type_(),
         resource: Some(resource),
         custom: resource.strategy.custom(),
         api_version: resource.key.api_version(),
         kind: resource.key.kind,
-        subresource: part.name(),
-        ignored: ownership::ignored(resource, part),
+        subresource: write_target.name(),
+        ignored_fields: managed_fields::ignored_fields(resource, write_target),
     };
     let merge = |old: Option<&Value>| -> Result<Value, Status> {
         let live = old.map(|old| resource.as_served(old));
-        let mut object = applied.onto(live.as_deref(), &target, &call.warnings)?;
+        let mut object = apply_request.apply_to(live.as_deref(), &target, &call.warnings)?;
         write::check_namespace(&mut object, resource, &call.info.namespace)?;
         write::check_name(&object, call)?;
         resource.strategy.set_defaults(&mut object);
@@ -165,18 +167,28 @@ pub async fn apply(
     };
     let mut attempt = 1;
     loop {
-        let onto = |old: &Value| merge(Some(old)).map(|object| resource.to_stored(object));
-        let changed =
-            write::change_with(server, call, resource, part, FieldManagement::Apply, onto).await;
+        let merge_onto = |old: &Value| merge(Some(old)).map(|object| resource.to_stored(object));
+        let changed = write::update_with(
+            server,
+            call,
+            resource,
+            write_target,
+            FieldManagement::Apply,
+            merge_onto,
+        )
+        .await;
         match changed {
-            Err(status) if write::is_missing(&status, call, resource) && part == Part::Main => {}
+            Err(status)
+                if write::is_missing(&status, call, resource)
+                    && write_target == WriteTarget::Main => {}
             changed => return changed,
         }
-        let attributes = Attributes { verb: "create".into(), ..Attributes::of_request(&call.info) };
+        let attributes =
+            Attributes { verb: "create".into(), ..Attributes::from_request(&call.info) };
         server.access.authorize(&call.user, &attributes).await?;
         let object = merge(None)?;
         if !meta::uid(&object).is_empty() {
-            let why = format!(
+            let message = format!(
                 "uid mismatch: the provided object specified uid {}, and no existing object was \
                  found",
                 meta::uid(&object)
@@ -185,7 +197,7 @@ pub async fn apply(
                 resource.key.group,
                 resource.key.plural,
                 &call.info.name,
-                &why,
+                &message,
             ));
         }
         match write::create_object(server, call, resource, object, FieldManagement::Apply).await {

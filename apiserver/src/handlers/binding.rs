@@ -17,7 +17,7 @@ use crate::{
     admission::{Operation, Request},
     response::{self, Body},
     service::{ApiServer, Call},
-    storage::Outcome,
+    storage::Mutation,
 };
 
 /// Handles the creation of a Binding, which assigns a pod to a node. `resource` is `pods` or
@@ -28,8 +28,8 @@ pub async fn bind(
     resource: &'static Resource,
 ) -> Result<Response<Body>, Status> {
     let pods = kontiki_api::registry::of(&PODS).ok_or_else(Status::no_such_path)?;
-    let part = pods.subresource("binding").ok_or_else(Status::no_such_path)?;
-    let mut binding = body::decode_part(call, pods, part)?;
+    let subresource = pods.subresource("binding").ok_or_else(Status::no_such_path)?;
+    let mut binding = body::decode_subresource(call, pods, subresource)?;
     check_namespace(&mut binding, pods, &call.info.namespace)?;
     let name = meta::name(&binding).to_owned();
     let name = name.as_str();
@@ -43,26 +43,26 @@ pub async fn bind(
     server.admission.admit(&request, &mut binding, &Value::Null).await?;
     if request.dry_run {
         let pod = server.storage.get(pods, request.namespace, name).await?.encoded.value();
-        bound(pod, &binding, now)?;
-        return binding_answer(call);
+        assign_node(pod, &binding, now)?;
+        return created_response(call);
     }
     let mut transaction = server.storage.begin(pods, &call.info.namespace, name).await?;
     loop {
-        let stored = bound_bytes(transaction.encoded(), &binding, now);
-        if transaction.commit(stored.map(Outcome::StoreBytes)).await?.is_some() {
-            return binding_answer(call);
+        let stored = assign_node_encoded(transaction.encoded(), &binding, now);
+        if transaction.commit(stored.map(Mutation::StoreBytes)).await?.is_some() {
+            return created_response(call);
         }
     }
 }
 
-/// The stored bytes of the [`bound`] pod. Admission receives only the Binding, so a reduced pod is
-/// always sufficient.
-fn bound_bytes(pod: &Encoded, binding: &Value, now: Timestamp) -> Result<Bytes, Status> {
+/// The stored bytes of the pod after [`assign_node`]. Admission receives only the Binding, so a
+/// reduced pod is always sufficient.
+fn assign_node_encoded(pod: &Encoded, binding: &Value, now: Timestamp) -> Result<Bytes, Status> {
     let Some((reduced, mut omitted)) = reduce(pod, &[SectionName::Metadata, SectionName::Status])
     else {
-        return readable_bytes(&bound(pod.value(), binding, now)?);
+        return readable_bytes(&assign_node(pod.value(), binding, now)?);
     };
-    let reduced = bound(reduced, binding, now)?;
+    let reduced = assign_node(reduced, binding, now)?;
     omitted
         .set_node_name(&reduced["spec"]["nodeName"])
         .map_err(|error| Status::internal_error(error.to_string()))?;
@@ -85,12 +85,12 @@ fn check_target(binding: &Value) -> Result<(), Status> {
     }
     match errors.as_slice() {
         [] => Ok(()),
-        [one] => Err(Status::failure(500, "", one.clone())),
-        all => Err(Status::failure(500, "", format!("[{}]", all.join(", ")))),
+        [error] => Err(Status::failure(500, "", error.clone())),
+        messages => Err(Status::failure(500, "", format!("[{}]", messages.join(", ")))),
     }
 }
 
-fn binding_answer(call: &Call) -> Result<Response<Body>, Status> {
+fn created_response(call: &Call) -> Result<Response<Body>, Status> {
     let mut status = Status::success("", "", "", "");
     status.code = 201;
     status.details = None;
@@ -101,19 +101,19 @@ fn binding_answer(call: &Call) -> Result<Response<Body>, Status> {
 }
 
 /// Returns the pod with its node assigned and the Binding's labels and annotations copied.
-fn bound(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, Status> {
-    let conflict = |why: &str| Status::conflict("", "pods/binding", meta::name(&pod), why);
-    let wanted = [
+fn assign_node(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, Status> {
+    let conflict = |message: &str| Status::conflict("", "pods/binding", meta::name(&pod), message);
+    let expected = [
         ("UID", meta::uid(binding), meta::uid(&pod)),
         ("ResourceVersion", meta::resource_version(binding), meta::resource_version(&pod)),
     ];
-    for (what, wanted, found) in wanted {
-        if !wanted.is_empty() && wanted != found {
-            let why = format!(
-                "Precondition failed: {what} in precondition: {wanted}, {what} in object meta: \
-                 {found}"
+    for (label, expected, actual) in expected {
+        if !expected.is_empty() && expected != actual {
+            let message = format!(
+                "Precondition failed: {label} in precondition: {expected}, {label} in object meta: \
+                 {actual}"
             );
-            return Err(conflict(&why));
+            return Err(conflict(&message));
         }
     }
     if meta::is_deleting(&pod) {
@@ -197,8 +197,8 @@ mod tests {
                 "metadata": {"resourceVersion": "7", "labels": {"zone": "z"}},
                 "target": {"name": node},
             });
-            let whole = bound(pod.value(), &binding, now).and_then(|pod| readable_bytes(&pod));
-            prop_assert_eq!(bound_bytes(&pod, &binding, now), whole);
+            let unreduced = assign_node(pod.value(), &binding, now).and_then(|pod| readable_bytes(&pod));
+            prop_assert_eq!(assign_node_encoded(&pod, &binding, now), unreduced);
         }
     }
 
@@ -218,12 +218,12 @@ mod tests {
         let mut gated = pod.clone();
         gated["spec"]["schedulingGates"] = json!([{"name": "wait"}]);
         assert!(
-            bound(gated, &binding("n"), Timestamp::UNIX_EPOCH)
+            assign_node(gated, &binding("n"), Timestamp::UNIX_EPOCH)
                 .unwrap_err()
                 .message
                 .contains("non-empty .spec.schedulingGates")
         );
-        let pod = bound(pod, &binding("n"), Timestamp::UNIX_EPOCH).unwrap();
+        let pod = assign_node(pod, &binding("n"), Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(
             (&pod["spec"]["nodeName"], &pod["metadata"]["labels"]),
             (&json!("n"), &json!({"zone": "z"}))
@@ -232,9 +232,9 @@ mod tests {
             (&pod["status"]["conditions"][0]["type"], pod["status"].get("nominatedNodeName")),
             (&json!("PodScheduled"), None)
         );
-        let refused = bound(pod, &binding("m"), Timestamp::UNIX_EPOCH).unwrap_err();
+        let rejected = assign_node(pod, &binding("m"), Timestamp::UNIX_EPOCH).unwrap_err();
         assert_eq!(
-            refused.message,
+            rejected.message,
             "Operation cannot be fulfilled on pods/binding \"a\": pod a is already assigned to \
              node \"n\""
         );

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::{apply, options, yaml};
 use crate::{
-    limits::{BODY_BYTES_MAX, BODY_DEADLINE},
+    limits::{BODY_BYTES_MAX, BODY_TIMEOUT},
     service::Call,
 };
 
@@ -24,7 +24,7 @@ const YAML: &str = "application/yaml";
 /// Bytes of an oversized body that are read and discarded before its stream is reset.
 const DISCARD_BYTES_MAX: usize = 256 << 20;
 /// How long the response to an oversized body waits for the upload to end.
-const DISCARD_WAIT: Duration = Duration::from_secs(1);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reads a request body. A body that arrives in a single chunk, as most do, is not copied.
 ///
@@ -38,25 +38,25 @@ where
     let reading = async {
         let Some(first) = next_chunk(&mut body).await? else { return Ok(Bytes::new()) };
         let Some(mut chunk) = next_chunk(&mut body).await? else {
-            return within_limit(first.len()).map(|()| first);
+            return check_size(first.len()).map(|()| first);
         };
         // Reserving the declared length is safe: the OS commits memory only as it is written.
-        let announced =
+        let declared_length =
             usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX).min(BODY_BYTES_MAX);
-        let mut whole = Vec::with_capacity(first.len() + chunk.len() + announced);
-        whole.extend_from_slice(&first);
+        let mut buffer = Vec::with_capacity(first.len() + chunk.len() + declared_length);
+        buffer.extend_from_slice(&first);
         drop(first);
         loop {
-            within_limit(whole.len() + chunk.len())?;
-            whole.extend_from_slice(&chunk);
+            check_size(buffer.len() + chunk.len())?;
+            buffer.extend_from_slice(&chunk);
             match next_chunk(&mut body).await? {
                 Some(next) => chunk = next,
-                None => return Ok(Bytes::from(whole)),
+                None => return Ok(Bytes::from(buffer)),
             }
         }
     };
-    let late = |_| Status::timeout("timed out reading the request body", 0);
-    let received = tokio::time::timeout(BODY_DEADLINE, reading).await.map_err(late)?;
+    let timeout_error = |_| Status::timeout("timed out reading the request body", 0);
+    let received = tokio::time::timeout(BODY_TIMEOUT, reading).await.map_err(timeout_error)?;
     if received.as_ref().is_err_and(|status| status.code == 413) {
         drain(body).await;
     }
@@ -68,7 +68,7 @@ pub(crate) fn drain<B>(body: B) -> impl Future<Output = ()> + Send
 where
     B: http_body::Body<Data = Bytes> + Unpin + Send + 'static,
 {
-    tokio::time::timeout(DISCARD_WAIT, tokio::spawn(discard(body))).map(drop)
+    tokio::time::timeout(DISCARD_TIMEOUT, tokio::spawn(discard(body))).map(drop)
 }
 
 /// Reads and discards the rest of a body. Dropping the body unread would reset the HTTP/2 stream or
@@ -82,7 +82,7 @@ async fn discard(mut body: impl http_body::Body<Data = Bytes> + Unpin) {
             discarded += frame.data_ref().map_or(0, Bytes::len);
         }
     };
-    let _ = tokio::time::timeout(BODY_DEADLINE, reading).await;
+    let _ = tokio::time::timeout(BODY_TIMEOUT, reading).await;
 }
 
 async fn next_chunk<B>(body: &mut B) -> Result<Option<Bytes>, Status>
@@ -101,7 +101,7 @@ where
     Ok(None)
 }
 
-pub(crate) fn within_limit(bytes: usize) -> Result<(), Status> {
+pub(crate) fn check_size(bytes: usize) -> Result<(), Status> {
     if bytes > BODY_BYTES_MAX {
         Err(Status::request_entity_too_large(BODY_BYTES_MAX))
     } else {
@@ -141,7 +141,7 @@ pub fn json(call: &Call, kind: &str) -> Result<Bytes, Status> {
 
 /// The object or patch exactly as sent; `None` if it cannot be parsed.
 #[must_use]
-pub fn as_sent(call: &Call) -> Option<Value> {
+pub fn parse_raw(call: &Call) -> Option<Value> {
     if call.info.verb != "patch" {
         return value(call, "object").ok();
     }
@@ -162,21 +162,25 @@ pub fn value(call: &Call, kind: &str) -> Result<Value, Status> {
 ///
 /// # Errors
 /// As [`decode`], and 422 for invalid options.
-pub fn decode_new(call: &Call, resource: &Resource) -> Result<Value, Status> {
-    let options = options::of_write(call, "CreateOptions", false)?;
+pub fn decode_transient(call: &Call, resource: &Resource) -> Result<Value, Status> {
+    let options = options::parse(call, "CreateOptions", false)?;
     decode(call, resource, options.validation)
 }
 
 /// Decodes a subresource's request object that is not persisted, such as a Binding.
-pub fn decode_part(call: &Call, resource: &Resource, part: &Subresource) -> Result<Value, Status> {
-    let options = options::of_write(call, "CreateOptions", false)?;
-    let expected = Expected::of_subresource(resource, part);
-    let expected =
-        expected.ok_or_else(|| Status::internal_error(format!("{} has no schema", part.kind)))?;
+pub fn decode_subresource(
+    call: &Call,
+    resource: &Resource,
+    subresource: &Subresource,
+) -> Result<Value, Status> {
+    let options = options::parse(call, "CreateOptions", false)?;
+    let expected = Expected::of_subresource(resource, subresource);
+    let expected = expected
+        .ok_or_else(|| Status::internal_error(format!("{} has no schema", subresource.kind)))?;
     let Decoded { object, warnings } =
         decode::decode(&json(call, expected.kind)?, expected, options.validation)?;
     call.warnings.extend(warnings);
-    call.entry.iter().for_each(|entry| entry.record_object_ref(&object));
+    call.audit_entry.iter().for_each(|entry| entry.record_object_ref(&object));
     Ok(object)
 }
 
@@ -188,7 +192,7 @@ pub fn decode(
 ) -> Result<Value, Status> {
     let Decoded { object, warnings } = read(call, resource, validation)?;
     call.warnings.extend(warnings);
-    call.entry.iter().for_each(|entry| entry.record_object_ref(&object));
+    call.audit_entry.iter().for_each(|entry| entry.record_object_ref(&object));
     Ok(object)
 }
 
@@ -223,8 +227,8 @@ fn read_yaml(
     match validation {
         FieldValidation::Strict if !document.repeated.is_empty() => {
             let unknown = resource.decode(body.as_bytes(), FieldValidation::Warn)?.warnings;
-            let findings = [vec![yaml::unmarshal_error(&document.repeated)], unknown].concat();
-            Err(resource.refuse_strictly(&findings))
+            let errors = [vec![yaml::unmarshal_error(&document.repeated)], unknown].concat();
+            Err(resource.refuse_strictly(&errors))
         }
         FieldValidation::Warn => {
             let Decoded { object, warnings } = resource.decode(body.as_bytes(), validation)?;
@@ -272,12 +276,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_body_does_not_extend_the_deadline() {
-        let drops = futures::stream::unfold((), |()| async {
-            tokio::time::sleep(BODY_DEADLINE / 7).await;
+        let slow_chunks = futures::stream::unfold((), |()| async {
+            tokio::time::sleep(BODY_TIMEOUT / 7).await;
             Some((Ok::<_, std::convert::Infallible>(Frame::data(Bytes::from_static(b" "))), ()))
         });
         let read =
-            tokio::time::timeout(BODY_DEADLINE * 2, receive(StreamBody::new(Box::pin(drops))))
+            tokio::time::timeout(BODY_TIMEOUT * 2, receive(StreamBody::new(Box::pin(slow_chunks))))
                 .await;
         assert_eq!(read.unwrap().unwrap_err().code, 504);
     }

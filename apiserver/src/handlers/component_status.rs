@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::{encode, read};
 use crate::{
-    negotiate::{self, Form},
+    negotiate::{self, Representation},
     response::Body,
     service::{ApiServer, Call},
 };
@@ -27,68 +27,69 @@ const LEADER_LEASES: [(&str, &str); 2] =
     [("controller-manager", "kube-controller-manager"), ("scheduler", "kube-scheduler")];
 
 /// Handles `get` and `list`.
-pub fn answer(
+pub fn handle(
     server: &ApiServer,
     call: &Call,
     resource: &'static Resource,
 ) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
-    let all = statuses(server);
+    let components = statuses(server);
     let name = call.info.name.as_str();
-    let shown = if name.is_empty() {
-        let (labels, fields) = read::selectors(resource, &call.info)?;
+    let selected = if name.is_empty() {
+        let (labels, fields) = read::parse_selectors(resource, &call.info)?;
         let is_selected = |status: &Value| {
             let name = text(status, "/metadata/name");
             labels.matches(&Value::Null)
                 && fields.matches(|path| if path == "metadata.name" { name } else { "" })
         };
-        all.into_iter().filter(is_selected).collect()
+        components.into_iter().filter(is_selected).collect()
     } else {
         let found: Vec<Value> =
-            all.into_iter().filter(|status| status["metadata"]["name"] == name).collect();
+            components.into_iter().filter(|status| status["metadata"]["name"] == name).collect();
         if found.is_empty() {
             return Err(Status::not_found("", resource.key.plural, name));
         }
         found
     };
     let include = encode::include_object(&call.info)?;
-    let value = match &accepted.form {
-        Form::Table(version) => {
+    let value = match &accepted.representation {
+        Representation::Table(version) => {
             let version = encode::meta_version(version);
             let metadata = serde_json::Map::new();
             kontiki_api::table::table(
                 resource,
                 &version,
                 metadata,
-                shown.iter(),
+                selected.iter(),
                 Timestamp::now(),
                 include,
             )
         }
-        _ if !name.is_empty() => shown.into_iter().next().unwrap_or_default(),
+        _ if !name.is_empty() => selected.into_iter().next().unwrap_or_default(),
         _ => {
             json!({
                 "kind": "ComponentStatusList",
                 "apiVersion": "v1",
                 "metadata": {},
-                "items": shown,
+                "items": selected,
             })
         }
     };
-    encode::value_in(StatusCode::OK, &value, &accepted)
+    encode::value_response(StatusCode::OK, &value, &accepted)
 }
 
 fn statuses(server: &ApiServer) -> Vec<Value> {
-    let leader = server.options.kv.leadership().borrow().leader_id.is_some();
-    let store = component("etcd-0", (!leader).then_some("the store has no leader"));
+    let has_leader = server.options.kv.leadership().borrow().leader_id.is_some();
+    let store = component("etcd-0", (!has_leader).then_some("the store has no leader"));
     let leases = registry::of(&LEASES);
-    let led = LEADER_LEASES.into_iter().map(|(name, lease)| {
+    let elected = LEADER_LEASES.into_iter().map(|(name, lease)| {
         let lease =
             leases.and_then(|leases| server.storage.get_cached(leases, NAMESPACE, lease).ok());
-        let alive = lease.is_some_and(|lease| is_held(&lease.encoded.value(), Timestamp::now()));
-        component(name, (!alive).then_some("the component's Lease is not being renewed"))
+        let is_renewed =
+            lease.is_some_and(|lease| is_held(&lease.encoded.value(), Timestamp::now()));
+        component(name, (!is_renewed).then_some("the component's Lease is not being renewed"))
     });
-    led.chain(std::iter::once(store)).collect()
+    elected.chain(std::iter::once(store)).collect()
 }
 
 /// Whether a Lease was renewed within its duration.

@@ -19,7 +19,7 @@ use serde_json::{Map, Value, json};
 use super::yaml;
 use crate::{
     cache::CachedObject,
-    negotiate::{Accepted, Encoding, Form},
+    negotiate::{Accepted, Encoding, Representation},
     request::RequestInfo,
     response::{self, Body},
     storage::Page,
@@ -48,19 +48,21 @@ pub fn object(
     if accepted.is_plain() && resource.conversion.is_none() && is_stored {
         return Ok(response::json_bytes(code, encoded.line()));
     }
-    if is_stored && let Some(body) = Source::Own(encoded).without_decoding(resource, accepted) {
-        return Ok(whole(code, accepted, body));
+    if is_stored
+        && let Some(body) = Source::Uncached(encoded).encode_without_decoding(resource, accepted)
+    {
+        return Ok(buffered_response(code, accepted, body));
     }
     let mut value = encoded.value();
     if !is_stored {
         // An object from a dry-run create has no resourceVersion.
         meta::remove(&mut value, "resourceVersion");
     }
-    value_in(code, &shown(resource, value, accepted, include), accepted)
+    value_response(code, &to_representation(resource, value, accepted, include), accepted)
 }
 
 /// Encodes a response with one cached object, reusing its cached protobuf.
-pub fn cached(
+pub fn cached_object(
     code: StatusCode,
     resource: &Resource,
     object: &CachedObject,
@@ -68,14 +70,14 @@ pub fn cached(
     include: IncludeObject,
 ) -> Result<Response<Body>, Status> {
     if accepted.encoding == Encoding::Protobuf
-        && let Some(body) = Source::Cached(object).without_decoding(resource, accepted)
+        && let Some(body) = Source::Cached(object).encode_without_decoding(resource, accepted)
     {
-        return Ok(whole(code, accepted, body));
+        return Ok(buffered_response(code, accepted, body));
     }
     self::object(code, resource, &object.encoded, accepted, include)
 }
 
-fn whole(code: StatusCode, accepted: &Accepted, body: Bytes) -> Response<Body> {
+fn buffered_response(code: StatusCode, accepted: &Accepted, body: Bytes) -> Response<Body> {
     let body =
         if accepted.encoding == Encoding::Json { [&body[..], b"\n"].concat().into() } else { body };
     response::with_body(code, accepted.encoding.media_type(), response::full(body))
@@ -87,54 +89,63 @@ pub(super) enum Source<'a> {
     /// A cache entry, which memoizes its encodings.
     Cached(&'a CachedObject),
     /// An object used only by this response.
-    Own(&'a Encoded),
+    Uncached(&'a Encoded),
 }
 
 impl<'a> Source<'a> {
     pub(super) fn encoded(self) -> &'a Encoded {
         match self {
             Self::Cached(object) => &object.encoded,
-            Self::Own(encoded) => encoded,
+            Self::Uncached(encoded) => encoded,
         }
     }
 
     /// The requested representation, if it can be produced without decoding the object.
-    pub(super) fn without_decoding(
+    pub(super) fn encode_without_decoding(
         self,
         resource: &Resource,
         accepted: &Accepted,
     ) -> Option<Bytes> {
-        if accepted.pretty || accepted.form == Form::Object && resource.conversion.is_some() {
+        if accepted.pretty
+            || accepted.representation == Representation::Object && resource.conversion.is_some()
+        {
             return None;
         }
-        match (&accepted.form, accepted.encoding, self) {
-            (Form::Object, Encoding::Json, _) => Some(self.encoded().bytes()),
-            (Form::Object, Encoding::Protobuf, Self::Cached(object)) => {
+        match (&accepted.representation, accepted.encoding, self) {
+            (Representation::Object, Encoding::Json, _) => Some(self.encoded().bytes()),
+            (Representation::Object, Encoding::Protobuf, Self::Cached(object)) => {
                 object.protobuf(resource).map(Enveloped::whole)
             }
-            (Form::Object, Encoding::Protobuf, Self::Own(encoded)) => {
+            (Representation::Object, Encoding::Protobuf, Self::Uncached(encoded)) => {
                 Some(resource.protobuf(encoded)?.whole())
             }
-            (Form::Partial(version), Encoding::Json, _) => {
+            (Representation::Partial(version), Encoding::Json, _) => {
                 Some(table::partial_json(self.encoded(), &meta_version(version)))
             }
-            (Form::Partial(version), Encoding::Protobuf, _) => {
+            (Representation::Partial(version), Encoding::Protobuf, _) => {
                 let message = match self {
                     Self::Cached(object) => object.partial_message(),
-                    Self::Own(encoded) => protobuf::partial_message(&encoded.metadata()),
+                    Self::Uncached(encoded) => protobuf::partial_message(&encoded.metadata()),
                 };
                 Some(Enveloped::new(&meta_version(version), PARTIAL, &message?).whole())
             }
-            (Form::Table(_), ..) | (_, Encoding::Yaml, _) => None,
+            (Representation::Table(_), ..) | (_, Encoding::Yaml, _) => None,
         }
     }
 }
 
-fn shown(resource: &Resource, value: Value, accepted: &Accepted, include: IncludeObject) -> Value {
-    match &accepted.form {
-        Form::Object => resource.to_served(value),
-        Form::Partial(version) => table::partial_object_metadata(&value, &meta_version(version)),
-        Form::Table(version) => {
+fn to_representation(
+    resource: &Resource,
+    value: Value,
+    accepted: &Accepted,
+    include: IncludeObject,
+) -> Value {
+    match &accepted.representation {
+        Representation::Object => resource.to_served(value),
+        Representation::Partial(version) => {
+            table::partial_object_metadata(&value, &meta_version(version))
+        }
+        Representation::Table(version) => {
             let metadata = list_metadata(&value["metadata"]["resourceVersion"], "", None);
             table::table(
                 resource,
@@ -149,15 +160,15 @@ fn shown(resource: &Resource, value: Value, accepted: &Accepted, include: Includ
 }
 
 /// Encodes any value in the negotiated media type.
-pub fn value_in(
+pub fn value_response(
     code: StatusCode,
     value: &Value,
     accepted: &Accepted,
 ) -> Result<Response<Body>, Status> {
-    let failed = |error: &dyn std::fmt::Display| Status::internal_error(error.to_string());
+    let internal_error = |error: &dyn std::fmt::Display| Status::internal_error(error.to_string());
     let body = match accepted.encoding {
         Encoding::Json if accepted.pretty => {
-            Bytes::from(serde_json::to_vec_pretty(value).map_err(|error| failed(&error))?)
+            Bytes::from(serde_json::to_vec_pretty(value).map_err(|error| internal_error(&error))?)
         }
         Encoding::Json => Bytes::from(format!("{value}\n")),
         Encoding::Yaml => Bytes::from(yaml::encode(value)),
@@ -179,14 +190,14 @@ pub fn status(status: &Status, accepted: &Accepted) -> Response<Body> {
         return plain;
     }
     let value = serde_json::to_value(status).unwrap_or_default();
-    match value_in(plain.status(), &value, accepted) {
-        Ok(mut answer) => {
+    match value_response(plain.status(), &value, accepted) {
+        Ok(mut response) => {
             for (name, value) in
                 plain.headers().iter().filter(|(name, _)| *name != http::header::CONTENT_TYPE)
             {
-                answer.headers_mut().insert(name, value.clone());
+                response.headers_mut().insert(name, value.clone());
             }
-            answer
+            response
         }
         Err(_) => plain,
     }
@@ -202,30 +213,32 @@ pub fn list(
     let metadata =
         list_metadata(&json!(page.revision.to_string()), &page.continue_token, page.remaining);
     if accepted.encoding == Encoding::Protobuf
-        && let Some(parts) = protobuf_pieces(resource, page, &accepted.form, &metadata)
+        && let Some(chunks) = protobuf_chunks(resource, page, &accepted.representation, &metadata)
     {
-        return Ok(response::of_chunks(
+        return Ok(response::from_chunks(
             StatusCode::OK,
             accepted.encoding.media_type(),
-            parts.into_iter().map(Chunk::from).collect(),
+            chunks.into_iter().map(Chunk::from).collect(),
         ));
     }
     let objects = page.objects.iter().map(|object| &object.encoded);
-    let parts = match &accepted.form {
-        Form::Object if resource.conversion.is_some() => {
+    let chunks = match &accepted.representation {
+        Representation::Object if resource.conversion.is_some() => {
             let items: Vec<Value> =
-                objects.map(|object| item(resource.to_served(object.value()))).collect();
+                objects.map(|object| to_list_item(resource.to_served(object.value()))).collect();
             let mut list = json!({
                 "kind": resource.list_kind(),
                 "apiVersion": resource.key.api_version(),
                 "metadata": metadata,
             });
             list["items"] = items.into();
-            return value_in(StatusCode::OK, &list, accepted);
+            return value_response(StatusCode::OK, &list, accepted);
         }
-        Form::Object => json_pieces(resource, page),
-        Form::Partial(version) => table::partial_chunks(&meta_version(version), metadata, objects),
-        Form::Table(version) => {
+        Representation::Object => json_chunks(resource, page),
+        Representation::Partial(version) => {
+            table::partial_chunks(&meta_version(version), metadata, objects)
+        }
+        Representation::Table(version) => {
             let now = Timestamp::now();
             let rows =
                 page.objects.iter().map(|object| (&object.encoded, object.row(resource, now)));
@@ -233,15 +246,15 @@ pub fn list(
         }
     };
     if accepted.pretty || accepted.encoding == Encoding::Yaml {
-        let list = serde_json::from_slice(&Chunk::join(&parts))
+        let list = serde_json::from_slice(&Chunk::join(&chunks))
             .map_err(|error| Status::internal_error(error.to_string()))?;
-        return value_in(StatusCode::OK, &list, accepted);
+        return value_response(StatusCode::OK, &list, accepted);
     }
     // Also the fallback when protobuf was requested but is unavailable.
-    Ok(response::of_chunks(StatusCode::OK, Encoding::Json.media_type(), parts))
+    Ok(response::from_chunks(StatusCode::OK, Encoding::Json.media_type(), chunks))
 }
 
-fn json_pieces(resource: &Resource, page: &Page) -> Vec<Chunk> {
+fn json_chunks(resource: &Resource, page: &Page) -> Vec<Chunk> {
     let token = page.continue_token.as_str();
     let version = resource.key.api_version();
     let kind = resource.list_kind();
@@ -259,30 +272,30 @@ fn json_pieces(resource: &Resource, page: &Page) -> Vec<Chunk> {
 
 /// Encodes a list page as protobuf chunks; `None` if the cached objects have no protobuf encoding
 /// in this form.
-fn protobuf_pieces(
+fn protobuf_chunks(
     resource: &Resource,
     page: &Page,
-    form: &Form,
+    form: &Representation,
     metadata: &Map<String, Value>,
 ) -> Option<Vec<Bytes>> {
     let objects = page.objects.iter();
     let (version, kind, messages): (_, _, Option<Vec<Bytes>>) = match form {
-        Form::Object if resource.conversion.is_none() => {
+        Representation::Object if resource.conversion.is_none() => {
             let messages = objects.map(|object| object.protobuf(resource).map(Enveloped::message));
             (resource.key.api_version(), resource.list_kind(), messages.collect())
         }
-        Form::Partial(version) => (
+        Representation::Partial(version) => (
             meta_version(version),
             PARTIAL_LIST.to_owned(),
             objects.map(|object| object.partial_message()).collect(),
         ),
-        Form::Object | Form::Table(_) => return None,
+        Representation::Object | Representation::Table(_) => return None,
     };
     Some(protobuf::list(&version, &kind, metadata, messages?))
 }
 
 /// Strips `kind` and `apiVersion`, which list items omit.
-fn item(mut object: Value) -> Value {
+fn to_list_item(mut object: Value) -> Value {
     if let Some(members) = object.as_object_mut() {
         members.retain(|name, _| name != "kind" && name != "apiVersion");
     }

@@ -36,7 +36,7 @@ impl Check {
 
 /// The condition under which a post-start hook counts as finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Needs {
+enum Prerequisite {
     /// Always finished once the server accepts requests.
     Nothing,
     /// The watch cache has synced.
@@ -46,58 +46,58 @@ enum Needs {
 }
 
 /// kube-apiserver's post-start hooks, in its order.
-const START: [(&str, Needs); 31] = [
-    ("poststarthook/start-apiserver-admission-initializer", Needs::Nothing),
-    ("poststarthook/generic-apiserver-start-informers", Needs::Cache),
-    ("poststarthook/priority-and-fairness-config-consumer", Needs::Nothing),
-    ("poststarthook/priority-and-fairness-filter", Needs::Nothing),
-    ("poststarthook/storage-object-count-tracker-hook", Needs::Nothing),
-    ("poststarthook/start-apiextensions-informers", Needs::Cache),
-    ("poststarthook/start-apiextensions-controllers", Needs::Cache),
-    ("poststarthook/crd-informer-synced", Needs::Cache),
-    ("poststarthook/start-system-namespaces-controller", Needs::Nothing),
-    ("poststarthook/start-cluster-authentication-info-controller", Needs::Nothing),
-    ("poststarthook/start-kube-apiserver-identity-lease-controller", Needs::Nothing),
-    ("poststarthook/start-kube-apiserver-identity-lease-garbage-collector", Needs::Nothing),
-    ("poststarthook/storage-readiness", Needs::Cache),
-    ("poststarthook/start-legacy-token-tracking-controller", Needs::Nothing),
-    ("poststarthook/start-service-ip-repair-controllers", Needs::Bootstrap),
-    ("poststarthook/rbac/bootstrap-roles", Needs::Bootstrap),
-    ("poststarthook/scheduling/bootstrap-system-priority-classes", Needs::Bootstrap),
-    ("poststarthook/priority-and-fairness-config-producer", Needs::Bootstrap),
-    ("poststarthook/bootstrap-controller", Needs::Nothing),
-    ("poststarthook/start-kubernetes-service-cidr-controller", Needs::Bootstrap),
-    ("poststarthook/aggregator-reload-proxy-client-cert", Needs::Nothing),
-    ("poststarthook/start-kube-aggregator-informers", Needs::Cache),
-    ("poststarthook/apiservice-status-local-available-controller", Needs::Nothing),
-    ("poststarthook/apiservice-status-remote-available-controller", Needs::Nothing),
-    ("poststarthook/apiservice-registration-controller", Needs::Nothing),
-    ("poststarthook/apiservice-wait-for-first-sync", Needs::Cache),
-    ("poststarthook/apiservice-discovery-controller", Needs::Nothing),
-    ("poststarthook/kube-apiserver-autoregistration", Needs::Nothing),
-    ("autoregister-completion", Needs::Cache),
-    ("poststarthook/apiservice-openapi-controller", Needs::Nothing),
-    ("poststarthook/apiservice-openapiv3-controller", Needs::Nothing),
+const POST_START_HOOKS: [(&str, Prerequisite); 31] = [
+    ("poststarthook/start-apiserver-admission-initializer", Prerequisite::Nothing),
+    ("poststarthook/generic-apiserver-start-informers", Prerequisite::Cache),
+    ("poststarthook/priority-and-fairness-config-consumer", Prerequisite::Nothing),
+    ("poststarthook/priority-and-fairness-filter", Prerequisite::Nothing),
+    ("poststarthook/storage-object-count-tracker-hook", Prerequisite::Nothing),
+    ("poststarthook/start-apiextensions-informers", Prerequisite::Cache),
+    ("poststarthook/start-apiextensions-controllers", Prerequisite::Cache),
+    ("poststarthook/crd-informer-synced", Prerequisite::Cache),
+    ("poststarthook/start-system-namespaces-controller", Prerequisite::Nothing),
+    ("poststarthook/start-cluster-authentication-info-controller", Prerequisite::Nothing),
+    ("poststarthook/start-kube-apiserver-identity-lease-controller", Prerequisite::Nothing),
+    ("poststarthook/start-kube-apiserver-identity-lease-garbage-collector", Prerequisite::Nothing),
+    ("poststarthook/storage-readiness", Prerequisite::Cache),
+    ("poststarthook/start-legacy-token-tracking-controller", Prerequisite::Nothing),
+    ("poststarthook/start-service-ip-repair-controllers", Prerequisite::Bootstrap),
+    ("poststarthook/rbac/bootstrap-roles", Prerequisite::Bootstrap),
+    ("poststarthook/scheduling/bootstrap-system-priority-classes", Prerequisite::Bootstrap),
+    ("poststarthook/priority-and-fairness-config-producer", Prerequisite::Bootstrap),
+    ("poststarthook/bootstrap-controller", Prerequisite::Nothing),
+    ("poststarthook/start-kubernetes-service-cidr-controller", Prerequisite::Bootstrap),
+    ("poststarthook/aggregator-reload-proxy-client-cert", Prerequisite::Nothing),
+    ("poststarthook/start-kube-aggregator-informers", Prerequisite::Cache),
+    ("poststarthook/apiservice-status-local-available-controller", Prerequisite::Nothing),
+    ("poststarthook/apiservice-status-remote-available-controller", Prerequisite::Nothing),
+    ("poststarthook/apiservice-registration-controller", Prerequisite::Nothing),
+    ("poststarthook/apiservice-wait-for-first-sync", Prerequisite::Cache),
+    ("poststarthook/apiservice-discovery-controller", Prerequisite::Nothing),
+    ("poststarthook/kube-apiserver-autoregistration", Prerequisite::Nothing),
+    ("autoregister-completion", Prerequisite::Cache),
+    ("poststarthook/apiservice-openapi-controller", Prerequisite::Nothing),
+    ("poststarthook/apiservice-openapiv3-controller", Prerequisite::Nothing),
 ];
 
 /// The checks common to all health endpoints.
-fn basics(server: &ApiServer) -> [Check; 3] {
-    let leader = server.options.kv.leadership().borrow().leader_id.is_some();
+fn common_checks(server: &ApiServer) -> [Check; 3] {
+    let has_leader = server.options.kv.leadership().borrow().leader_id.is_some();
     [
         Check::passed("ping"),
         Check::passed("log"),
-        Check::new("etcd", leader, "the store has no leader"),
+        Check::new("etcd", has_leader, "the store has no leader"),
     ]
 }
 
-fn start(server: &ApiServer) -> impl Iterator<Item = Check> {
+fn post_start_checks(server: &ApiServer) -> impl Iterator<Item = Check> {
     let synced = is_synced(server);
     let bootstrapped = server.is_bootstrapped();
-    START.into_iter().map(move |(name, needs)| {
-        let is_done = match needs {
-            Needs::Nothing => true,
-            Needs::Cache => synced,
-            Needs::Bootstrap => bootstrapped,
+    POST_START_HOOKS.into_iter().map(move |(name, prerequisite)| {
+        let is_done = match prerequisite {
+            Prerequisite::Nothing => true,
+            Prerequisite::Cache => synced,
+            Prerequisite::Bootstrap => bootstrapped,
         };
         Check::new(name, is_done, "not finished")
     })
@@ -107,7 +107,7 @@ fn is_synced(server: &ApiServer) -> bool {
     server.storage.caches.current_revision() > 0
 }
 
-fn encryption(server: &ApiServer) -> Option<Check> {
+fn kms_check(server: &ApiServer) -> Option<Check> {
     server
         .options
         .encryption
@@ -142,29 +142,36 @@ pub fn unreadable_secrets(server: &ApiServer) -> Option<UnreadableSecrets> {
 /// The `/livez` checks. Post-start hooks always pass, so that a server is not restarted while it is
 /// starting.
 pub fn liveness(server: &ApiServer) -> Vec<Check> {
-    basics(server).into_iter().chain(START.map(|(name, _)| Check::passed(name))).collect()
+    common_checks(server)
+        .into_iter()
+        .chain(POST_START_HOOKS.map(|(name, _)| Check::passed(name)))
+        .collect()
 }
 
 /// The `/healthz` checks.
 pub fn health(server: &ApiServer) -> Vec<Check> {
-    basics(server).into_iter().chain(encryption(server)).chain(start(server)).collect()
+    common_checks(server)
+        .into_iter()
+        .chain(kms_check(server))
+        .chain(post_start_checks(server))
+        .collect()
 }
 
 /// The `/readyz` checks.
 pub fn readiness(server: &ApiServer) -> Vec<Check> {
-    let [ping, log, store] = basics(server);
+    let [ping, log, store] = common_checks(server);
     let readiness = Check { name: "etcd-readiness", ..store.clone() };
     let cache =
         Check::new("informer-sync", is_synced(server), "the watch cache has not synced yet");
-    let is_ending =
+    let is_shutting_down =
         server.shutdown.is_cancelled() || server.options.settings.leaving.is_cancelled();
-    let shutdown = Check::new("shutdown", !is_ending, "process is shutting down");
+    let shutdown = Check::new("shutdown", !is_shutting_down, "process is shutting down");
     let unreadable = unreadable_secrets(server).filter(|secrets| secrets.is_majority);
     let secrets =
         Check { name: "secrets-decryption", error: unreadable.map(|secrets| secrets.message) };
     let first =
-        [ping, log, store, readiness].into_iter().chain(encryption(server)).chain([secrets, cache]);
-    first.chain(start(server)).chain([shutdown]).collect()
+        [ping, log, store, readiness].into_iter().chain(kms_check(server)).chain([secrets, cache]);
+    first.chain(post_start_checks(server)).chain([shutdown]).collect()
 }
 
 /// Result counts, keyed by endpoint, check name, and `success` or `error`.
@@ -173,25 +180,25 @@ pub struct CheckCounts(Mutex<BTreeMap<(&'static str, &'static str, &'static str)
 
 /// Renders the checks as service level indicator (SLI) metrics.
 /// <https://kubernetes.io/docs/reference/instrumentation/slis/>
-pub fn slis(server: &ApiServer) -> String {
+pub fn render_slis(server: &ApiServer) -> String {
     let mut text = "# HELP kubernetes_healthcheck [STABLE] This metric records the result of a \
                     single healthcheck.\n\
                     # TYPE kubernetes_healthcheck gauge\n"
         .to_owned();
-    let mut tally = server.health_checks.0.lock();
+    let mut counts = server.health_checks.0.lock();
     for (kind, checks) in
         [("healthz", health(server)), ("livez", liveness(server)), ("readyz", readiness(server))]
     {
         for Check { name, error } in checks {
             let (value, status) = if error.is_none() { (1, "success") } else { (0, "error") };
             text += &format!("kubernetes_healthcheck{{name=\"{name}\",type=\"{kind}\"}} {value}\n");
-            *tally.entry((kind, name, status)).or_default() += 1;
+            *counts.entry((kind, name, status)).or_default() += 1;
         }
     }
     text += "# HELP kubernetes_healthchecks_total [STABLE] This metric records the results of all \
              healthcheck.\n\
              # TYPE kubernetes_healthchecks_total counter\n";
-    for ((kind, name, status), count) in tally.iter() {
+    for ((kind, name, status), count) in counts.iter() {
         text += &format!(
             "kubernetes_healthchecks_total{{name=\"{name}\",status=\"{status}\",type=\"{kind}\"}} \
              {count}\n"
@@ -201,29 +208,30 @@ pub fn slis(server: &ApiServer) -> String {
 }
 
 /// Responds with the result of all checks, or of the one named in the path.
-pub fn answer(call: &Call, checks: &[Check], path: &[&str]) -> Result<Response<Body>, Status> {
+pub fn handle(call: &Call, checks: &[Check], path: &[&str]) -> Result<Response<Body>, Status> {
     if path.is_empty() {
         let excluded: Vec<&str> = call.info.every("exclude").collect();
-        let (is_well, text) = render_checks(
+        let (is_healthy, text) = render_checks(
             call.info.path.trim_matches('/'),
             checks,
             &excluded,
             call.info.query.contains_key("verbose"),
         );
-        let code = if is_well { StatusCode::OK } else { StatusCode::INTERNAL_SERVER_ERROR };
-        return Ok(plain(code, text));
+        let code = if is_healthy { StatusCode::OK } else { StatusCode::INTERNAL_SERVER_ERROR };
+        return Ok(text_response(code, text));
     }
     let name = path.join("/");
     let check = checks.iter().find(|check| check.name == name).ok_or_else(Status::no_such_path)?;
     Ok(match &check.error {
-        None => plain(StatusCode::OK, "ok".to_owned()),
-        Some(error) => {
-            plain(StatusCode::INTERNAL_SERVER_ERROR, format!("internal server error: {error}\n"))
-        }
+        None => text_response(StatusCode::OK, "ok".to_owned()),
+        Some(error) => text_response(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            format!("internal server error: {error}\n"),
+        ),
     })
 }
 
-fn plain(code: StatusCode, text: String) -> Response<Body> {
+fn text_response(code: StatusCode, text: String) -> Response<Body> {
     let mut response = response::text(code, text);
     response
         .headers_mut()
@@ -240,13 +248,13 @@ fn render_checks(
     is_verbose: bool,
 ) -> (bool, String) {
     let mut text = String::new();
-    let mut is_well = true;
+    let mut is_healthy = true;
     for Check { name: check, error } in checks {
         text += &match error {
             _ if excluded.contains(check) => format!("[+]{check} excluded: ok\n"),
             None => format!("[+]{check} ok\n"),
             Some(_) => {
-                is_well = false;
+                is_healthy = false;
                 format!("[-]{check} failed: reason withheld\n")
             }
         };
@@ -264,7 +272,7 @@ fn render_checks(
             unknown.join(",")
         );
     }
-    match (is_well, is_verbose) {
+    match (is_healthy, is_verbose) {
         (true, false) => (true, "ok".to_owned()),
         (true, true) => (true, format!("{text}{name} check passed\n")),
         (false, _) => (false, format!("{text}{name} check failed\n")),
@@ -307,10 +315,10 @@ mod tests {
             "/readyz/informer-sync",
             "/readyz/shutdown",
         ] {
-            let answer = send(&handle, Method::GET, path, &[], "").await;
-            assert_eq!(answer.code, StatusCode::OK, "{path}");
+            let response = send(&handle, Method::GET, path, &[], "").await;
+            assert_eq!(response.code, StatusCode::OK, "{path}");
         }
-        let none = send(&handle, Method::GET, "/livez/informer-sync", &[], "").await;
-        assert_eq!(none.code, StatusCode::NOT_FOUND, "informer-sync is not a liveness check");
+        let missing = send(&handle, Method::GET, "/livez/informer-sync", &[], "").await;
+        assert_eq!(missing.code, StatusCode::NOT_FOUND, "informer-sync is not a liveness check");
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     addresses::{self, AllocationError},
     admission::{Request, namespace},
     service::ApiServer,
-    storage::Guard,
+    storage::KeyClaims,
 };
 
 /// The hooks of one write, and their state across retries.
@@ -35,7 +35,7 @@ pub(super) enum Hooks<'a> {
 
 impl<'a> Hooks<'a> {
     /// The hooks for a write. Writes to subresources have none.
-    pub fn of(server: &'a ApiServer, request: &Request<'_>) -> Self {
+    pub fn new(server: &'a ApiServer, request: &Request<'_>) -> Self {
         match request.resource.key {
             SERVICES if request.subresource.is_empty() => Self::Service {
                 allocation: Allocation::new(server, request.dry_run),
@@ -47,21 +47,21 @@ impl<'a> Hooks<'a> {
 
     /// Sets the defaults that depend on the server's configuration. Runs after mutating admission
     /// and before validation.
-    pub fn complete(&self, object: &mut Value, old: Option<&Value>) -> Result<(), Status> {
+    pub fn set_defaults(&self, object: &mut Value, old: Option<&Value>) -> Result<(), Status> {
         match self {
             Self::None => Ok(()),
-            Self::Service { allocation, .. } => allocation.complete(object, old),
+            Self::Service { allocation, .. } => allocation.set_ip_families(object, old),
         }
     }
 
     /// Fills in the allocated fields of a new object and returns the additional keys that its
     /// transaction claims. Runs after validation and before validating admission.
-    pub async fn begin_create(&mut self, object: &mut Value) -> Result<Guard, Status> {
+    pub async fn begin_create(&mut self, object: &mut Value) -> Result<KeyClaims, Status> {
         match self {
-            Self::None => Ok(Guard::default()),
+            Self::None => Ok(KeyClaims::default()),
             Self::Service { allocation, requested } => {
                 requested.clone_from(object);
-                Box::pin(allocation.guard(object, None)).await
+                Box::pin(allocation.allocate(object, None)).await
             }
         }
     }
@@ -70,24 +70,26 @@ impl<'a> Hooks<'a> {
     /// keys for the next attempt.
     pub async fn retry_create(
         &mut self,
-        refusals: Vec<AllocationError>,
-    ) -> Result<(Value, Guard), Status> {
+        errors: Vec<AllocationError>,
+    ) -> Result<(Value, KeyClaims), Status> {
         match self {
             Self::None => Err(unexpected_conflict()),
             Self::Service { allocation, requested } => {
-                allocation.on_conflict(meta::name(requested), refusals).await?;
+                allocation.on_conflict(meta::name(requested), errors).await?;
                 let mut service = requested.clone();
-                let guard = allocation.guard(&mut service, None).await?;
-                Ok((service, guard))
+                let key_claims = allocation.allocate(&mut service, None).await?;
+                Ok((service, key_claims))
             }
         }
     }
 
     /// Like [`Self::begin_create`], for each attempt of an update.
-    pub async fn begin_update(&self, object: &mut Value, old: &Value) -> Result<Guard, Status> {
+    pub async fn begin_update(&self, object: &mut Value, old: &Value) -> Result<KeyClaims, Status> {
         match self {
-            Self::None => Ok(Guard::default()),
-            Self::Service { allocation, .. } => Box::pin(allocation.guard(object, Some(old))).await,
+            Self::None => Ok(KeyClaims::default()),
+            Self::Service { allocation, .. } => {
+                Box::pin(allocation.allocate(object, Some(old))).await
+            }
         }
     }
 
@@ -95,21 +97,21 @@ impl<'a> Hooks<'a> {
     pub async fn retry_update(
         &mut self,
         name: &str,
-        refusals: Vec<AllocationError>,
+        errors: Vec<AllocationError>,
     ) -> Result<(), Status> {
         match self {
             Self::None => Err(unexpected_conflict()),
-            Self::Service { allocation, .. } => allocation.on_conflict(name, refusals).await,
+            Self::Service { allocation, .. } => allocation.on_conflict(name, errors).await,
         }
     }
 }
 
 /// The additional keys to delete in the transaction that removes an object.
-pub(super) fn on_remove(resource: &Resource, object: &Value) -> Guard {
+pub(super) fn on_remove(resource: &Resource, object: &Value) -> KeyClaims {
     match resource.key {
         SERVICES => addresses::release(object),
         NAMESPACES => namespace::release(object),
-        _ => Guard::default(),
+        _ => KeyClaims::default(),
     }
 }
 

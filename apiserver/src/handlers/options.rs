@@ -27,11 +27,11 @@ pub struct WriteOptions {
 ///
 /// # Errors
 /// 422 with all validation errors.
-pub fn of_write(call: &Call, kind: &str, is_apply: bool) -> Result<WriteOptions, Status> {
+pub fn parse(call: &Call, kind: &str, is_apply: bool) -> Result<WriteOptions, Status> {
     let info = &call.info;
     let mut errors = Vec::new();
-    let named = info.parameter("fieldManager");
-    match (is_apply, named.is_empty(), info.query.contains_key("force")) {
+    let field_manager = info.parameter("fieldManager");
+    match (is_apply, field_manager.is_empty(), info.query.contains_key("force")) {
         (true, true, _) => {
             errors.push(FieldError::required("fieldManager", "is required for apply patch"))
         }
@@ -40,7 +40,7 @@ pub fn of_write(call: &Call, kind: &str, is_apply: bool) -> Result<WriteOptions,
         }
         _ => {}
     }
-    errors.extend(validate_manager(named, "fieldManager"));
+    errors.extend(validate_manager(field_manager, "fieldManager"));
     let dry_run = call.dry_run_option().unwrap_or_else(|error| {
         errors.push(error);
         false
@@ -57,7 +57,7 @@ pub fn of_write(call: &Call, kind: &str, is_apply: bool) -> Result<WriteOptions,
     if !errors.is_empty() {
         return Err(Status::invalid("meta.k8s.io", kind, "", &errors));
     }
-    let agent = call
+    let user_agent = call
         .headers
         .get(header::USER_AGENT)
         .and_then(|value| value.to_str().ok())
@@ -65,7 +65,7 @@ pub fn of_write(call: &Call, kind: &str, is_apply: bool) -> Result<WriteOptions,
     Ok(WriteOptions {
         dry_run,
         validation,
-        manager: default_manager(named, agent),
+        manager: default_manager(field_manager, user_agent),
         force: info.flag("force"),
     })
 }

@@ -12,21 +12,21 @@ use kontiki_proto::api::Outcome as WriteOutcome;
 use serde_json::Value;
 
 use super::{
-    change::Change,
     encode,
     hooks::{Hooks, unexpected_conflict},
     reduced_pod::reduce,
-    write::{FieldManagement, Part},
+    update_attempt::UpdateAttempt,
+    write::{FieldManagement, WriteTarget},
 };
 use crate::{
     admission::{Operation, Request},
     negotiate,
     response::Body,
     service::{ApiServer, Call},
-    storage::{Outcome, Written, is_too_large},
+    storage::{Mutation, WriteResult, is_too_large},
 };
 
-const WRITTEN: [SectionName; 3] =
+const WRITTEN_SECTIONS: [SectionName; 3] =
     [SectionName::Metadata, SectionName::ManagedFields, SectionName::Status];
 
 /// Whether a patch cannot refer to the spec. A change of the spec is discarded, but it can cause
@@ -36,13 +36,13 @@ pub(super) fn ignores_spec(patch_type: PatchType, body: &[u8]) -> bool {
         && str::from_utf8(body).is_ok_and(|text| !text.contains("spec\"") && !text.contains("\\u"))
 }
 
-/// Like [`super::write::change_with`]. Returns `None`, with nothing written, if the request needs
+/// Like [`super::write::update_with`]. Returns `None`, with nothing written, if the request needs
 /// the whole pod.
-pub(super) async fn try_change(
+pub(super) async fn try_update(
     server: &ApiServer,
     call: &Call,
     resource: &'static Resource,
-    owners: FieldManagement<'_>,
+    field_management: FieldManagement<'_>,
     mut compute: impl FnMut(&Value) -> Result<Value, Status>,
 ) -> Result<Option<Response<Body>>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
@@ -50,31 +50,39 @@ pub(super) async fn try_change(
     if request.dry_run || !server.admission.try_reduce(&mut request) {
         return Ok(None);
     }
-    let change = Change { server, resource, part: Part::Status, owners, request: &request };
+    let update_attempt = UpdateAttempt {
+        server,
+        resource,
+        target: WriteTarget::Status,
+        field_management,
+        request: &request,
+    };
     let hooks = Hooks::None;
     let mut transaction = server.storage.begin(resource, request.namespace, request.name).await?;
     let (written, outcome) = loop {
         let stored = {
-            let Some((old, omitted)) = reduce(transaction.encoded(), &WRITTEN) else {
+            let Some((old, omitted)) = reduce(transaction.encoded(), &WRITTEN_SECTIONS) else {
                 return Ok(None);
             };
             // The error for a bad patch quotes the whole pod.
             let Ok(mut new) = compute(&old) else { return Ok(None) };
             keep(&mut new, &old, "spec");
-            match change.decide(new, &old, &hooks).await {
-                Ok(decided) if decided.should_delete => return Ok(None),
-                decided => decided.and_then(|decided| omitted.join(&decided.object)),
+            match update_attempt.admit_and_validate(new, &old, &hooks).await {
+                Ok(admitted) if admitted.should_delete => return Ok(None),
+                admitted => admitted.and_then(|admitted| omitted.join(&admitted.object)),
             }
         };
-        let committed = transaction.commit(stored.map(Outcome::StoreBytes)).await;
+        let committed = transaction.commit(stored.map(Mutation::StoreBytes)).await;
         if committed.as_ref().is_err_and(is_too_large) {
             return Ok(None);
         }
         match committed? {
             None => {}
-            Some(Written::Stored(pod)) => break (pod, WriteOutcome::Updated),
-            Some(Written::Unchanged(pod)) => break (pod, WriteOutcome::Unchanged),
-            Some(Written::Taken(_) | Written::Removed(_)) => return Err(unexpected_conflict()),
+            Some(WriteResult::Stored(pod)) => break (pod, WriteOutcome::Updated),
+            Some(WriteResult::Unchanged(pod)) => break (pod, WriteOutcome::Unchanged),
+            Some(WriteResult::AllocationConflict(_) | WriteResult::Removed(_)) => {
+                return Err(unexpected_conflict());
+            }
         }
     };
     let response = encode::object(

@@ -39,10 +39,16 @@ pub async fn get(
         version => {
             server.storage.wait_for(parse_version(version)?).await?;
             let object = server.storage.get_cached(resource, &info.namespace, &info.name)?;
-            server.storage.serve_one(resource, object).await?
+            server.storage.convert_shared(resource, object).await?
         }
     };
-    encode::cached(StatusCode::OK, resource, &object, &accepted, encode::include_object(info)?)
+    encode::cached_object(
+        StatusCode::OK,
+        resource,
+        &object,
+        &accepted,
+        encode::include_object(info)?,
+    )
 }
 
 pub async fn list(
@@ -51,14 +57,14 @@ pub async fn list(
     resource: &'static Resource,
 ) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
-    let mut page = server.storage.list(resource, &options(resource, &call.info)?).await?;
+    let mut page = server.storage.list(resource, &list_options(resource, &call.info)?).await?;
     if is_routing_view(resource, &call.info) {
         page.objects =
             page.objects.iter().map(|node| Arc::clone(&node.routing_node().object)).collect();
     }
     // An audit event that records the response needs the items in it.
     let is_recorded =
-        call.entry.as_ref().is_some_and(|entry| entry.level() >= Level::RequestResponse);
+        call.audit_entry.as_ref().is_some_and(|entry| entry.level() >= Level::RequestResponse);
     if let Some(handoff) = handoff(call, resource, &accepted).filter(|_| !is_recorded) {
         page.objects
             .drain(..)
@@ -86,16 +92,17 @@ pub fn parse_version(text: &str) -> Result<i64, Status> {
     if text.is_empty() {
         return Ok(0);
     }
-    let wrong = |why: &str| {
+    let invalid = |reason: &str| {
         let message = format!(
-            "resourceVersion: Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: {why}"
+            "resourceVersion: Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: \
+             {reason}"
         );
         Status::failure(500, "", message)
     };
     if text.bytes().any(|byte| !byte.is_ascii_digit()) {
-        return Err(wrong("invalid syntax"));
+        return Err(invalid("invalid syntax"));
     }
-    text.parse().map_err(|_| wrong("value out of range"))
+    text.parse().map_err(|_| invalid("value out of range"))
 }
 
 /// Parses an integer query parameter.
@@ -109,7 +116,7 @@ pub fn parse_integer(text: &str) -> Result<i64, Status> {
 }
 
 /// Parses and validates a request's label and field selectors.
-pub fn selectors(
+pub fn parse_selectors(
     resource: &Resource,
     info: &RequestInfo,
 ) -> Result<(LabelSelector, FieldSelector), Status> {
@@ -120,14 +127,14 @@ pub fn selectors(
     for term in &mut fields.terms {
         let path = match term.path.as_str() {
             "metadata.name" => continue,
-            "metadata.namespace" if resource.key.namespaced || !has_own_fields(resource) => {
+            "metadata.namespace" if resource.key.namespaced || !has_selectable_fields(resource) => {
                 continue;
             }
             // Legacy alias from before Kubernetes 1.0.
             "spec.host" if resource.key == PODS => "spec.nodeName",
             path => path,
         };
-        let unknown = || Status::bad_request(unknown_field(resource, path));
+        let unknown = || Status::bad_request(unknown_field_message(resource, path));
         term.path = resource.selectable_field(path).ok_or_else(unknown)?;
     }
     if !info.name.is_empty() {
@@ -146,18 +153,18 @@ pub fn selectors(
 }
 
 /// Whether a kind defines its own selectable fields.
-fn has_own_fields(resource: &Resource) -> bool {
+fn has_selectable_fields(resource: &Resource) -> bool {
     let strategy = resource.stored().strategy;
     !strategy.selectable_fields().is_empty() || strategy.custom().is_some()
 }
 
 /// Kubernetes' error message for an unsupported field selector, which varies by kind.
-fn unknown_field(resource: &Resource, path: &str) -> String {
+fn unknown_field_message(resource: &Resource, path: &str) -> String {
     if resource.key == JOBS {
         format!("field label {path:?} not supported for Job")
     } else if resource.key == RESOURCE_SLICES {
         format!("field label not supported for resource.k8s.io/v1, Kind=ResourceSlice: {path}")
-    } else if !has_own_fields(resource) {
+    } else if !has_selectable_fields(resource) {
         format!(
             "{path:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\""
         )
@@ -167,13 +174,15 @@ fn unknown_field(resource: &Resource, path: &str) -> String {
 }
 
 /// Parses and validates the query parameters of a list.
-pub fn options(resource: &Resource, info: &RequestInfo) -> Result<ListOptions, Status> {
+pub fn list_options(resource: &Resource, info: &RequestInfo) -> Result<ListOptions, Status> {
     validate_list_options(info)?;
-    let (labels, fields) = selectors(resource, info)?;
-    let number = |name: &str| info.query.get(name).map(|text| parse_integer(text)).transpose();
-    let limit = number("limit")?.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(0);
-    let limit = if info.is_list_whole() { 0 } else { limit };
-    number("timeoutSeconds")?;
+    let (labels, fields) = parse_selectors(resource, info)?;
+    let integer_parameter =
+        |name: &str| info.query.get(name).map(|text| parse_integer(text)).transpose();
+    let limit =
+        integer_parameter("limit")?.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(0);
+    let limit = if info.ignores_limit() { 0 } else { limit };
+    integer_parameter("timeoutSeconds")?;
     Ok(ListOptions {
         namespace: info.namespace.clone(),
         labels,
@@ -187,21 +196,21 @@ pub fn options(resource: &Resource, info: &RequestInfo) -> Result<ListOptions, S
 /// Determines the `resourceVersion` semantics of a list.
 /// <https://kubernetes.io/docs/reference/using-api/api-concepts/#semantics-for-get-and-list>
 fn version_match(info: &RequestInfo, limit: usize) -> Result<VersionMatch, Status> {
-    let given = info.parameter("resourceVersion");
+    let resource_version = info.parameter("resourceVersion");
     let token = info.parameter("continue");
-    if !token.is_empty() && !matches!(given, "" | "0") {
+    if !token.is_empty() && !matches!(resource_version, "" | "0") {
         // An invalid token takes precedence over this error.
         continue_token::decode(token, "")?;
         return Err(Status::bad_request(
             "specifying resource version is not allowed when using continue",
         ));
     }
-    let wrong = |refusal: Status| {
-        Status::bad_request(format!("invalid resource version: {}", refusal.message))
+    let invalid = |status: Status| {
+        Status::bad_request(format!("invalid resource version: {}", status.message))
     };
-    let version = parse_version(given).map_err(wrong)?;
-    Ok(match (info.parameter("resourceVersionMatch"), given) {
-        (_, "") => VersionMatch::Newest,
+    let version = parse_version(resource_version).map_err(invalid)?;
+    Ok(match (info.parameter("resourceVersionMatch"), resource_version) {
+        (_, "") => VersionMatch::Latest,
         ("Exact", _) => VersionMatch::Exact(version),
         // Without `resourceVersionMatch`, a paginated list defaults to `Exact`.
         ("", _) if limit > 0 && version > 0 => VersionMatch::Exact(version),
@@ -211,26 +220,26 @@ fn version_match(info: &RequestInfo, limit: usize) -> Result<VersionMatch, Statu
 
 /// Rejects invalid combinations of list options.
 fn validate_list_options(info: &RequestInfo) -> Result<(), Status> {
-    let given = info.parameter("resourceVersion");
-    let matched = info.parameter("resourceVersionMatch");
+    let resource_version = info.parameter("resourceVersion");
+    let match_mode = info.parameter("resourceVersionMatch");
     let mut errors = Vec::new();
-    if !matched.is_empty() {
+    if !match_mode.is_empty() {
         let mut forbid =
             |detail: &str| errors.push(FieldError::forbidden("resourceVersionMatch", detail));
-        if given.is_empty() {
+        if resource_version.is_empty() {
             forbid("resourceVersionMatch is forbidden unless resourceVersion is provided");
         }
         if !info.parameter("continue").is_empty() {
             forbid("resourceVersionMatch is forbidden when continue is provided");
         }
-        if !matches!(matched, "Exact" | "NotOlderThan") {
+        if !matches!(match_mode, "Exact" | "NotOlderThan") {
             errors.push(FieldError::not_supported(
                 "resourceVersionMatch",
-                &matched.into(),
+                &match_mode.into(),
                 &["Exact", "NotOlderThan", ""],
             ));
         }
-        if (matched, given) == ("Exact", "0") {
+        if (match_mode, resource_version) == ("Exact", "0") {
             let detail = "resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\"";
             errors.push(FieldError::forbidden("resourceVersionMatch", detail));
         }
@@ -255,17 +264,17 @@ mod tests {
 
     use super::*;
 
-    fn asked(query: &str) -> Result<VersionMatch, Status> {
+    fn parse_version_match(query: &str) -> Result<VersionMatch, Status> {
         let info =
             RequestInfo::parse(&Method::GET, &format!("/api/v1/pods?{query}").parse().unwrap());
         let resource = kontiki_api::registry::find("", "v1", "pods").unwrap();
-        options(resource, &info).map(|options| options.version)
+        list_options(resource, &info).map(|options| options.version)
     }
 
     #[test]
     fn list_options_select_version_semantics_or_are_rejected() {
         for (query, expected) in [
-            ("", VersionMatch::Newest),
+            ("", VersionMatch::Latest),
             ("resourceVersion=0", VersionMatch::NotOlderThan(0)),
             ("resourceVersion=5", VersionMatch::NotOlderThan(5)),
             ("resourceVersion=5&limit=2", VersionMatch::Exact(5)),
@@ -277,7 +286,7 @@ mod tests {
             ("resourceVersion=5&resourceVersionMatch=Exact", VersionMatch::Exact(5)),
             ("resourceVersion=0&resourceVersionMatch=NotOlderThan", VersionMatch::NotOlderThan(0)),
         ] {
-            assert_eq!(asked(query).unwrap(), expected, "{query}");
+            assert_eq!(parse_version_match(query).unwrap(), expected, "{query}");
         }
         for (query, code, message) in [
             (
@@ -322,9 +331,9 @@ mod tests {
             ),
             ("limit=x", 400, "strconv.ParseInt: parsing \"x\": invalid syntax"),
         ] {
-            let refused = asked(query).unwrap_err();
-            assert_eq!(refused.code, code, "{query}");
-            assert!(refused.message.contains(message), "{query}: {}", refused.message);
+            let rejected = parse_version_match(query).unwrap_err();
+            assert_eq!(rejected.code, code, "{query}");
+            assert!(rejected.message.contains(message), "{query}: {}", rejected.message);
         }
     }
 }

@@ -14,16 +14,18 @@ use serde_json::{
 };
 
 /// The fields of the spec that status validation, `NodeRestriction` and binding read.
-const SPEC: Parts<'static> = Parts::Only(&[&["nodeName", "resourceClaims", "schedulingGates"]]);
+const SPEC_FIELDS: Parts<'static> =
+    Parts::Only(&[&["nodeName", "resourceClaims", "schedulingGates"]]);
 
 /// The JSON of the sections that a reduced pod leaves out.
-pub(super) struct Omitted {
+pub(super) struct OmittedSections {
     spec: Vec<u8>,
     managed_fields: Option<Vec<u8>>,
 }
 
-/// Decodes the `written` sections and [`SPEC`]. `None` if the pod has no spec or cannot be split.
-pub(super) fn reduce(pod: &Encoded, written: &[SectionName]) -> Option<(Value, Omitted)> {
+/// Decodes the `written` sections and [`SPEC_FIELDS`]. `None` if the pod has no spec or cannot be
+/// split.
+pub(super) fn reduce(pod: &Encoded, written: &[SectionName]) -> Option<(Value, OmittedSections)> {
     // A pod is whole if it was read from the store, as after a conflict.
     let pod = if pod.section(SectionName::Spec).is_some() {
         pod.clone()
@@ -33,14 +35,14 @@ pub(super) fn reduce(pod: &Encoded, written: &[SectionName]) -> Option<(Value, O
     let spec = pod.section(SectionName::Spec)?.json();
     let mut reduced: Value =
         serde_json::from_str(str::from_utf8(&pod.json_of(written)).ok()?).ok()?;
-    reduced["spec"] = SPEC.decode(&spec).ok()?;
+    reduced["spec"] = SPEC_FIELDS.decode(&spec).ok()?;
     let managed_fields = pod
         .section(SectionName::ManagedFields)
         .filter(|_| !written.contains(&SectionName::ManagedFields));
-    Some((reduced, Omitted { spec, managed_fields: managed_fields.map(Section::json) }))
+    Some((reduced, OmittedSections { spec, managed_fields: managed_fields.map(Section::json) }))
 }
 
-impl Omitted {
+impl OmittedSections {
     pub fn set_node_name(&mut self, name: &Value) -> serde_json::Result<()> {
         let name = to_raw_value(name)?;
         let spec = std::mem::take(&mut self.spec);

@@ -20,7 +20,7 @@ use kontiki_proto::api::Outcome as WriteOutcome;
 use serde_json::{Map, Value, json};
 
 use super::{
-    apply::{self, Target},
+    apply::{self, ApplyTarget},
     body, encode,
     hooks::unexpected_conflict,
     options, write,
@@ -28,10 +28,10 @@ use super::{
 use crate::{
     admission::{Operation, Request},
     metrics::cel,
-    negotiate::{self, Accepted, Form},
+    negotiate::{self, Accepted, Representation},
     response::Body,
     service::{ApiServer, Call},
-    storage::{Guard, Outcome, Written},
+    storage::{KeyClaims, Mutation, WriteResult},
 };
 
 const COLUMNS: &[Column] = &[
@@ -59,20 +59,20 @@ fn replica_paths(resource: &Resource) -> ReplicaPaths {
 }
 
 /// The dotted path of the desired replica count, for managed fields.
-fn owned_path(resource: &Resource) -> String {
+fn managed_replicas_path(resource: &Resource) -> String {
     replica_paths(resource).spec.trim_start_matches('/').replace('/', ".")
 }
 
 /// Sets a value at a JSON pointer, creating intermediate objects.
 fn set_at(object: &mut Value, pointer: &str, value: Value) {
-    let mut place = object;
-    for step in pointer.split('/').filter(|step| !step.is_empty()) {
-        if !place.is_object() {
-            *place = json!({});
+    let mut current = object;
+    for segment in pointer.split('/').filter(|segment| !segment.is_empty()) {
+        if !current.is_object() {
+            *current = json!({});
         }
-        place = &mut place[step];
+        current = &mut current[segment];
     }
-    *place = value;
+    *current = value;
 }
 
 /// The `Scale` of a workload.
@@ -122,14 +122,14 @@ fn selector_of(resource: &Resource, object: &Value) -> String {
 }
 
 /// Converts a Scale to the negotiated representation.
-fn shown(scale: Value, accepted: &Accepted, include: IncludeObject) -> Value {
+fn to_representation(scale: Value, accepted: &Accepted, include: IncludeObject) -> Value {
     let count = |pointer: &str| json!(scale.at(pointer).and_then(Value::as_i64).unwrap_or(0));
-    match &accepted.form {
-        Form::Object => scale,
-        Form::Partial(version) => {
+    match &accepted.representation {
+        Representation::Object => scale,
+        Representation::Partial(version) => {
             table::partial_object_metadata(&scale, &encode::meta_version(version))
         }
-        Form::Table(version) => {
+        Representation::Table(version) => {
             let age =
                 duration::since(text(&scale, "/metadata/creationTimestamp"), Timestamp::now());
             let cells = vec![
@@ -147,11 +147,11 @@ fn shown(scale: Value, accepted: &Accepted, include: IncludeObject) -> Value {
 enum Change {
     Update(Value),
     Patch(patch::PatchType),
-    Apply(apply::Applied, Target),
+    Apply(apply::ApplyRequest, ApplyTarget),
 }
 
 /// Handles `get`, `update` and `patch` of `scale`.
-pub async fn answer(
+pub async fn handle(
     server: &ApiServer,
     call: &Call,
     resource: &'static Resource,
@@ -161,26 +161,27 @@ pub async fn answer(
     if call.info.verb == "get" {
         let accepted = negotiate::accept(&call.headers, resource)?;
         let object = server.storage.get(resource, namespace, name).await?.encoded.value();
-        let wanted = replica_paths(resource).spec;
-        if resource.strategy.custom().is_some() && object.at(&wanted).is_none_or(Value::is_null) {
+        let spec_path = replica_paths(resource).spec;
+        if resource.strategy.custom().is_some() && object.at(&spec_path).is_none_or(Value::is_null)
+        {
             // An autoscaler would read a missing count as zero, which disables scaling.
-            let path = wanted.replace('/', ".");
+            let path = spec_path.replace('/', ".");
             return Err(Status::internal_error(format!(
                 "the spec replicas field {path:?} does not exist"
             )));
         }
         let scale = scale_of(resource, &object);
-        return encode::value_in(
+        return encode::value_response(
             StatusCode::OK,
-            &shown(scale, &accepted, encode::include_object(&call.info)?),
+            &to_representation(scale, &accepted, encode::include_object(&call.info)?),
             &accepted,
         );
     }
     let accepted = negotiate::accept_without_tables(&call.headers)?;
-    let part = resource.subresource("scale").ok_or_else(Status::no_such_path)?;
-    let expected = Expected::of_subresource(resource, part)
+    let subresource = resource.subresource("scale").ok_or_else(Status::no_such_path)?;
+    let expected = Expected::of_subresource(resource, subresource)
         .ok_or_else(|| Status::internal_error("Scale has no schema"))?;
-    let (change, options) = read(call, resource, expected)?;
+    let (change, options) = parse_change(call, resource, expected)?;
     let mut request = Request::of(call, resource, Operation::Update, name)?;
     request.subresource = "scale";
     let writer = Writer {
@@ -192,137 +193,143 @@ pub async fn answer(
     let mut transaction = server.storage.begin(resource, namespace, name).await?;
     loop {
         let object = transaction.take_object();
-        let mut before = scale_of(resource, &object);
-        managed::to_scale(&object, &owned_path(resource), &mut before);
+        let mut old_scale = scale_of(resource, &object);
+        managed::to_scale(&object, &managed_replicas_path(resource), &mut old_scale);
         let requested = match &change {
             Change::Update(scale) => Ok(scale.clone()),
             Change::Patch(kind) => {
                 let patched =
-                    patch::apply(*kind, &before, &call.body, expected.type_, options.validation);
+                    patch::apply(*kind, &old_scale, &call.body, expected.type_, options.validation);
                 patched.map(|patched| {
                     call.warnings.extend(patched.warnings);
                     patched.object
                 })
             }
-            Change::Apply(applied, target) => applied.onto(Some(&before), target, &call.warnings),
+            Change::Apply(apply_request, target) => {
+                apply_request.apply_to(Some(&old_scale), target, &call.warnings)
+            }
         };
         let requested = requested.and_then(|mut scale| {
             write::check_namespace(&mut scale, resource, namespace)?;
             write::check_name(&scale, call).map(|()| scale)
         });
-        let decided = match requested {
+        let updated = match requested {
             Ok(mut scale) => {
                 if !matches!(change, Change::Apply(..)) {
-                    let owned = Owned::of(expected.type_);
+                    let schema = Owned::of(expected.type_);
                     managed::update(
-                        &owned,
-                        &OneVersion(&owned),
-                        &before,
+                        &schema,
+                        &OneVersion(&schema),
+                        &old_scale,
                         &mut scale,
                         &FieldSet::default(),
                         &writer,
                     );
                 }
-                admitted(server, &request, object, &before, scale).await
+                admit_scale(server, &request, object, &old_scale, scale).await
             }
             Err(status) => Err(status),
         };
-        let unstored = decided.as_ref().ok().filter(|_| request.dry_run).cloned();
-        let committed = match decided {
-            Ok(_) if request.dry_run => transaction.leave().await,
-            decided => {
+        let dry_run_object = updated.as_ref().ok().filter(|_| request.dry_run).cloned();
+        let committed = match updated {
+            Ok(_) if request.dry_run => transaction.finish_dry_run().await,
+            updated => {
                 transaction
-                    .commit(decided.map(|object| Outcome::Store(object, Guard::default())))
+                    .commit(updated.map(|object| Mutation::Store(object, KeyClaims::default())))
                     .await
             }
         };
         let committed = committed?;
-        let is_unchanged = matches!(committed, Some(Written::Unchanged(_)));
+        let is_unchanged = matches!(committed, Some(WriteResult::Unchanged(_)));
         match committed {
             None => {}
             Some(
-                Written::Stored(encoded) | Written::Unchanged(encoded) | Written::Removed(encoded),
+                WriteResult::Stored(encoded)
+                | WriteResult::Unchanged(encoded)
+                | WriteResult::Removed(encoded),
             ) => {
-                let outcome = match &unstored {
+                let outcome = match &dry_run_object {
                     Some(object) => write::dry_run_outcome(call, &transaction, object).await?,
                     None if is_unchanged => WriteOutcome::Unchanged,
                     None => WriteOutcome::Updated,
                 };
-                let scale = scale_of(resource, &unstored.unwrap_or_else(|| encoded.value()));
-                return Ok(call
-                    .with_outcome(outcome, encode::value_in(StatusCode::OK, &scale, &accepted)?));
+                let scale = scale_of(resource, &dry_run_object.unwrap_or_else(|| encoded.value()));
+                return Ok(call.with_outcome(
+                    outcome,
+                    encode::value_response(StatusCode::OK, &scale, &accepted)?,
+                ));
             }
-            Some(Written::Taken(_)) => return Err(unexpected_conflict()),
+            Some(WriteResult::AllocationConflict(_)) => return Err(unexpected_conflict()),
         }
     }
 }
 
-fn read(
+fn parse_change(
     call: &Call,
     resource: &Resource,
     expected: Expected<'static>,
 ) -> Result<(Change, options::WriteOptions), Status> {
     if call.info.verb == "update" {
-        let options = options::of_write(call, "UpdateOptions", false)?;
+        let options = options::parse(call, "UpdateOptions", false)?;
         let sent = decode::decode(&body::json(call, "Scale")?, expected, options.validation)?;
         call.warnings.extend(sent.warnings);
         return Ok((Change::Update(sent.object), options));
     }
     if body::media_type(call) == apply::MEDIA_TYPE {
-        let applied = apply::read(call)?;
-        let options = applied.options.clone();
-        let target = Target {
+        let apply_request = apply::parse(call)?;
+        let options = apply_request.options.clone();
+        let target = ApplyTarget {
             type_: Some(expected.type_),
             resource: None,
             custom: None,
             api_version: "autoscaling/v1".into(),
             kind: "Scale",
             subresource: "scale",
-            ignored: FieldSet::of(&[&["status"]]),
+            ignored_fields: FieldSet::of(&[&["status"]]),
         };
-        return Ok((Change::Apply(applied, target), options));
+        return Ok((Change::Apply(apply_request, target), options));
     }
     Ok((
         Change::Patch(write::patch_type(call, resource)?),
-        options::of_write(call, "PatchOptions", false)?,
+        options::parse(call, "PatchOptions", false)?,
     ))
 }
 
 /// Runs admission and returns the workload to store. Validating admission receives a `Scale`
 /// derived from the updated workload, without any status or labels that the client submitted.
-async fn admitted(
+async fn admit_scale(
     server: &ApiServer,
     request: &Request<'_>,
     object: Value,
-    before: &Value,
+    old_scale: &Value,
     mut scale: Value,
 ) -> Result<Value, Status> {
-    server.admission.mutate(request, &mut scale, before).await?;
+    server.admission.mutate(request, &mut scale, old_scale).await?;
     let old = scale_of(request.resource, &object);
-    let object = scaled(request.resource, object, before, &scale)?;
+    let object = apply_scale(request.resource, object, old_scale, &scale)?;
     server.admission.validate(request, &scale_of(request.resource, &object), &old).await?;
     Ok(object)
 }
 
 /// Applies a `Scale`'s replica count and managed fields to the workload.
-fn scaled(
+fn apply_scale(
     resource: &Resource,
     mut object: Value,
-    before: &Value,
+    old_scale: &Value,
     scale: &Value,
 ) -> Result<Value, Status> {
     let name = meta::name(&object).to_owned();
     let version = meta::resource_version(scale);
-    if !matches!(version, "" | "0") && version != meta::resource_version(before) {
+    if !matches!(version, "" | "0") && version != meta::resource_version(old_scale) {
         return Err(Status::modified(resource.key.group, resource.key.plural, &name));
     }
-    if !meta::uid(scale).is_empty() && meta::uid(scale) != meta::uid(before) {
-        let why = format!(
+    if !meta::uid(scale).is_empty() && meta::uid(scale) != meta::uid(old_scale) {
+        let message = format!(
             "Precondition failed: UID in precondition: {}, UID in object meta: {}",
             meta::uid(scale),
-            meta::uid(before)
+            meta::uid(old_scale)
         );
-        return Err(Status::conflict(resource.key.group, resource.key.plural, &name, &why));
+        return Err(Status::conflict(resource.key.group, resource.key.plural, &name, &message));
     }
     let replicas = scale.at("/spec/replicas").and_then(Value::as_i64).unwrap_or(0);
     if replicas < 0 && resource.strategy.custom().is_none() {
@@ -330,22 +337,27 @@ fn scaled(
         let error = FieldError::invalid("spec.replicas", &json!(replicas), detail);
         return Err(Status::invalid("autoscaling", "Scale", &name, &[error]));
     }
-    let wanted = replica_paths(resource).spec;
+    let spec_path = replica_paths(resource).spec;
     let old = resource.strategy.custom().map(|_| object.clone());
-    if object.at(&wanted).and_then(Value::as_i64) != Some(replicas) {
-        set_at(&mut object, &wanted, json!(replicas));
+    if object.at(&spec_path).and_then(Value::as_i64) != Some(replicas) {
+        set_at(&mut object, &spec_path, json!(replicas));
         let generation = meta::generation(&object) + 1;
         meta::set(&mut object, "generation", generation);
     }
-    if meta::get(scale, "managedFields") != meta::get(before, "managedFields") {
-        managed::from_scale(scale, &mut object, &owned_path(resource), &resource.key.api_version());
+    if meta::get(scale, "managedFields") != meta::get(old_scale, "managedFields") {
+        managed::from_scale(
+            scale,
+            &mut object,
+            &managed_replicas_path(resource),
+            &resource.key.api_version(),
+        );
     }
     if let Some(old) = old {
         // The CRD's schema may be stricter than Scale validation.
         let errors = cel::evaluate(resource.stored().strategy, |strategy| {
             strategy.validate_update(&object, &old)
         });
-        write::refuse(resource, &object, &errors)?;
+        write::reject_if_invalid(resource, &object, &errors)?;
     }
     Ok(object)
 }

@@ -14,11 +14,10 @@ use kontiki_proto::api::Outcome as WriteOutcome;
 use serde_json::Value;
 
 use super::{
-    apply, body,
-    change::{Change, Decided, uid_conflict},
-    encode,
+    apply, body, encode,
     hooks::Hooks,
-    options, ownership, pod_status,
+    managed_fields, options, pod_status,
+    update_attempt::{AdmittedUpdate, UpdateAttempt, uid_conflict},
 };
 use crate::{
     admission::{Operation, Request, namespace},
@@ -27,32 +26,32 @@ use crate::{
     negotiate,
     response::Body,
     service::{ApiServer, Call},
-    storage::{Guard, Outcome, Transaction, Written, is_too_large, taken},
+    storage::{KeyClaims, Mutation, Transaction, WriteResult, already_exists, is_too_large},
 };
 
 /// Maximum attempts to find a free name from `generateName`.
-const NAME_ATTEMPTS: u32 = 8;
+const NAME_ATTEMPTS_MAX: u32 = 8;
 
 /// The part of an object that a write targets: the main resource or a subresource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum WriteTarget {
     /// Everything but status.
     Main,
     Status,
     /// A namespace's finalizers.
     Finalize,
     /// Any other subresource, such as a CertificateSigningRequest's `approval`.
-    Named(&'static str),
+    Subresource(&'static str),
 }
 
-impl Part {
+impl WriteTarget {
     #[must_use]
-    pub fn of(subresource: &'static str) -> Self {
+    pub fn from_subresource(subresource: &'static str) -> Self {
         match subresource {
             "" => Self::Main,
             "status" => Self::Status,
             "finalize" => Self::Finalize,
-            name => Self::Named(name),
+            name => Self::Subresource(name),
         }
     }
 
@@ -63,7 +62,7 @@ impl Part {
             Self::Main => "",
             Self::Status => "status",
             Self::Finalize => "finalize",
-            Self::Named(name) => name,
+            Self::Subresource(name) => name,
         }
     }
 }
@@ -82,14 +81,14 @@ pub async fn create(
     call: &Call,
     resource: &'static Resource,
 ) -> Result<Response<Body>, Status> {
-    let options = options::of_write(call, "CreateOptions", false)?;
+    let options = options::parse(call, "CreateOptions", false)?;
     let mut attempt = 1;
     loop {
         let mut object = body::decode(call, resource, options.validation)?;
         check_namespace(&mut object, resource, &call.info.namespace)?;
         resource.strategy.set_defaults(&mut object);
         // Retry with a new generated name on a conflict.
-        let is_last = !meta::name(&object).is_empty() || attempt == NAME_ATTEMPTS;
+        let is_last_attempt = !meta::name(&object).is_empty() || attempt == NAME_ATTEMPTS_MAX;
         match create_object(
             server,
             call,
@@ -99,7 +98,7 @@ pub async fn create(
         )
         .await
         {
-            Err(status) if !is_last && status.reason == "AlreadyExists" => attempt += 1,
+            Err(status) if !is_last_attempt && status.reason == "AlreadyExists" => attempt += 1,
             created => return created,
         }
     }
@@ -111,44 +110,44 @@ pub async fn create_object(
     call: &Call,
     resource: &'static Resource,
     mut object: Value,
-    owners: FieldManagement<'_>,
+    field_management: FieldManagement<'_>,
 ) -> Result<Response<Body>, Status> {
     if resource.strategy.custom().is_some_and(|served| served.definition.is_terminating) {
-        let why = "create not allowed while custom resource definition is terminating";
+        let message = "create not allowed while custom resource definition is terminating";
         return Err(Status::forbidden(
             resource.key.group,
             resource.key.plural,
             meta::name(&object),
-            why,
+            message,
         ));
     }
     let accepted = negotiate::accept(&call.headers, resource)?;
     let now = Timestamp::now();
-    let names_version =
+    let has_resource_version =
         meta::resource_version(&object).parse::<u64>().is_ok_and(|version| version != 0);
-    let has_version = call.info.verb == "create" && names_version;
+    let sets_version_on_create = call.info.verb == "create" && has_resource_version;
     call.warnings.extend(dedup_owner_references(&mut object, Stage::BeforeAdmission));
     object::forget_system_fields(&mut object);
     let mut object = resource.to_stored(object);
     let strategy = resource.stored().strategy;
-    let mut errors = match owners {
+    let mut errors = match field_management {
         FieldManagement::Update { manager } => {
-            ownership::created(resource, &mut object, manager, now)
+            managed_fields::record_create(resource, &mut object, manager, now)
         }
         FieldManagement::Apply => Vec::new(),
     };
     let requested = meta::name(&object).to_owned();
-    let base = meta::text(&object, "generateName").to_owned();
+    let generate_name = meta::text(&object, "generateName").to_owned();
     let mut request = Request::of(call, resource, Operation::Create, &requested)?;
-    request.generate_name = &base;
+    request.generate_name = &generate_name;
     server.admission.mutate(&request, &mut object, &Value::Null).await?;
     call.warnings.extend(dedup_owner_references(&mut object, Stage::AfterAdmission));
     check_namespace(&mut object, resource, &call.info.namespace)?;
     object::before_create(&mut object, &uuid::Uuid::new_v4().to_string(), rand::random(), now);
     let name = meta::name(&object).to_owned();
     request.name = &name;
-    let mut hooks = Hooks::of(server, &request);
-    hooks.complete(&mut object, None)?;
+    let mut hooks = Hooks::new(server, &request);
+    hooks.set_defaults(&mut object, None)?;
     if strategy.has_generation() {
         meta::set(&mut object, "generation", 1);
     }
@@ -156,12 +155,12 @@ pub async fn create_object(
     errors.extend(object::validate_object_meta(&object, resource.key.namespaced, strategy));
     errors.extend(cel::evaluate(strategy, |strategy| strategy.validate(&object)));
     errors.extend(resource.strategy.validate_version(&object, None));
-    refuse(resource, &object, &errors)?;
+    reject_if_invalid(resource, &object, &errors)?;
     call.warnings.extend(strategy.warnings(&object, None));
-    let guard = hooks.begin_create(&mut object).await?;
+    let key_claims = hooks.begin_create(&mut object).await?;
     server.admission.validate(&request, &object, &Value::Null).await?;
     // Checked last, because Kubernetes checks this in its storage layer.
-    if has_version && !call.is_dry_run()? {
+    if sets_version_on_create && !call.is_dry_run()? {
         return Err(Status::failure(
             500,
             "",
@@ -173,9 +172,9 @@ pub async fn create_object(
         server,
         &request,
         object,
-        guard,
+        key_claims,
         &mut hooks,
-        matches!(owners, FieldManagement::Update { .. }),
+        matches!(field_management, FieldManagement::Update { .. }),
     )
     .await;
     let encoded =
@@ -198,17 +197,17 @@ pub(super) enum Stage {
 
 /// Removes duplicate `ownerReferences` and returns a warning if there were any.
 pub(super) fn dedup_owner_references(object: &mut Value, stage: Stage) -> Option<String> {
-    let twice = object::dedup_owners(object);
+    let duplicate_uids = object::dedup_owners(object);
     let when = match stage {
         Stage::BeforeAdmission => "",
         Stage::AfterAdmission => " after mutating admission happens",
     };
-    (!twice.is_empty()).then(|| {
+    (!duplicate_uids.is_empty()).then(|| {
         format!(
             ".metadata.ownerReferences contains duplicate entries{when}; API server dedups owner \
              references in 1.20+, and may reject such requests as early as 1.24; please fix your \
              requests; duplicate UID(s) observed: {}",
-            twice.join(", ")
+            duplicate_uids.join(", ")
         )
     })
 }
@@ -217,33 +216,36 @@ async fn store_new(
     server: &ApiServer,
     request: &Request<'_>,
     mut object: Value,
-    mut guard: Guard,
+    mut key_claims: KeyClaims,
     hooks: &mut Hooks<'_>,
-    may_lose_owners: bool,
+    may_drop_managed_fields: bool,
 ) -> Result<Encoded, Status> {
     if request.dry_run {
         return Box::pin(dry_run_create(server, request, &object)).await;
     }
     let resource = request.resource;
-    let holds = request.take_conditions();
+    let preconditions = request.take_conditions();
     loop {
         let mut new = server.storage.prepare(resource, object).await?;
-        let mut created = server.storage.create(resource, &new, &guard, &holds).await;
-        if may_lose_owners && created.as_ref().is_err_and(is_too_large) {
-            let mut lighter = new.value();
-            meta::remove(&mut lighter, "managedFields");
-            new = Box::pin(server.storage.prepare(resource, lighter)).await?;
-            created = Box::pin(server.storage.create(resource, &new, &guard, &holds)).await;
+        let mut created = server.storage.create(resource, &new, &key_claims, &preconditions).await;
+        if may_drop_managed_fields && created.as_ref().is_err_and(is_too_large) {
+            let mut without_managed_fields = new.value();
+            meta::remove(&mut without_managed_fields, "managedFields");
+            new = Box::pin(server.storage.prepare(resource, without_managed_fields)).await?;
+            created =
+                Box::pin(server.storage.create(resource, &new, &key_claims, &preconditions)).await;
         }
         match created? {
             None => return Err(namespace::ended(server.admission.context(), request).await),
             Some(
-                Written::Stored(encoded) | Written::Removed(encoded) | Written::Unchanged(encoded),
+                WriteResult::Stored(encoded)
+                | WriteResult::Removed(encoded)
+                | WriteResult::Unchanged(encoded),
             ) => return Ok(encoded),
             // A cluster IP or node port is already allocated. Retry without rerunning admission,
             // which would charge quota twice.
-            Some(Written::Taken(refusals)) => {
-                (object, guard) = Box::pin(hooks.retry_create(refusals)).await?
+            Some(WriteResult::AllocationConflict(errors)) => {
+                (object, key_claims) = Box::pin(hooks.retry_create(errors)).await?
             }
         }
     }
@@ -256,11 +258,13 @@ async fn dry_run_create(
     object: &Value,
 ) -> Result<Encoded, Status> {
     match server.storage.get(request.resource, request.namespace, request.name).await {
-        Ok(found) => return Err(taken(request.resource, request.name, found.header.is_deleting)),
+        Ok(found) => {
+            return Err(already_exists(request.resource, request.name, found.header.is_deleting));
+        }
         Err(status) if status.code == 404 => {}
         Err(status) => return Err(status),
     }
-    let object = server.storage.as_read_back(request.resource, object).await?;
+    let object = server.storage.round_trip(request.resource, object).await?;
     Encoded::from_value(&object, 0).map_err(|error| Status::internal_error(error.to_string()))
 }
 
@@ -275,10 +279,10 @@ pub fn check_namespace(
         meta::remove(object, "namespace");
         return Ok(());
     }
-    let own = meta::namespace(object).to_owned();
-    if own.is_empty() {
+    let object_namespace = meta::namespace(object).to_owned();
+    if object_namespace.is_empty() {
         meta::set(object, "namespace", namespace);
-    } else if own != namespace {
+    } else if object_namespace != namespace {
         let message =
             "the namespace of the provided object does not match the namespace sent on the request";
         return Err(Status::bad_request(message));
@@ -286,15 +290,15 @@ pub fn check_namespace(
     Ok(())
 }
 
-pub(super) fn refuse(
+pub(super) fn reject_if_invalid(
     resource: &Resource,
     object: &Value,
     errors: &[FieldError],
 ) -> Result<(), Status> {
-    if errors.is_empty() { Ok(()) } else { Err(refusal(resource, object, errors)) }
+    if errors.is_empty() { Ok(()) } else { Err(invalid_status(resource, object, errors)) }
 }
 
-pub(super) fn refusal(resource: &Resource, object: &Value, errors: &[FieldError]) -> Status {
+pub(super) fn invalid_status(resource: &Resource, object: &Value, errors: &[FieldError]) -> Status {
     let key = &resource.stored().key;
     Status::invalid(key.group, key.kind, meta::name(object), errors)
 }
@@ -302,12 +306,12 @@ pub(super) fn refusal(resource: &Resource, object: &Value, errors: &[FieldError]
 /// Rejects an object whose name is missing or differs from the one in the path.
 pub fn check_name(object: &Value, call: &Call) -> Result<(), Status> {
     let name = meta::name(object);
-    let wanted = &call.info.name;
+    let url_name = &call.info.name;
     match name {
-        "" => Err(patch::nameless(wanted)),
-        name if name == wanted => Ok(()),
+        "" => Err(patch::nameless(url_name)),
+        name if name == url_name => Ok(()),
         name => Err(Status::bad_request(format!(
-            "the name of the object ({name}) does not match the name on the URL ({wanted})"
+            "the name of the object ({name}) does not match the name on the URL ({url_name})"
         ))),
     }
 }
@@ -317,9 +321,9 @@ pub async fn update(
     server: &ApiServer,
     call: &Call,
     resource: &'static Resource,
-    part: Part,
+    target: WriteTarget,
 ) -> Result<Response<Body>, Status> {
-    let options = options::of_write(call, "UpdateOptions", false)?;
+    let options = options::parse(call, "UpdateOptions", false)?;
     let read = || {
         let mut sent = body::decode(call, resource, options.validation)?;
         check_namespace(&mut sent, resource, &call.info.namespace)?;
@@ -331,22 +335,23 @@ pub async fn update(
     // Decode up front so that body errors take precedence. Only retries and create-on-update decode
     // again.
     let mut first = Some(read()?);
-    let owners = FieldManagement::Update { manager: &options.manager };
+    let field_management = FieldManagement::Update { manager: &options.manager };
     let mut sent = |_: &Value| Ok(resource.to_stored(first.take().map_or_else(read, Ok)?));
     if resource.key == PODS
-        && part == Part::Status
+        && target == WriteTarget::Status
         && let Some(response) =
-            Box::pin(pod_status::try_change(server, call, resource, owners, &mut sent)).await?
+            Box::pin(pod_status::try_update(server, call, resource, field_management, &mut sent))
+                .await?
     {
         return Ok(response);
     }
-    match change_with(server, call, resource, part, owners, sent).await {
+    match update_with(server, call, resource, target, field_management, sent).await {
         Err(status)
             if is_missing(&status, call, resource)
-                && part == Part::Main
+                && target == WriteTarget::Main
                 && resource.stored().is_created_by_update() =>
         {
-            create_by_update(server, call, resource, read()?, owners).await
+            create_by_update(server, call, resource, read()?, field_management).await
         }
         changed => changed,
     }
@@ -364,14 +369,14 @@ async fn create_by_update(
     call: &Call,
     resource: &'static Resource,
     object: Value,
-    owners: FieldManagement<'_>,
+    field_management: FieldManagement<'_>,
 ) -> Result<Response<Body>, Status> {
-    let attributes = Attributes { verb: "create".into(), ..Attributes::of_request(&call.info) };
+    let attributes = Attributes { verb: "create".into(), ..Attributes::from_request(&call.info) };
     server.access.authorize(&call.user, &attributes).await?;
     if !meta::uid(&object).is_empty() {
         return Err(uid_conflict(resource, &object, ""));
     }
-    create_object(server, call, resource, object, owners).await
+    create_object(server, call, resource, object, field_management).await
 }
 
 /// Handles `patch` of an object or subresource.
@@ -379,14 +384,14 @@ pub async fn patch(
     server: &ApiServer,
     call: &Call,
     resource: &'static Resource,
-    part: Part,
+    target: WriteTarget,
 ) -> Result<Response<Body>, Status> {
     if body::media_type(call) == apply::MEDIA_TYPE {
-        return apply::apply(server, call, resource, part).await;
+        return apply::apply(server, call, resource, target).await;
     }
     let patch_type = patch_type(call, resource)?;
-    let options = options::of_write(call, "PatchOptions", false)?;
-    let owners = FieldManagement::Update { manager: &options.manager };
+    let options = options::parse(call, "PatchOptions", false)?;
+    let field_management = FieldManagement::Update { manager: &options.manager };
     let patched = |old: &Value| {
         let patched =
             resource.patch(patch_type, &resource.as_served(old), &call.body, options.validation)?;
@@ -398,14 +403,15 @@ pub async fn patch(
     };
     // A pod's defaults are all in its spec.
     if resource.key == PODS
-        && part == Part::Status
+        && target == WriteTarget::Status
         && pod_status::ignores_spec(patch_type, &call.body)
         && let Some(response) =
-            Box::pin(pod_status::try_change(server, call, resource, owners, patched)).await?
+            Box::pin(pod_status::try_update(server, call, resource, field_management, patched))
+                .await?
     {
         return Ok(response);
     }
-    change_with(server, call, resource, part, owners, |old| {
+    update_with(server, call, resource, target, field_management, |old| {
         let mut object = patched(old)?;
         resource.strategy.set_defaults(&mut object);
         Ok(resource.to_stored(object))
@@ -431,70 +437,76 @@ pub fn patch_type(call: &Call, resource: &Resource) -> Result<PatchType, Status>
 
 /// Updates an object or subresource with the result of `compute` on its latest state, retrying on
 /// concurrent writes.
-pub async fn change_with(
+pub async fn update_with(
     server: &ApiServer,
     call: &Call,
     resource: &'static Resource,
-    part: Part,
-    owners: FieldManagement<'_>,
+    target: WriteTarget,
+    field_management: FieldManagement<'_>,
     mut compute: impl FnMut(&Value) -> Result<Value, Status>,
 ) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
     let request = Request::of(call, resource, Operation::Update, &call.info.name)?;
-    let change = Change { server, resource, part, owners, request: &request };
-    let mut hooks = Hooks::of(server, &request);
+    let update_attempt =
+        UpdateAttempt { server, resource, target, field_management, request: &request };
+    let mut hooks = Hooks::new(server, &request);
     let mut transaction = server.storage.begin(resource, request.namespace, request.name).await?;
-    let mut has_owners = true;
-    let (written, shown, outcome) = loop {
-        let mut decided = match compute(transaction.object()) {
-            Ok(new) => change.decide(new, transaction.object(), &hooks).await,
+    let mut keeps_managed_fields = true;
+    let (written, response_object, outcome) = loop {
+        let mut admitted = match compute(transaction.object()) {
+            Ok(new) => update_attempt.admit_and_validate(new, transaction.object(), &hooks).await,
             Err(status) => Err(status),
         };
-        if !has_owners && let Ok(decided) = &mut decided {
-            meta::remove(&mut decided.object, "managedFields");
+        if !keeps_managed_fields && let Ok(admitted) = &mut admitted {
+            meta::remove(&mut admitted.object, "managedFields");
         }
-        let shown = decided.as_ref().ok().filter(|_| request.dry_run);
-        let shown = shown.map(|decided| (decided.object.clone(), transaction.resource_version()));
-        let is_removed = decided.as_ref().is_ok_and(|decided| decided.should_delete);
-        let committed = match decided {
-            Ok(_) if request.dry_run => transaction.leave().await,
-            Ok(Decided { object, guard, should_delete: true }) => {
-                transaction.commit(Ok(Outcome::Remove(object, guard))).await
+        let response_object = admitted.as_ref().ok().filter(|_| request.dry_run);
+        let response_object = response_object
+            .map(|admitted| (admitted.object.clone(), transaction.resource_version()));
+        let is_removed = admitted.as_ref().is_ok_and(|admitted| admitted.should_delete);
+        let committed = match admitted {
+            Ok(_) if request.dry_run => transaction.finish_dry_run().await,
+            Ok(AdmittedUpdate { object, key_claims, should_delete: true }) => {
+                transaction.commit(Ok(Mutation::Remove(object, key_claims))).await
             }
-            Ok(Decided { object, guard, .. }) => {
-                transaction.commit(Ok(Outcome::Store(object, guard))).await
+            Ok(AdmittedUpdate { object, key_claims, .. }) => {
+                transaction.commit(Ok(Mutation::Store(object, key_claims))).await
             }
             Err(status) => transaction.commit(Err(status)).await,
         };
-        if has_owners
-            && matches!(owners, FieldManagement::Update { .. })
+        if keeps_managed_fields
+            && matches!(field_management, FieldManagement::Update { .. })
             && committed.as_ref().is_err_and(is_too_large)
         {
-            has_owners = false;
+            keeps_managed_fields = false;
             transaction = server.storage.begin(resource, request.namespace, request.name).await?;
             continue;
         }
         match committed? {
             None => {}
-            Some(Written::Taken(refusals)) => hooks.retry_update(request.name, refusals).await?,
-            Some(Written::Stored(encoded)) => break (encoded, shown, WriteOutcome::Updated),
-            Some(Written::Unchanged(encoded)) if !is_removed => {
-                break (encoded, shown, WriteOutcome::Unchanged);
+            Some(WriteResult::AllocationConflict(errors)) => {
+                hooks.retry_update(request.name, errors).await?
             }
-            Some(Written::Removed(encoded) | Written::Unchanged(encoded)) => {
-                break (encoded, shown, WriteOutcome::Deleted);
+            Some(WriteResult::Stored(encoded)) => {
+                break (encoded, response_object, WriteOutcome::Updated);
+            }
+            Some(WriteResult::Unchanged(encoded)) if !is_removed => {
+                break (encoded, response_object, WriteOutcome::Unchanged);
+            }
+            Some(WriteResult::Removed(encoded) | WriteResult::Unchanged(encoded)) => {
+                break (encoded, response_object, WriteOutcome::Deleted);
             }
         }
     };
-    let outcome = match &shown {
+    let outcome = match &response_object {
         Some((object, _)) if outcome == WriteOutcome::Unchanged => {
             dry_run_outcome(call, &transaction, object).await?
         }
         _ => outcome,
     };
-    let shown = match shown {
+    let response_object = match response_object {
         Some((object, version)) => {
-            let object = server.storage.as_read_back(resource, &object).await?;
+            let object = server.storage.round_trip(resource, &object).await?;
             Encoded::from_value(&object, version)
                 .map_err(|error| Status::internal_error(error.to_string()))?
         }
@@ -503,7 +515,7 @@ pub async fn change_with(
     let response = encode::object(
         StatusCode::OK,
         resource,
-        &shown,
+        &response_object,
         &accepted,
         encode::include_object(&call.info)?,
     )?;

@@ -20,7 +20,7 @@ mod tests {
                     - ? k\n  : >-\n    0x1F\n";
         for valid in [yaml, r#"{"a": [1, -2.5e3, null, {"ü": "\u00e9"}], "a": true}"#] {
             assert_eq!(decode(valid.as_bytes()).unwrap().repeated.len(), 1, "{valid}");
-            for text in crate::testing::damage::damaged(valid.as_bytes(), 2000) {
+            for text in crate::testing::corruption::corrupted_copies(valid.as_bytes(), 2000) {
                 let Ok(document) = decode(&text) else { continue };
                 assert!(std::str::from_utf8(&text).is_ok(), "{text:?}");
                 assert!(document.repeated.len() <= REPEATED_MAX, "{text:?}");

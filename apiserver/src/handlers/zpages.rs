@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Served paths other than named API groups and health checks.
-const FIXED: [&str; 13] = [
+const FIXED_PATHS: [&str; 13] = [
     "/.well-known/openid-configuration",
     "/api",
     "/api/v1",
@@ -34,12 +34,12 @@ const FIXED: [&str; 13] = [
 
 /// All served paths, sorted. `groups` is an `APIGroupList`.
 pub fn paths(server: &ApiServer, groups: &Value) -> Vec<String> {
-    let mut paths: Vec<String> = FIXED.map(str::to_owned).into();
+    let mut paths: Vec<String> = FIXED_PATHS.map(str::to_owned).into();
     for group in groups["groups"].as_array().into_iter().flatten() {
         let versions = group["versions"].as_array().into_iter().flatten();
-        let named =
+        let names =
             std::iter::once(&group["name"]).chain(versions.map(|version| &version["groupVersion"]));
-        paths.extend(named.filter_map(Value::as_str).map(|name| format!("/apis/{name}")));
+        paths.extend(names.filter_map(Value::as_str).map(|name| format!("/apis/{name}")));
     }
     for (endpoint, checks) in [
         ("healthz", health::health(server)),
@@ -56,11 +56,12 @@ pub fn paths(server: &ApiServer, groups: &Value) -> Vec<String> {
 pub fn statusz(server: &ApiServer, call: &Call, groups: &Value) -> Result<Response<Body>, Status> {
     let paths = paths(server, groups);
     let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
-    zpages::statusz(component(server), &paths, jiff::Timestamp::now(), accept(call)).map(answer)
+    zpages::statusz(component(server), &paths, jiff::Timestamp::now(), accept(call))
+        .map(to_response)
 }
 
 pub fn flagz(server: &ApiServer, call: &Call) -> Result<Response<Body>, Status> {
-    zpages::flagz(component(server), &server.options.settings.flags, accept(call)).map(answer)
+    zpages::flagz(component(server), &server.options.settings.flags, accept(call)).map(to_response)
 }
 
 fn component(server: &ApiServer) -> Component<'_> {
@@ -72,7 +73,7 @@ fn accept(call: &Call) -> &str {
     call.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-fn answer(page: Page) -> Response<Body> {
+fn to_response(page: Page) -> Response<Body> {
     let media = HeaderValue::from_static(page.media_type);
     let mut response = response::with_body(StatusCode::OK, media, response::full(page.body.into()));
     if let Some(warning) = &page.warning {
@@ -105,18 +106,18 @@ mod tests {
             "/version",
         ] {
             assert!(listed.contains(&path), "{path}");
-            let answer = send(&handle, Method::GET, path, &[], "").await;
-            assert_eq!(answer.code, StatusCode::OK, "{path}");
+            let response = send(&handle, Method::GET, path, &[], "").await;
+            assert_eq!(response.code, StatusCode::OK, "{path}");
         }
-        let wanted = [("accept", "application/json;as=Statusz;v=v1beta1;g=config.k8s.io")];
-        let status = send(&handle, Method::GET, "/statusz", &wanted, "").await.json();
+        let accept_statusz = [("accept", "application/json;as=Statusz;v=v1beta1;g=config.k8s.io")];
+        let status = send(&handle, Method::GET, "/statusz", &accept_statusz, "").await.json();
         assert_eq!(status["metadata"], json!({ "name": "apiserver" }));
         assert_eq!(
             status["paths"],
             json!(["/flagz", "/healthz", "/livez", "/metrics", "/readyz", "/statusz", "/version"])
         );
         assert_eq!(
-            send(&handle, Method::GET, "/flagz", &wanted, "").await.code,
+            send(&handle, Method::GET, "/flagz", &accept_statusz, "").await.code,
             StatusCode::NOT_ACCEPTABLE
         );
     }

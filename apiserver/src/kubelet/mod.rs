@@ -33,7 +33,7 @@ use crate::{
     },
     response::{self, Body},
     service::{ApiServer, Call},
-    tcp::prepare,
+    tcp::set_socket_options,
 };
 
 /// Timeout for the TCP connection and TLS handshake with a kubelet.
@@ -143,7 +143,7 @@ impl KubeletClient {
         let connect = async {
             let refused = |error| dial(&format!("connect: {}", outbound::reason(&error)));
             let stream = TcpStream::connect((address, port)).await.map_err(refused)?;
-            prepare(&stream);
+            set_socket_options(&stream);
             let name =
                 ServerName::try_from(address.to_owned()).map_err(|error| error.to_string())?;
             self.connector().connect(name, stream).await.map_err(|error| tls::reason(&error))
@@ -487,7 +487,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::testing::extension::{Authority, Extension};
+    use crate::testing::extension::{Extension, TestCa};
 
     #[test]
     fn container_name_is_validated_or_defaulted() {
@@ -534,7 +534,7 @@ mod tests {
     async fn only_unverified_client_accepts_untrusted_kubelet_certificate() {
         let log = |_| async { Response::new(Full::new(Bytes::from("a line"))) };
         let kubelet = Extension::start(&["localhost"], None, log).await;
-        let stranger = Authority::new();
+        let stranger = TestCa::new();
         let identity = stranger.sign("kube-apiserver", &[]).resolver().unwrap();
         let client =
             KubeletClient::new(Trust::Authorities(stranger.certificate.as_bytes()), Some(identity))
@@ -600,12 +600,12 @@ mod tests {
     async fn client_follows_its_ca_file() {
         let log = |_| async { Response::new(Full::new(Bytes::from("a line"))) };
         let kubelet = Extension::start(&["localhost"], None, log).await;
-        let other = Authority::new().certificate;
+        let other = TestCa::new().certificate;
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), &other).unwrap();
         let client = KubeletClient::with_ca_file(file.path().to_owned(), None).unwrap();
         for (bundle, is_trusted) in
-            [(format!("{other}{}", kubelet.authority.certificate), true), (other, false)]
+            [(format!("{other}{}", kubelet.ca.certificate), true), (other, false)]
         {
             std::fs::write(file.path(), bundle).unwrap();
             assert_eq!(

@@ -246,8 +246,11 @@ mod tests {
                 let is_first = count.fetch_add(1, Ordering::SeqCst) == 0;
                 async move { answer_json(if is_first { code } else { 200 }, &serde_json::json!({})) }
             });
-            let answer =
-                webhook.await.in_kubeconfig("/").ask(&Value::Null, Duration::from_secs(60)).await;
+            let answer = webhook
+                .await
+                .kubeconfig_server("/")
+                .ask(&Value::Null, Duration::from_secs(60))
+                .await;
             assert_eq!(
                 (answer.is_ok(), calls.load(Ordering::SeqCst)),
                 (expected == 2, expected),

@@ -46,7 +46,7 @@ pub use self::{
     credentials::{Credential, Credentials},
     resolve::{addresses, slices},
 };
-use crate::{storage::Storage, tcp::prepare};
+use crate::{storage::Storage, tcp::set_socket_options};
 
 /// Timeout for establishing a connection.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
@@ -232,7 +232,7 @@ async fn dial(address: &str) -> Result<TcpStream, String> {
     let stream = TcpStream::connect(address).await;
     let stream =
         stream.map_err(|error| format!("dial tcp {address}: connect: {}", reason(&error)))?;
-    prepare(&stream);
+    set_socket_options(&stream);
     Ok(stream)
 }
 

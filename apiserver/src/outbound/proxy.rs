@@ -258,7 +258,7 @@ mod tests {
             answer_json(200, &json!({"known": true}))
         })
         .await;
-        let acceptor = acceptor(&webhook.authority.sign("proxy", &["localhost"]), None);
+        let acceptor = acceptor(&webhook.ca.sign("proxy", &["localhost"]), None);
         let listener = TcpListener::bind("localhost:0").await.unwrap();
         let proxy =
             format!("{scheme}://me:secret@localhost:{}", listener.local_addr().unwrap().port());

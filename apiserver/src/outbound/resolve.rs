@@ -89,7 +89,7 @@ pub fn slices(storage: &Storage, namespace: &str, service: &str) -> Vec<Value> {
         vec![service.to_owned()],
     )]);
     snapshot
-        .labelled(&keys::collection(resource, namespace), &selector)
+        .matching_labels(&keys::collection(resource, namespace), &selector)
         .map(|slice| slice.encoded.value())
         .collect()
 }

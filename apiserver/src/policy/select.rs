@@ -182,7 +182,10 @@ async fn parameters(
     let found: Vec<_> = if name.is_empty() {
         let selector = LabelSelector::from_value(&reference["selector"]);
         let snapshot = cache.snapshot();
-        snapshot.labelled(&keys::collection(resource, &namespace), &selector).cloned().collect()
+        snapshot
+            .matching_labels(&keys::collection(resource, &namespace), &selector)
+            .cloned()
+            .collect()
     } else {
         cache.get(&keys::object(resource, &namespace, &name)).into_iter().collect()
     };
@@ -191,7 +194,7 @@ async fn parameters(
             "no params found for policy binding with `Deny` parameterNotFoundAction",
         );
     }
-    match context.storage.serve_all(resource, found).await {
+    match context.storage.convert_all(resource, found).await {
         Ok(served) => {
             Ok(served.iter().map(|object| resource.to_served(object.encoded.value())).collect())
         }

@@ -16,7 +16,7 @@ use kontiki_api::{
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use crate::storage::{Guard, Outcome, Storage};
+use crate::storage::{KeyClaims, Mutation, Storage};
 
 /// Delay before a failed status update is retried.
 const RETRY: Duration = Duration::from_millis(500);
@@ -75,9 +75,9 @@ async fn update_status(
                 current["status"][field] = found[field].clone();
             }
         }
-        Ok(Outcome::Store(current, Guard::default()))
+        Ok(Mutation::Store(current, KeyClaims::default()))
     };
-    storage.change(resource, "", meta::name(policy), change).await.map(|_| ())
+    storage.update_with(resource, "", meta::name(policy), change).await.map(|_| ())
 }
 
 #[cfg(test)]

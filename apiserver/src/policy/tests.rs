@@ -17,7 +17,7 @@ use crate::{
     service::{Handle, Options},
     settings::Settings,
     testing::{
-        self, Answer,
+        self, BufferedResponse,
         extension::{self, Extension},
     },
 };
@@ -25,7 +25,7 @@ use crate::{
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1";
 
-async fn post(handle: &Handle, path: &str, body: &Value) -> Answer {
+async fn post(handle: &Handle, path: &str, body: &Value) -> BufferedResponse {
     testing::send(handle, Method::POST, path, &[], body.to_string()).await
 }
 
@@ -343,7 +343,7 @@ async fn cel_authorizer_uses_authorization_webhooks() {
     let minute = Duration::from_secs(60);
     let authority = AuthorizerConfig::Webhook(webhook::Settings {
         name: "tickler".to_owned(),
-        server: extension.in_kubeconfig("/"),
+        server: extension.kubeconfig_server("/"),
         version: "v1".to_owned(),
         authorized_ttl: minute,
         unauthorized_ttl: minute,
@@ -354,7 +354,7 @@ async fn cel_authorizer_uses_authorization_webhooks() {
     let authorities =
         AuthorizationConfig { order: vec![AuthorizerConfig::Roles, authority], file: None };
     let settings = Settings { authorities, ..Settings::default() };
-    let handle = testing::server_of(Options { settings, ..testing::options() }).await;
+    let handle = testing::server_with(Options { settings, ..testing::options() }).await;
     let account = "authorizer.serviceAccount('default', 'a').group('').resource('pods')";
     let validations =
         json!([{ "expression": format!("{account}.check(object.metadata.name).allowed()") }]);
@@ -537,7 +537,7 @@ async fn parameters_are_converted_to_param_kind_version() {
 #[tokio::test]
 async fn token_request_is_defaulted_before_admission_and_capped_after() {
     let settings = Settings { token_life_max: Duration::from_secs(1000), ..Settings::default() };
-    let handle = testing::server_of(Options { settings, ..testing::options() }).await;
+    let handle = testing::server_with(Options { settings, ..testing::options() }).await;
     let rule = json!({
         "apiGroups": [""],
         "apiVersions": ["v1"],

@@ -76,13 +76,13 @@ pub fn requesting_node(call: &Call) -> Option<&str> {
 /// Whether the caller may read its view but not all pods. If so, records the decision in the audit
 /// entry.
 pub async fn is_limited_to_view(server: &ApiServer, call: &Call) -> Result<bool, Status> {
-    let all_pods = Attributes::of_request(&call.info);
+    let all_pods = Attributes::from_request(&call.info);
     if server.access.decide(&call.user, &all_pods).await?.is_allowed() {
         return Ok(false);
     }
     let peers = Attributes { subresource: SUBRESOURCE.to_owned(), ..all_pods };
     let decision = server.access.decide(&call.user, &peers).await?;
-    if let Some(entry) = call.entry.as_ref().filter(|_| decision.is_allowed()) {
+    if let Some(entry) = call.audit_entry.as_ref().filter(|_| decision.is_allowed()) {
         entry.decided(&decision);
         entry.annotate("kontiki.io/view", SUBRESOURCE);
     }
@@ -103,7 +103,7 @@ pub async fn respond(
     let view = View::of(node, &sources.snapshot()?);
     let chunks = view.list();
     server.listed_views.insert(node, view, Instant::now());
-    Ok(response::of_chunks(StatusCode::OK, Encoding::Json.media_type(), chunks))
+    Ok(response::from_chunks(StatusCode::OK, Encoding::Json.media_type(), chunks))
 }
 
 fn start_watch(
@@ -126,8 +126,8 @@ fn start_watch(
         longest
     };
     let slot = (
-        limit::take(&server.watches, &call.user.name)?,
-        server.counters.long_running(info, &call.headers),
+        limit::acquire(&server.watches, &call.user.name)?,
+        server.request_metrics.long_running(info, &call.headers),
     );
     let version = read::parse_version(info.parameter("resourceVersion"))?;
     let objects = sources.snapshot()?;

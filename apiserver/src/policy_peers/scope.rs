@@ -14,7 +14,7 @@ use kontiki_api::{
 use serde_json::Value;
 
 use crate::{
-    cache::{CachedObject, Change, Interest, PolicyPod, Snapshot},
+    cache::{CachedObject, Change, PolicyPod, Snapshot, WatchScope},
     storage::keys,
 };
 
@@ -162,10 +162,10 @@ impl Scope {
         });
     }
 
-    fn own_interest(&self, resource: &Resource) -> Interest {
+    fn own_interest(&self, resource: &Resource) -> WatchScope {
         let terms =
             vec![FieldTerm { path: NODE_NAME.to_owned(), equal: true, value: self.node.clone() }];
-        Interest::of(resource, "", &LabelSelector::default(), &FieldSelector { terms })
+        WatchScope::for_request(resource, "", &LabelSelector::default(), &FieldSelector { terms })
     }
 
     fn own_pods(&self, objects: &Objects) -> Vec<Arc<CachedObject>> {
@@ -198,9 +198,10 @@ impl Scope {
             self.own_pods(objects).iter().map(|pod| Arc::clone(&pod.key)).collect();
         for selection in self.selections.values() {
             for namespace in selection.searched_namespaces() {
-                let pods = objects
-                    .pods
-                    .labelled(&keys::collection(objects.pod_resource, namespace), &selection.pods);
+                let pods = objects.pods.matching_labels(
+                    &keys::collection(objects.pod_resource, namespace),
+                    &selection.pods,
+                );
                 found.extend(
                     pods.filter(|pod| selection.matches(pod)).map(|pod| Arc::clone(&pod.key)),
                 );
@@ -210,11 +211,11 @@ impl Scope {
     }
 
     /// The subscriptions that together receive every event of the pods in scope.
-    pub fn pod_interests(&self, resource: &Resource) -> HashSet<Interest> {
+    pub fn pod_interests(&self, resource: &Resource) -> HashSet<WatchScope> {
         let mut interests = HashSet::from([self.own_interest(resource)]);
         for selection in self.selections.values() {
             for namespace in selection.searched_namespaces() {
-                interests.insert(Interest::of(
+                interests.insert(WatchScope::for_request(
                     resource,
                     namespace,
                     &selection.pods,

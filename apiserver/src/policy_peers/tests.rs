@@ -264,7 +264,7 @@ async fn watch_resumes_on_any_server_unless_it_has_missed_a_change() {
     create_policy(&handle, "db", ingress_from(json!({"podSelector": app("web")}))).await;
     let current = Watcher::open(&handle, listed).await.expect("ADDED", "web").await;
 
-    let other = testing::another(handle.server().options.clone()).await;
+    let other = testing::additional_server(handle.server().options.clone()).await;
     testing::eventually(async || (get(&other, &node("b"), ALL_PODS).await.0 == 200).then_some(()))
         .await;
     // "5" is a store revision, as from a list of all pods.

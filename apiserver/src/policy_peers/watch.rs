@@ -19,8 +19,8 @@ use super::{
     view::View,
 };
 use crate::{
-    cache::{Interest, ResourceCache, Subscription, WindowError},
-    limits::{WATCH_BATCH, watch_batch_delay},
+    cache::{ResourceCache, Subscription, WatchScope, WindowError},
+    limits::{WATCH_BATCH_SIZE, watch_batch_delay},
     response::Outbox,
     storage::{Storage, keys},
 };
@@ -53,7 +53,7 @@ impl Sources {
             policies: self.policies.snapshot(),
             namespaces: self.namespaces.snapshot(),
         };
-        self.storage.all_readable(self.pods.resource, &self.pods.prefix)?;
+        self.storage.check_readable(self.pods.resource, &self.pods.prefix)?;
         Ok(objects)
     }
 
@@ -67,13 +67,14 @@ impl Sources {
             subscriptions.push((Kind::Pod, self.pods.subscribe(interest, revision)?));
         }
         for namespace in &scope.own_namespaces {
-            let interest = Interest::Namespace(keys::collection(self.policies.resource, namespace));
+            let interest =
+                WatchScope::Namespace(keys::collection(self.policies.resource, namespace));
             subscriptions.push((Kind::Policy, self.policies.subscribe(interest, revision)?));
         }
         if !scope.namespace_selectors.is_empty() {
             subscriptions.push((
                 Kind::Namespace,
-                self.namespaces.subscribe(Interest::Everything, revision)?,
+                self.namespaces.subscribe(WatchScope::Everything, revision)?,
             ));
         }
         Ok(subscriptions)
@@ -130,7 +131,10 @@ impl Watch {
     }
 
     fn notifications(&self) -> Vec<BoxFuture<'_, ()>> {
-        self.subscriptions.iter().map(|(_, subscription)| subscription.filled().boxed()).collect()
+        self.subscriptions
+            .iter()
+            .map(|(_, subscription)| subscription.wait_for_events().boxed())
+            .collect()
     }
 
     fn watcher_count(&self) -> usize {
@@ -164,7 +168,7 @@ impl Watch {
         let mut changes = Changes::default();
         for (kind, subscription) in &self.subscriptions {
             loop {
-                let events = subscription.take(WATCH_BATCH)?;
+                let events = subscription.take(WATCH_BATCH_SIZE)?;
                 if events.is_empty() {
                     break;
                 }

@@ -16,7 +16,7 @@ use super::{passthrough::Outgoing, target::Target};
 use crate::{
     outbound::tls::{self, Trust},
     service::ApiServer,
-    tcp::prepare,
+    tcp::set_socket_options,
 };
 
 /// Timeout applied separately to the TCP connect and to the TLS handshake.
@@ -32,7 +32,7 @@ pub async fn send(
         let stream = TcpStream::connect((target.host.as_str(), target.port))
             .await
             .map_err(|error| error.to_string())?;
-        prepare(&stream);
+        set_socket_options(&stream);
         Ok(stream)
     })
     .await?;

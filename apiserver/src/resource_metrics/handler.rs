@@ -19,7 +19,7 @@ use super::{
 use crate::{
     aggregation::Extension,
     handlers::{encode, read},
-    negotiate::{self, Accepted, Form},
+    negotiate::{self, Accepted, Representation},
     response::{self, Body},
     service::{ApiServer, Call},
     storage::ListOptions,
@@ -75,7 +75,7 @@ pub async fn answer(
         }
         _ => return Err(Status::method_not_allowed()),
     };
-    encode::value_in(StatusCode::OK, &value, &accepted)
+    encode::value_response(StatusCode::OK, &value, &accepted)
 }
 
 async fn list(
@@ -84,7 +84,7 @@ async fn list(
     resource: &'static Resource,
     kind: Kind,
 ) -> Result<Vec<Value>, Status> {
-    let (labels, fields) = read::selectors(resource, &call.info)?;
+    let (labels, fields) = read::parse_selectors(resource, &call.info)?;
     let options = ListOptions {
         namespace: call.info.namespace.clone(),
         labels,
@@ -168,9 +168,9 @@ fn render(
     include: IncludeObject,
     single: bool,
 ) -> Value {
-    match &accepted.form {
-        Form::Table(version) => in_table(&items, &encode::meta_version(version), include),
-        Form::Partial(version) => {
+    match &accepted.representation {
+        Representation::Table(version) => in_table(&items, &encode::meta_version(version), include),
+        Representation::Partial(version) => {
             let group_version = encode::meta_version(version);
             let mut partial: Vec<Value> = items
                 .iter()
@@ -186,8 +186,8 @@ fn render(
                 "items": partial,
             })
         }
-        Form::Object if single => items.pop().unwrap_or_default(),
-        Form::Object => {
+        Representation::Object if single => items.pop().unwrap_or_default(),
+        Representation::Object => {
             for item in items.iter_mut().filter_map(Value::as_object_mut) {
                 // List items omit their type metadata.
                 item.remove("kind");
@@ -296,7 +296,8 @@ mod tests {
             json!({ "name": "a", "usage": { "cpu": "1500000n", "memory": "10240Ki" } })
         );
         assert_eq!(found["containers"][1]["usage"]["cpu"], "0");
-        let accepted = Accepted { form: Form::Table("v1".into()), ..Accepted::default() };
+        let accepted =
+            Accepted { representation: Representation::Table("v1".into()), ..Accepted::default() };
         let table = render(api::PODS, vec![found.clone()], &accepted, IncludeObject::None, false);
         assert_eq!(table["rows"][0]["cells"], json!(["p", "2m", "20480Ki", "1m15.25s"]));
         let list = render(api::PODS, vec![found], &Accepted::default(), IncludeObject::None, false);

@@ -31,14 +31,14 @@ use crate::negotiate;
 /// Smaller responses are not compressed. Same threshold as kube-apiserver.
 pub(super) const BYTES_MIN: u64 = 128 * 1024;
 /// Minimum size of a compressed chunk, except for the last.
-const PIECE_BYTES: usize = 16 * 1024;
+const CHUNK_BYTES_MIN: usize = 16 * 1024;
 /// The gzip header: deflate, no file name or timestamp, fastest compression, unknown OS.
 const GZIP_HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 4, 255];
 
 /// The uncompressed chunks of a response. The first chunk is unique to the response; the rest may
 /// be shared with other responses.
 #[derive(Clone)]
-pub struct Plain(pub(super) Arc<Vec<Chunk>>);
+pub struct UncompressedChunks(pub(super) Arc<Vec<Chunk>>);
 
 /// Compresses the response if the client accepts gzip and the body is large enough.
 #[must_use]
@@ -50,11 +50,11 @@ pub fn compress(request: &http::HeaderMap, response: Response<Body>) -> Response
         return response;
     }
     let (mut head, body) = response.into_parts();
-    announce(&mut head.headers);
+    set_headers(&mut head.headers);
     head.headers.remove(header::CONTENT_LENGTH);
     let body = match head.extensions.remove() {
-        Some(Plain(chunks)) => joined(chunks),
-        None => alone(body),
+        Some(UncompressedChunks(chunks)) => compress_shared(chunks),
+        None => compress_stream(body),
     };
     Response::from_parts(head, body)
 }
@@ -65,13 +65,13 @@ pub(super) fn should_compress(request: &http::HeaderMap, length: u64) -> bool {
 }
 
 /// Sets the headers of a gzip-encoded response.
-pub(super) fn announce(headers: &mut http::HeaderMap) {
+pub(super) fn set_headers(headers: &mut http::HeaderMap) {
     headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     headers.append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
 }
 
 /// Compresses a body that is not shared with other responses.
-fn alone(body: Body) -> Body {
+fn compress_stream(body: Body) -> Body {
     let encoder = Some(GzEncoder::new(Vec::new(), Compression::fast()));
     let compressed =
         futures::stream::try_unfold((body, encoder), async |(mut body, mut encoder)| {
@@ -99,27 +99,27 @@ fn alone(body: Body) -> Body {
 }
 
 /// Compresses the first chunk separately, and shares the rest with concurrent responses.
-fn joined(chunks: Arc<Vec<Chunk>>) -> Body {
+fn compress_shared(chunks: Arc<Vec<Chunk>>) -> Body {
     let first = Chunk::join(chunks.get(..1).unwrap_or_default());
-    let rest = Rest::join(chunks);
-    let compressed = futures::stream::try_unfold(Some(0), move |number| {
+    let tail = SharedTail::join(chunks);
+    let compressed = futures::stream::try_unfold(Some(0), move |index| {
         let first = first.clone();
-        let rest = rest.clone();
+        let tail = tail.clone();
         async move {
-            let Some(number) = number else { return Ok(None) };
-            let (chunk, sum) = rest.piece(number).await?;
-            if number > 0 && sum.is_none() {
-                return Ok::<_, BodyError>(Some((Frame::data(chunk), Some(number + 1))));
+            let Some(index) = index else { return Ok(None) };
+            let (chunk, checksum) = tail.chunk(index).await?;
+            if index > 0 && checksum.is_none() {
+                return Ok::<_, BodyError>(Some((Frame::data(chunk), Some(index + 1))));
             }
-            let mut own = if number == 0 { begin(&first)? } else { Vec::new() };
-            own.extend_from_slice(&chunk);
-            let next = if let Some(sum) = sum {
-                own.extend_from_slice(&end(&first, &sum));
+            let mut output = if index == 0 { header_and_first_chunk(&first)? } else { Vec::new() };
+            output.extend_from_slice(&chunk);
+            let next = if let Some(checksum) = checksum {
+                output.extend_from_slice(&trailer(&first, &checksum));
                 None
             } else {
-                Some(number + 1)
+                Some(index + 1)
             };
-            Ok(Some((Frame::data(own.into()), next)))
+            Ok(Some((Frame::data(output.into()), next)))
         }
     });
     StreamBody::new(compressed).boxed_unsync()
@@ -127,7 +127,7 @@ fn joined(chunks: Arc<Vec<Chunk>>) -> Body {
 
 /// Returns the gzip header and the compressed first chunk, flushed so that independently compressed
 /// data can follow.
-fn begin(first: &[u8]) -> std::io::Result<Vec<u8>> {
+fn header_and_first_chunk(first: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut encoder = DeflateEncoder::new(GZIP_HEADER.to_vec(), Compression::fast());
     encoder.write_all(first)?;
     encoder.flush()?;
@@ -135,31 +135,31 @@ fn begin(first: &[u8]) -> std::io::Result<Vec<u8>> {
 }
 
 /// Returns the gzip trailer: the CRC-32 and the uncompressed length modulo 2^32.
-fn end(first: &[u8], rest: &Crc) -> [u8; 8] {
-    let mut all = Crc::new();
-    all.update(first);
-    all.combine(rest);
-    (u64::from(all.sum()) | u64::from(all.amount()) << 32).to_le_bytes()
+fn trailer(first: &[u8], tail: &Crc) -> [u8; 8] {
+    let mut crc = Crc::new();
+    crc.update(first);
+    crc.combine(tail);
+    (u64::from(crc.sum()) | u64::from(crc.amount()) << 32).to_le_bytes()
 }
 
 /// Shared compression state for every chunk except the first. Each chunk is compressed lazily by
 /// the first response that needs it.
-struct Rest {
+struct SharedTail {
     chunks: Arc<Vec<Chunk>>,
-    made: RwLock<Made>,
-    maker: tokio::sync::Mutex<Compressor>,
+    output: RwLock<CompressedChunks>,
+    compressor: tokio::sync::Mutex<Compressor>,
 }
 
 #[derive(Default)]
-struct Made {
+struct CompressedChunks {
     chunks: Vec<Bytes>,
     /// Checksum of all shared chunks, set once compression is complete.
-    sum: Option<Arc<Crc>>,
+    checksum: Option<Arc<Crc>>,
 }
 
 struct Compressor {
     encoder: DeflateEncoder<Vec<u8>>,
-    sum: Crc,
+    checksum: Crc,
     next: usize,
 }
 
@@ -167,82 +167,82 @@ struct Compressor {
 #[derive(Default)]
 struct InProgress {
     hasher: ahash::RandomState,
-    all: Mutex<HashMap<u64, Weak<Rest>>>,
+    tails: Mutex<HashMap<u64, Weak<SharedTail>>>,
 }
 
 static IN_PROGRESS: LazyLock<InProgress> = LazyLock::new(InProgress::default);
 
-impl Rest {
+impl SharedTail {
     /// Joins the compression in progress for the same chunks, or starts a new one.
     fn join(chunks: Arc<Vec<Chunk>>) -> Arc<Self> {
         let mut hasher = IN_PROGRESS.hasher.build_hasher();
         chunks.iter().skip(1).for_each(|chunk| chunk.identity().hash(&mut hasher));
         let hash = hasher.finish();
-        let mut all = IN_PROGRESS.all.lock();
-        if let Some(rest) =
-            all.get(&hash).and_then(Weak::upgrade).filter(|rest| rest.is_of(&chunks))
+        let mut tails = IN_PROGRESS.tails.lock();
+        if let Some(tail) =
+            tails.get(&hash).and_then(Weak::upgrade).filter(|tail| tail.has_same_chunks(&chunks))
         {
-            return rest;
+            return tail;
         }
-        all.retain(|_, rest| rest.strong_count() > 0);
-        let rest = Arc::new(Self {
-            made: RwLock::default(),
-            maker: tokio::sync::Mutex::new(Compressor {
+        tails.retain(|_, tail| tail.strong_count() > 0);
+        let tail = Arc::new(Self {
+            output: RwLock::default(),
+            compressor: tokio::sync::Mutex::new(Compressor {
                 encoder: DeflateEncoder::new(Vec::new(), Compression::fast()),
-                sum: Crc::new(),
+                checksum: Crc::new(),
                 next: 1,
             }),
             chunks,
         });
-        all.insert(hash, Arc::downgrade(&rest));
-        rest
+        tails.insert(hash, Arc::downgrade(&tail));
+        tail
     }
 
     /// Whether `chunks` matches these chunks, ignoring the first. Comparing addresses is safe
     /// because both sets of buffers are still allocated.
-    fn is_of(&self, chunks: &[Chunk]) -> bool {
-        let same = |(one, other): (&Chunk, &Chunk)| one.identity() == other.identity();
+    fn has_same_chunks(&self, chunks: &[Chunk]) -> bool {
+        let same = |(left, right): (&Chunk, &Chunk)| left.identity() == right.identity();
         self.chunks.len() == chunks.len() && self.chunks.iter().zip(chunks).skip(1).all(same)
     }
 
-    /// Returns compressed chunk `number`. The last one comes with the overall checksum.
-    async fn piece(&self, number: usize) -> std::io::Result<(Bytes, Option<Arc<Crc>>)> {
-        if let Some(made) = self.made.read().piece(number) {
-            return Ok(made);
+    /// Returns compressed chunk `index`. The last one comes with the overall checksum.
+    async fn chunk(&self, index: usize) -> std::io::Result<(Bytes, Option<Arc<Crc>>)> {
+        if let Some(output) = self.output.read().chunk(index) {
+            return Ok(output);
         }
-        let mut maker = self.maker.lock().await;
-        let made = self.made.read().piece(number);
-        if let Some(made) = made {
-            return Ok(made);
+        let mut compressor = self.compressor.lock().await;
+        let output = self.output.read().chunk(index);
+        if let Some(output) = output {
+            return Ok(output);
         }
-        let (chunk, sum) = maker.make(&self.chunks)?;
-        let mut made = self.made.write();
-        made.chunks.push(chunk.clone());
-        made.sum.clone_from(&sum);
-        Ok((chunk, sum))
+        let (chunk, checksum) = compressor.compress_next(&self.chunks)?;
+        let mut output = self.output.write();
+        output.chunks.push(chunk.clone());
+        output.checksum.clone_from(&checksum);
+        Ok((chunk, checksum))
     }
 }
 
-impl Made {
-    fn piece(&self, number: usize) -> Option<(Bytes, Option<Arc<Crc>>)> {
-        let chunk = self.chunks.get(number)?.clone();
-        Some((chunk, self.sum.clone().filter(|_| number + 1 == self.chunks.len())))
+impl CompressedChunks {
+    fn chunk(&self, index: usize) -> Option<(Bytes, Option<Arc<Crc>>)> {
+        let chunk = self.chunks.get(index)?.clone();
+        Some((chunk, self.checksum.clone().filter(|_| index + 1 == self.chunks.len())))
     }
 }
 
 impl Compressor {
     /// Produces the next compressed chunk. The last one comes with the overall checksum.
-    fn make(&mut self, chunks: &[Chunk]) -> std::io::Result<(Bytes, Option<Arc<Crc>>)> {
-        while self.encoder.get_ref().len() < PIECE_BYTES {
+    fn compress_next(&mut self, chunks: &[Chunk]) -> std::io::Result<(Bytes, Option<Arc<Crc>>)> {
+        while self.encoder.get_ref().len() < CHUNK_BYTES_MIN {
             let Some(chunk) = chunks.get(self.next..=self.next).map(Chunk::join) else {
                 self.encoder.try_finish()?;
                 return Ok((
                     std::mem::take(self.encoder.get_mut()).into(),
-                    Some(Arc::new(std::mem::take(&mut self.sum))),
+                    Some(Arc::new(std::mem::take(&mut self.checksum))),
                 ));
             };
             self.next += 1;
-            self.sum.update(&chunk);
+            self.checksum.update(&chunk);
             self.encoder.write_all(&chunk)?;
         }
         Ok((std::mem::take(self.encoder.get_mut()).into(), None))
@@ -265,13 +265,13 @@ mod tests {
         Arc::new(chunks.into_iter().map(Chunk::from).collect())
     }
 
-    async fn unpacked(body: Body) -> Vec<u8> {
-        let packed = body.collect().await.unwrap().to_bytes();
-        let mut file = flate2::bufread::GzDecoder::new(&packed[..]);
-        let mut unpacked = Vec::new();
-        file.read_to_end(&mut unpacked).unwrap();
-        assert!(file.into_inner().is_empty(), "the body is a single gzip member");
-        unpacked
+    async fn decompress(body: Body) -> Vec<u8> {
+        let compressed = body.collect().await.unwrap().to_bytes();
+        let mut decoder = flate2::bufread::GzDecoder::new(&compressed[..]);
+        let mut output = Vec::new();
+        decoder.read_to_end(&mut output).unwrap();
+        assert!(decoder.into_inner().is_empty(), "the body is a single gzip member");
+        output
     }
 
     fn objects(count: usize) -> Vec<Bytes> {
@@ -285,19 +285,21 @@ mod tests {
         for count in [0, 1, 300] {
             let mut objects = objects(count);
             let lists = [list(7, &objects), list(12345, &objects)];
-            let rests = lists.clone().map(Rest::join);
-            assert!(Arc::ptr_eq(&rests[0], &rests[1]));
+            let tails = lists.clone().map(SharedTail::join);
+            assert!(Arc::ptr_eq(&tails[0], &tails[1]));
             for list in &lists {
                 // Two concurrent readers reuse each other's compressed chunks.
-                let (one, other) =
-                    tokio::join!(unpacked(joined(list.clone())), unpacked(joined(list.clone())));
-                assert_eq!(one, Chunk::join(list));
-                assert_eq!(other, one);
+                let (left, right) = tokio::join!(
+                    decompress(compress_shared(list.clone())),
+                    decompress(compress_shared(list.clone()))
+                );
+                assert_eq!(left, Chunk::join(list));
+                assert_eq!(right, left);
             }
             if let Some(object) = objects.last_mut() {
                 *object = Bytes::copy_from_slice(object);
                 assert!(
-                    !Arc::ptr_eq(&rests[0], &Rest::join(list(7, &objects))),
+                    !Arc::ptr_eq(&tails[0], &SharedTail::join(list(7, &objects))),
                     "a list with a different object buffer must not share compression"
                 );
             }
@@ -307,10 +309,10 @@ mod tests {
     #[tokio::test]
     async fn client_disconnect_does_not_affect_shared_compression() {
         let list = list(7, &objects(300));
-        let mut gone = joined(list.clone());
-        assert!(gone.frame().await.unwrap().is_ok());
-        let stays = joined(list.clone());
-        drop(gone);
-        assert_eq!(unpacked(stays).await, Chunk::join(&list));
+        let mut disconnected = compress_shared(list.clone());
+        assert!(disconnected.frame().await.unwrap().is_ok());
+        let connected = compress_shared(list.clone());
+        drop(disconnected);
+        assert_eq!(decompress(connected).await, Chunk::join(&list));
     }
 }

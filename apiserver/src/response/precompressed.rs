@@ -16,7 +16,7 @@ use hyper::body::{Frame, SizeHint};
 use super::{Body, BodyError, gzip};
 
 /// Bytes decompressed at a time, which bounds the memory held for a stalled client.
-const PIECE_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 /// A gzip-compressed body.
 pub struct Precompressed {
@@ -38,33 +38,36 @@ impl Precompressed {
 
     /// Whether the body should be sent compressed for this request.
     #[must_use]
-    pub fn suits(&self, request: &HeaderMap) -> bool {
+    pub fn should_send_compressed(&self, request: &HeaderMap) -> bool {
         gzip::should_compress(request, self.length as u64)
     }
 
-    /// Sets the compressed bytes as the body of `answer`.
+    /// Sets the compressed bytes as the body of `response`.
     #[must_use]
-    pub fn as_body_of(&self, answer: Response<Body>) -> Response<Body> {
-        let mut answer = answer.map(|_| super::full(self.bytes.clone()));
-        gzip::announce(answer.headers_mut());
-        answer
+    pub fn set_compressed_body(&self, response: Response<Body>) -> Response<Body> {
+        let mut response = response.map(|_| super::full(self.bytes.clone()));
+        gzip::set_headers(response.headers_mut());
+        response
     }
 
     /// Returns a body that decompresses as it streams.
     #[must_use]
-    pub fn unpacked(&self) -> Body {
-        Unpacked { decoder: GzDecoder::new(self.bytes.clone().reader()), left: self.length }
-            .boxed_unsync()
+    pub fn decompressed_body(&self) -> Body {
+        DecompressingBody {
+            decoder: GzDecoder::new(self.bytes.clone().reader()),
+            remaining_bytes: self.length,
+        }
+        .boxed_unsync()
     }
 }
 
-struct Unpacked {
+struct DecompressingBody {
     decoder: GzDecoder<Reader<Bytes>>,
     /// Remaining uncompressed bytes.
-    left: usize,
+    remaining_bytes: usize,
 }
 
-impl http_body::Body for Unpacked {
+impl http_body::Body for DecompressingBody {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -75,8 +78,8 @@ impl http_body::Body for Unpacked {
         if self.is_end_stream() {
             return Poll::Ready(None);
         }
-        let mut chunk = vec![0; self.left.min(PIECE_BYTES)];
-        self.left -= chunk.len();
+        let mut chunk = vec![0; self.remaining_bytes.min(CHUNK_BYTES)];
+        self.remaining_bytes -= chunk.len();
         Poll::Ready(Some(
             self.decoder
                 .read_exact(&mut chunk)
@@ -86,10 +89,10 @@ impl http_body::Body for Unpacked {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.left == 0
+        self.remaining_bytes == 0
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left as u64)
+        SizeHint::with_exact(self.remaining_bytes as u64)
     }
 }

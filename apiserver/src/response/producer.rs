@@ -34,17 +34,17 @@ impl Outbox {
     /// The body of the chunks that `producer` sends to this outbox. Dropping it cancels the
     /// producer.
     pub fn into_body(self, producer: impl Future<Output = ()> + Send + 'static) -> Body {
-        Produced { producer: Some(Box::pin(producer)), outbox: self }.boxed_unsync()
+        ProducerBody { producer: Some(Box::pin(producer)), outbox: self }.boxed_unsync()
     }
 }
 
-struct Produced<F> {
+struct ProducerBody<F> {
     /// `None` once it has finished.
     producer: Option<Pin<Box<F>>>,
     outbox: Outbox,
 }
 
-impl<F: Future<Output = ()>> http_body::Body for Produced<F> {
+impl<F: Future<Output = ()>> http_body::Body for ProducerBody<F> {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -69,15 +69,15 @@ mod tests {
     async fn every_chunk_arrives_in_order() {
         let outbox = Outbox::default();
         let body = outbox.clone().into_body(async move {
-            for number in 0..=u8::MAX {
-                outbox.send(vec![number].into()).await;
-                if number % 200 == 0 {
+            for index in 0..=u8::MAX {
+                outbox.send(vec![index].into()).await;
+                if index % 200 == 0 {
                     tokio::task::yield_now().await;
                 }
             }
         });
         assert_eq!(
-            body.collect().await.ok().map(|all| all.to_bytes()),
+            body.collect().await.ok().map(|collected| collected.to_bytes()),
             Some((0..=u8::MAX).collect())
         );
     }

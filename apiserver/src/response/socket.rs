@@ -10,7 +10,7 @@ use tokio_tungstenite::{
 const MESSAGE_BYTES_MAX: usize = 4096;
 /// Write buffer limit, larger than any event. Without it, pongs to a client that does not read
 /// would accumulate without bound.
-const WAITING_BYTES_MAX: usize = 32 << 20;
+const WRITE_BUFFER_BYTES_MAX: usize = 32 << 20;
 
 /// Wraps an upgraded connection as the server side of a WebSocket.
 pub async fn open<S: AsyncRead + AsyncWrite + Unpin>(connection: S) -> WebSocketStream<S> {
@@ -18,7 +18,7 @@ pub async fn open<S: AsyncRead + AsyncWrite + Unpin>(connection: S) -> WebSocket
         .read_buffer_size(MESSAGE_BYTES_MAX)
         .max_frame_size(Some(MESSAGE_BYTES_MAX))
         .max_message_size(Some(MESSAGE_BYTES_MAX))
-        .max_write_buffer_size(WAITING_BYTES_MAX);
+        .max_write_buffer_size(WRITE_BUFFER_BYTES_MAX);
     WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await
 }
 
@@ -28,7 +28,7 @@ mod tests {
     use tokio_tungstenite::tungstenite::{Error, Message};
 
     use super::*;
-    use crate::testing::damage::damaged;
+    use crate::testing::corruption::corrupted_copies;
 
     /// A client frame with an all-zero mask.
     fn frame(kind: u8, contents: &[u8]) -> Vec<u8> {
@@ -55,10 +55,10 @@ mod tests {
 
     #[tokio::test]
     async fn oversized_message_is_rejected_even_if_fragmented() {
-        let most = vec![0; MESSAGE_BYTES_MAX];
-        assert_eq!(decode_messages(&frame(0x82, &most)).await.0, [MESSAGE_BYTES_MAX]);
-        let announced = frame(0x82, &vec![0; MESSAGE_BYTES_MAX + 1])[..8].to_vec();
-        for data in [announced, [frame(0x02, &most), frame(0x00, b"x")].concat()] {
+        let largest = vec![0; MESSAGE_BYTES_MAX];
+        assert_eq!(decode_messages(&frame(0x82, &largest)).await.0, [MESSAGE_BYTES_MAX]);
+        let oversized_header = frame(0x82, &vec![0; MESSAGE_BYTES_MAX + 1])[..8].to_vec();
+        for data in [oversized_header, [frame(0x02, &largest), frame(0x00, b"x")].concat()] {
             let end = decode_messages(&data).await.1;
             assert!(matches!(end, Some(Error::Capacity(_))), "{end:?}");
         }
@@ -73,7 +73,7 @@ mod tests {
                 .await
                 .is_ok()
         );
-        assert!(socket.send(Message::binary(vec![0_u8; WAITING_BYTES_MAX])).await.is_err());
+        assert!(socket.send(Message::binary(vec![0_u8; WRITE_BUFFER_BYTES_MAX])).await.is_err());
     }
 
     #[tokio::test]
@@ -86,7 +86,7 @@ mod tests {
         ];
         let valid = [frames.concat(), frame(0x88, b"\x03\xe8bye")].concat();
         assert_eq!(decode_messages(&valid).await.0, [6, 133]);
-        for data in damaged(&valid, 2000) {
+        for data in corrupted_copies(&valid, 2000) {
             assert!(decode_messages(&data).await.0.iter().sum::<usize>() <= data.len(), "{data:?}");
         }
     }

@@ -52,9 +52,9 @@ use crate::{
 };
 
 /// How long a client may take to complete the TLS handshake.
-const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client may take to send a request's headers.
-const HEADER_DEADLINE: Duration = Duration::from_secs(30);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Idle time after which a connection is shut down gracefully, as in kube-apiserver. Clients
 /// normally close idle connections sooner.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -68,10 +68,10 @@ const HEADER_BYTES_MAX: u32 = 1 << 20;
 const STREAMS_MAX: u32 = 1000;
 /// HTTP/2 connection window, as in kube-apiserver. The unread bodies of queued requests must not
 /// block executing requests.
-const WAITING_BYTES_MAX: u32 = 25 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 25 << 20;
 /// How long a connection outlives its client's identity, so that running requests, such as the
 /// revocation itself, can finish.
-const WITHDRAWAL_GRACE: Duration = Duration::from_millis(500);
+const INVALID_IDENTITY_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Replaces the identity of a client whose certificate expired or was revoked, or whose CA was
 /// removed, after the handshake.
 static UNTRUSTED: Peer = Peer { user: None, is_front_proxy: false, is_untrusted: true, ends: None };
@@ -95,7 +95,7 @@ pub(super) async fn serve(
 ) {
     let config = Arc::clone(&tls.borrow().config);
     let Ok(Ok(stream)) =
-        tokio::time::timeout(HANDSHAKE_DEADLINE, certificate::accept(config, stream)).await
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, certificate::accept(config, stream)).await
     else {
         return;
     };
@@ -107,17 +107,24 @@ pub(super) async fn serve(
         server.handle.server().revocations.subscribe(),
     );
     let client = identity.verify();
-    let calls = RequestExecutor::default();
-    let leaving = shutdown.child_token();
-    let session = Session { server, client, address, calls, leaving, is_withdrawn: Arc::default() };
+    let executor = RequestExecutor::default();
+    let graceful_shutdown = shutdown.child_token();
+    let session = Session {
+        server,
+        client,
+        address,
+        executor,
+        graceful_shutdown,
+        is_identity_invalid: Arc::default(),
+    };
     let client = session.client.clone();
-    let leaving = session.leaving.clone();
-    let is_withdrawn = Arc::clone(&session.is_withdrawn);
+    let graceful_shutdown = session.graceful_shutdown.clone();
+    let is_identity_invalid = Arc::clone(&session.is_identity_invalid);
     let stream = Interruptible::new(stream, async move {
         identity.changed(client).await;
-        is_withdrawn.store(true, Ordering::Relaxed);
-        leaving.cancel();
-        tokio::time::sleep(WITHDRAWAL_GRACE).await;
+        is_identity_invalid.store(true, Ordering::Relaxed);
+        graceful_shutdown.cancel();
+        tokio::time::sleep(INVALID_IDENTITY_GRACE_PERIOD).await;
     });
     serve_http(stream, session, IDLE_TIMEOUT).await;
 }
@@ -127,35 +134,35 @@ struct Session {
     server: Server,
     client: Peer,
     /// Set once the certificate does not identify `client` any more.
-    is_withdrawn: Arc<AtomicBool>,
+    is_identity_invalid: Arc<AtomicBool>,
     address: Option<SocketAddr>,
-    calls: RequestExecutor,
+    executor: RequestExecutor,
     /// Triggers graceful shutdown of this connection. A child of the server's shutdown token.
-    leaving: CancellationToken,
+    graceful_shutdown: CancellationToken,
 }
 
 /// Serves HTTP until the connection closes, is shut down, or has no request for `idle_timeout`.
 async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    conversation: Session,
+    session: Session,
     idle_timeout: Duration,
 ) {
-    let conversation = Arc::new(conversation);
-    let calls = conversation.calls.clone();
-    let leaving = conversation.leaving.clone();
+    let session = Arc::new(session);
+    let executor = session.executor.clone();
+    let graceful_shutdown = session.graceful_shutdown.clone();
     let service = service_fn(move |request| {
-        let conversation = Arc::clone(&conversation);
-        let turn = conversation.calls.begin();
+        let session = Arc::clone(&session);
+        let guard = session.executor.start_request();
         // Boxed because hyper moves the future several times.
         Box::pin(async move {
-            Ok::<_, Infallible>(TrackedBody::wrap(turn, conversation.answer(request).await))
+            Ok::<_, Infallible>(TrackedBody::wrap(guard, session.handle(request).await))
         })
     });
-    let mut builder = auto::Builder::new(calls.clone());
+    let mut builder = auto::Builder::new(executor.clone());
     builder
         .http1()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_DEADLINE)
+        .header_read_timeout(HEADER_TIMEOUT)
         .max_headers(HEADERS_MAX)
         .max_buf_size(HEADER_BYTES_MAX as usize);
     builder
@@ -163,14 +170,14 @@ async fn serve_http(
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(HEADER_BYTES_MAX)
-        .initial_connection_window_size(WAITING_BYTES_MAX)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .keep_alive_interval(Some(Duration::from_secs(30)));
     let stream = CoalescingIo::new(stream);
     let serving = builder.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service);
     tokio::pin!(serving);
     let mut has_yielded = false;
-    let turns = poll_fn(|context| {
-        has_yielded = calls.should_yield() && !has_yielded;
+    let driver = poll_fn(|context| {
+        has_yielded = executor.should_yield() && !has_yielded;
         if has_yielded {
             context.waker().wake_by_ref();
             return Poll::Pending;
@@ -178,58 +185,64 @@ async fn serve_http(
         stream.poll_turn(serving.as_mut(), context)
     });
     tokio::select! {
-        _ = turns => return,
-        () = leaving.cancelled() => {}
-        () = calls.idle(idle_timeout) => {}
+        _ = driver => return,
+        () = graceful_shutdown.cancelled() => {}
+        () = executor.wait_until_idle(idle_timeout) => {}
     }
     serving.as_mut().graceful_shutdown();
     tokio::select! {
         _ = poll_fn(|context| stream.poll_turn(serving.as_mut(), context)) => {}
         // Force-close the connection if the client ignores the graceful shutdown.
-        () = calls.idle(idle_timeout) => {}
+        () = executor.wait_until_idle(idle_timeout) => {}
     }
 }
 
 impl Session {
-    async fn answer(&self, mut request: Request<Incoming>) -> Response<Body> {
+    async fn handle(&self, mut request: Request<Incoming>) -> Response<Body> {
         let settings = &self.server.handle.server().options.settings;
         let chance = settings.goaway_chance;
         if chance > 0.0 && request.version() == http::Version::HTTP_2 && rand::random_bool(chance) {
-            self.leaving.cancel();
+            self.graceful_shutdown.cancel();
         }
         let is_head = request.method() == Method::HEAD;
         let id = audit::identify(request.headers_mut());
-        let origin = settings.origins.of(request.headers());
+        let origin = settings.origins.allowed_origin(request.headers());
         // CORS preflight requests carry no credentials.
         let is_preflight = origin.is_some() && request.method() == Method::OPTIONS;
-        let mut answer =
-            if is_preflight { response::nothing() } else { self.authenticated(request).await };
+        let mut response = if is_preflight {
+            response::no_content()
+        } else {
+            self.authenticate_and_dispatch(request).await
+        };
         if let Some(origin) = origin {
-            cors::allow(answer.headers_mut(), origin);
+            cors::add_headers(response.headers_mut(), origin);
         }
-        audit::set_audit_id(&mut answer, id);
+        audit::set_audit_id(&mut response, id);
         if let Some(value) = &settings.transport_security {
-            answer
+            response
                 .headers_mut()
                 .entry(http::header::STRICT_TRANSPORT_SECURITY)
                 .or_insert_with(|| value.clone());
         }
         if is_head {
-            response::leave_out_contents(&mut answer);
+            response::strip_body(&mut response);
         }
-        answer
+        response
     }
 
-    async fn authenticated(&self, mut request: Request<Incoming>) -> Response<Body> {
+    async fn authenticate_and_dispatch(&self, mut request: Request<Incoming>) -> Response<Body> {
         let server = self.server.handle.server();
         let now = Timestamp::now();
-        let client =
-            if self.is_withdrawn.load(Ordering::Relaxed) { &UNTRUSTED } else { &self.client };
+        let client = if self.is_identity_invalid.load(Ordering::Relaxed) {
+            &UNTRUSTED
+        } else {
+            &self.client
+        };
         if self.client.has_ended(now) {
             // Force a reconnect, so that the client can present a renewed certificate.
-            self.leaving.cancel();
+            self.graceful_shutdown.cancel();
         }
-        let found = server
+        let authenticated = server
             .authenticator
             .authenticate(client, request.uri().path(), request.headers(), now)
             .await;
@@ -237,8 +250,8 @@ impl Session {
         let reject = |status: &Status| {
             if is_grpc { grpc::error_response(status) } else { response::status(status) }
         };
-        let Authenticated { user, warning, notes, credential } = match found {
-            Ok(found) => found,
+        let Authenticated { user, warning, notes: annotations, credential } = match authenticated {
+            Ok(authenticated) => authenticated,
             Err(status) => {
                 let info = RequestInfo::parse(request.method(), request.uri());
                 server.record_unauthenticated(
@@ -261,13 +274,13 @@ impl Session {
         let lifetime =
             ending.and_then(|_| server.stream_lifetime(request.headers(), &user, credential));
         server.authenticator.clear_headers(request.headers_mut());
-        let mut answer = match lifetime.zip(ending) {
-            None => self.answer_user(user, notes, info, request).await,
+        let mut response = match lifetime.zip(ending) {
+            None => self.dispatch(user, annotations, info, request).await,
             Some((lifetime, ending)) => {
                 request.extensions_mut().insert(lifetime.clone());
                 match lifetime
                     .clone()
-                    .run(Box::pin(self.answer_user(user, notes, info, request)))
+                    .run(Box::pin(self.dispatch(user, annotations, info, request)))
                     .await
                 {
                     Some(response) => response.map(|body| lifetime.limit(body, ending)),
@@ -276,29 +289,29 @@ impl Session {
             }
         };
         if let Some(warning) = warning {
-            warnings::write(answer.headers_mut(), &[warning]);
+            warnings::write(response.headers_mut(), &[warning]);
         }
-        answer
+        response
     }
 
     /// `info` is `None` for a gRPC call.
-    async fn answer_user(
+    async fn dispatch(
         &self,
         user: Arc<UserInfo>,
-        notes: EarlyAnnotations,
+        annotations: EarlyAnnotations,
         info: Option<RequestInfo>,
         mut request: Request<Incoming>,
     ) -> Response<Body> {
         let Server { handle, grpc, component } = &self.server;
         let Some(info) = info else {
-            request.extensions_mut().insert(notes);
+            request.extensions_mut().insert(annotations);
             if let Some(address) = self.address {
                 request.extensions_mut().insert(address);
             }
             return grpc.call(user, request).await;
         };
         if let Some(component) = component {
-            return Box::pin(component.answer(handle.server(), &user, &info, request.headers()))
+            return Box::pin(component.handle(handle.server(), &user, &info, request.headers()))
                 .await;
         }
         let (head, body) = request.into_parts();
@@ -307,7 +320,7 @@ impl Session {
         }
         let mut call = Call::new(user, info, head, self.address.map(|address| address.ip()));
         *call.unread_body.get_mut() = Some(body);
-        handle.server().handle(call, notes).await
+        handle.server().handle(call, annotations).await
     }
 }
 

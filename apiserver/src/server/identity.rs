@@ -51,27 +51,27 @@ struct Subject {
 pub(super) struct ClientIdentity {
     chain: Vec<CertificateDer<'static>>,
     subject: Option<Subject>,
-    connected: UnixTime,
+    connected_at: UnixTime,
     tls: watch::Receiver<Tls>,
     revocations: watch::Receiver<Revocations>,
     /// The subject's entry in `revocations` at the last verification.
-    earliest: Option<Timestamp>,
+    revocation_cutoff: Option<Timestamp>,
 }
 
 impl ClientIdentity {
     pub(super) fn new(
         chain: Vec<CertificateDer<'static>>,
-        connected: UnixTime,
+        connected_at: UnixTime,
         tls: watch::Receiver<Tls>,
         revocations: watch::Receiver<Revocations>,
     ) -> Self {
         Self {
             subject: chain.first().and_then(subject),
             chain,
-            connected,
+            connected_at,
             tls,
             revocations,
-            earliest: None,
+            revocation_cutoff: None,
         }
     }
 
@@ -82,22 +82,24 @@ impl ClientIdentity {
     /// Verifies the chain against the current CAs and revocations. A revoked certificate counts as
     /// an untrusted one.
     pub(super) fn verify(&mut self) -> Peer {
-        self.earliest = self.earliest_not_before();
+        self.revocation_cutoff = self.earliest_not_before();
         let clients = self.tls.borrow().clients.clone();
-        match self.subject.as_ref().map(|subject| subject.not_before).zip(self.earliest) {
-            Some((not_before, earliest)) if not_before < earliest => {
-                Peer { user: None, is_untrusted: true, ..clients.peer(&self.chain, self.connected) }
-            }
+        match self.subject.as_ref().map(|subject| subject.not_before).zip(self.revocation_cutoff) {
+            Some((not_before, earliest)) if not_before < earliest => Peer {
+                user: None,
+                is_untrusted: true,
+                ..clients.peer(&self.chain, self.connected_at)
+            },
             // The issuer could not backdate this certificate, and its clock may be ahead of this
             // server's.
             Some((not_before, earliest)) if not_before == earliest => {
                 let seconds = self
-                    .connected
+                    .connected_at
                     .as_secs()
                     .max(u64::try_from(not_before.as_second()).unwrap_or_default());
                 clients.peer(&self.chain, UnixTime::since_unix_epoch(Duration::from_secs(seconds)))
             }
-            _ => clients.peer(&self.chain, self.connected),
+            _ => clients.peer(&self.chain, self.connected_at),
         }
     }
 
@@ -112,7 +114,8 @@ impl ClientIdentity {
                 Ok(()) = self.revocations.changed() => false,
                 () = streams::sleep_until(expiry) => return,
             };
-            if (has_new_cas || self.earliest_not_before() != self.earliest) && self.verify() != peer
+            if (has_new_cas || self.earliest_not_before() != self.revocation_cutoff)
+                && self.verify() != peer
             {
                 return;
             }
@@ -138,10 +141,10 @@ mod tests {
     use super::*;
     use crate::{
         auth::certificate::{Serving, server_config},
-        testing::extension::Authority,
+        testing::extension::TestCa,
     };
 
-    fn trusting(pem: &str) -> Tls {
+    fn tls_with_ca(pem: &str) -> Tls {
         let resolver = Arc::new(rustls::server::ResolvesServerCertUsingSni::new());
         server_config(
             Some(pem.as_bytes()),
@@ -153,14 +156,18 @@ mod tests {
 
     #[tokio::test]
     async fn identity_ends_when_its_certificate_expires() {
-        let ca = Authority::new();
-        let list = watch::Sender::new(Revocations::default());
-        for (trusted, ends) in [(&ca, true), (&Authority::new(), false)] {
-            let tls = watch::Sender::new(trusting(&trusted.certificate));
+        let ca = TestCa::new();
+        let revocations = watch::Sender::new(Revocations::default());
+        for (trusted, ends) in [(&ca, true), (&TestCa::new(), false)] {
+            let tls = watch::Sender::new(tls_with_ca(&trusted.certificate));
             let chain =
                 vec![CertificateDer::from_pem_slice(&ca.sign("carol", &[]).certificate).unwrap()];
-            let mut identity =
-                ClientIdentity::new(chain, UnixTime::now(), tls.subscribe(), list.subscribe());
+            let mut identity = ClientIdentity::new(
+                chain,
+                UnixTime::now(),
+                tls.subscribe(),
+                revocations.subscribe(),
+            );
             let peer = Peer { ends: Some(Timestamp::UNIX_EPOCH), ..identity.verify() };
             assert_eq!(identity.changed(peer).now_or_never().is_some(), ends);
         }
@@ -168,14 +175,14 @@ mod tests {
 
     #[tokio::test]
     async fn identity_ends_with_its_revocation_or_its_ca() {
-        let ca = Authority::new();
-        let next_ca = Authority::new();
-        let tls = watch::Sender::new(trusting(&ca.certificate));
-        let list = watch::Sender::new(Revocations::default());
+        let ca = TestCa::new();
+        let next_ca = TestCa::new();
+        let tls = watch::Sender::new(tls_with_ca(&ca.certificate));
+        let revocations = watch::Sender::new(Revocations::default());
         let connect = |user: &str, time: UnixTime| {
             let chain =
                 vec![CertificateDer::from_pem_slice(&ca.sign(user, &[]).certificate).unwrap()];
-            ClientIdentity::new(chain, time, tls.subscribe(), list.subscribe())
+            ClientIdentity::new(chain, time, tls.subscribe(), revocations.subscribe())
         };
         let [mut carol, mut dave] = ["carol", "dave"].map(|user| {
             let mut identity = connect(user, UnixTime::now());
@@ -183,24 +190,27 @@ mod tests {
             assert!(peer.user.is_some());
             Box::pin(identity.changed(peer))
         });
-        list.send_modify(|list| list.insert(Revocation::new("carol", None, Timestamp::now())));
+        revocations.send_modify(|revocations| {
+            revocations.insert(Revocation::new("carol", None, Timestamp::now()))
+        });
         assert!(carol.as_mut().now_or_never().is_some());
-        let refused = connect("carol", UnixTime::now()).verify();
-        assert!(refused.user.is_none() && refused.is_untrusted);
+        let rejected = connect("carol", UnixTime::now()).verify();
+        assert!(rejected.user.is_none() && rejected.is_untrusted);
 
         let mut early = connect("erin", UnixTime::since_unix_epoch(Duration::ZERO));
         assert!(early.verify().user.is_none(), "the certificate is not valid yet");
         let cutoff =
             early.subject.as_ref().unwrap().not_before - jiff::SignedDuration::from_secs(1);
-        list.send_modify(|list| list.insert(Revocation::new("erin", None, cutoff)));
+        revocations
+            .send_modify(|revocations| revocations.insert(Revocation::new("erin", None, cutoff)));
         assert!(
             early.verify().user.is_some(),
             "a replacement works on a server whose clock is behind"
         );
 
-        tls.send_replace(trusting(&format!("{}{}", ca.certificate, next_ca.certificate)));
+        tls.send_replace(tls_with_ca(&format!("{}{}", ca.certificate, next_ca.certificate)));
         assert!(dave.as_mut().now_or_never().is_none());
-        tls.send_replace(trusting(&next_ca.certificate));
+        tls.send_replace(tls_with_ca(&next_ca.certificate));
         assert!(dave.as_mut().now_or_never().is_some());
     }
 }

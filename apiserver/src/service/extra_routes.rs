@@ -34,14 +34,14 @@ pub trait ExtraRoutes: Send + Sync {
 }
 
 impl ApiServer {
-    pub(super) async fn extra_route(
+    pub(super) async fn handle_extra_route(
         &self,
         routes: &dyn ExtraRoutes,
         call: &mut Call,
     ) -> Result<Response<Body>, Status> {
         if !routes.is_public(&call.info.path) {
             self.authorize_call(call).await?;
-            self.receive(call).await?;
+            self.read_body(call).await?;
         }
         if let Some(wait) = routes.long_poll(call) {
             let body = response::stream(wait.map(|()| Bytes::from_static(b"null")).into_stream());

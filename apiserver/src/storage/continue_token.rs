@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 
 const VERSION: &str = "meta.k8s.io/v1";
 /// Sentinel revision for the current state.
-const NOW: i64 = -1;
+const LATEST_REVISION: i64 = -1;
 /// Maximum token length. A longer token cannot hold a valid key.
 const TOKEN_BYTES_MAX: usize = 4096;
 
 #[derive(Serialize, Deserialize)]
-struct Wire {
+struct TokenPayload {
     #[serde(rename = "v", default)]
     version: String,
     #[serde(rename = "rv", default)]
@@ -37,8 +37,12 @@ pub struct Token {
 #[must_use]
 pub fn encode(prefix: &str, start: &str, revision: Option<i64>) -> String {
     let start = start.strip_prefix(prefix).unwrap_or(start).to_owned();
-    let wire = Wire { version: VERSION.into(), revision: revision.unwrap_or(NOW), start };
-    BASE64_URL_SAFE_NO_PAD.encode(serde_json::to_vec(&wire).unwrap_or_default())
+    let payload = TokenPayload {
+        version: VERSION.into(),
+        revision: revision.unwrap_or(LATEST_REVISION),
+        start,
+    };
+    BASE64_URL_SAFE_NO_PAD.encode(serde_json::to_vec(&payload).unwrap_or_default())
 }
 
 /// Decodes a token for a list of the keys under `prefix`.
@@ -46,31 +50,32 @@ pub fn encode(prefix: &str, start: &str, revision: Option<i64>) -> String {
 /// # Errors
 /// 400, with the same messages as Kubernetes.
 pub fn decode(text: &str, prefix: &str) -> Result<Token, Status> {
-    let refuse = |why: &str| {
-        Status::bad_request(format!("invalid continue token: continue key is not valid: {why}"))
+    let invalid = |reason: &str| {
+        Status::bad_request(format!("invalid continue token: continue key is not valid: {reason}"))
     };
     if text.len() > TOKEN_BYTES_MAX {
-        return Err(refuse("it is too long"));
+        return Err(invalid("it is too long"));
     }
-    let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|error| refuse(&error.to_string()))?;
-    let wire: Wire = serde_json::from_slice(&bytes).map_err(|error| refuse(&error.to_string()))?;
-    if wire.version != VERSION {
-        let message = format!("server does not recognize this encoded version {}", wire.version);
-        return Err(refuse(&message));
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|error| invalid(&error.to_string()))?;
+    let payload: TokenPayload =
+        serde_json::from_slice(&bytes).map_err(|error| invalid(&error.to_string()))?;
+    if payload.version != VERSION {
+        let message = format!("server does not recognize this encoded version {}", payload.version);
+        return Err(invalid(&message));
     }
-    if wire.revision == 0 {
-        return Err(refuse("incorrect encoded start resourceVersion (version meta.k8s.io/v1)"));
+    if payload.revision == 0 {
+        return Err(invalid("incorrect encoded start resourceVersion (version meta.k8s.io/v1)"));
     }
-    if wire.start.is_empty() {
-        return Err(refuse("encoded start key empty (version meta.k8s.io/v1)"));
+    if payload.start.is_empty() {
+        return Err(invalid("encoded start key empty (version meta.k8s.io/v1)"));
     }
-    let start = wire.start.strip_prefix('/').unwrap_or(&wire.start);
+    let start = payload.start.strip_prefix('/').unwrap_or(&payload.start);
     if start.split('/').any(|part| matches!(part, "" | "." | "..")) {
-        return Err(refuse(start));
+        return Err(invalid(start));
     }
     Ok(Token {
         start: format!("{prefix}{start}"),
-        revision: (wire.revision > 0).then_some(wire.revision),
+        revision: (payload.revision > 0).then_some(payload.revision),
     })
 }
 
@@ -122,12 +127,12 @@ mod tests {
 
     #[test]
     fn corrupt_token_is_rejected_or_stays_within_prefix() {
-        use crate::testing::damage::damaged;
+        use crate::testing::corruption::corrupted_copies;
         let valid = encode(PREFIX, "a./.b/..c/d\0", Some(10));
-        let outside = damaged(valid.as_bytes(), 2000)
+        let outside = corrupted_copies(valid.as_bytes(), 2000)
             .into_iter()
             .map(|text| String::from_utf8_lossy(&text).into_owned());
-        let inside = damaged(&BASE64_URL_SAFE_NO_PAD.decode(&valid).unwrap(), 5000);
+        let inside = corrupted_copies(&BASE64_URL_SAFE_NO_PAD.decode(&valid).unwrap(), 5000);
         for text in outside.chain(inside.iter().map(|json| BASE64_URL_SAFE_NO_PAD.encode(json))) {
             match decode(&text, PREFIX) {
                 Ok(Token { start, revision }) => {

@@ -11,14 +11,14 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Maximum time that a lease is reused for new Events. Reuse is also capped at 5% of the TTL.
-const SHARED_MAX: Duration = Duration::from_secs(60);
+const REUSE_DURATION_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of Events per lease. They are all deleted in one write when the lease expires.
 const EVENTS_MAX: u32 = 1000;
 
 /// Grants and reuses store leases for Events.
 #[derive(Debug)]
 pub struct EventLeases {
-    life: Duration,
+    event_ttl: Duration,
     last: Mutex<Option<Lease>>,
 }
 
@@ -26,20 +26,20 @@ pub struct EventLeases {
 struct Lease {
     id: i64,
     /// Until this time, the lease still covers a full Event TTL.
-    good_until: Instant,
-    events: u32,
+    reusable_until: Instant,
+    event_count: u32,
 }
 
 impl EventLeases {
-    /// `life` is the Event TTL. Zero disables expiry.
+    /// `event_ttl` is the Event TTL. Zero disables expiry.
     #[must_use]
-    pub fn new(life: Duration) -> Self {
-        Self { life, last: Mutex::default() }
+    pub fn new(event_ttl: Duration) -> Self {
+        Self { event_ttl, last: Mutex::default() }
     }
 
     /// Returns the ID of a lease that covers a full Event TTL, or 0 if expiry is disabled.
-    pub async fn next(&self, kv: &dyn Kv) -> Result<i64, Error> {
-        if self.life.is_zero() {
+    pub async fn lease_id(&self, kv: &dyn Kv) -> Result<i64, Error> {
+        if self.event_ttl.is_zero() {
             return Ok(0);
         }
         let now = Instant::now();
@@ -47,16 +47,17 @@ impl EventLeases {
             .last
             .lock()
             .as_mut()
-            .filter(|lease| now < lease.good_until && lease.events < EVENTS_MAX)
+            .filter(|lease| now < lease.reusable_until && lease.event_count < EVENTS_MAX)
         {
-            lease.events += 1;
+            lease.event_count += 1;
             return Ok(lease.id);
         }
         // Lease TTLs are whole seconds.
-        let shared = Duration::from_secs(self.life.as_secs() / 20).min(SHARED_MAX);
-        let ttl = (self.life + shared).as_secs().cast_signed();
+        let reuse_period =
+            Duration::from_secs(self.event_ttl.as_secs() / 20).min(REUSE_DURATION_MAX);
+        let ttl = (self.event_ttl + reuse_period).as_secs().cast_signed();
         let id = kv.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await?.id;
-        *self.last.lock() = Some(Lease { id, good_until: now + shared, events: 1 });
+        *self.last.lock() = Some(Lease { id, reusable_until: now + reuse_period, event_count: 1 });
         Ok(id)
     }
 }
@@ -68,6 +69,6 @@ mod tests {
     #[tokio::test]
     async fn zero_ttl_grants_no_lease() {
         let kv = crate::testing::options().kv;
-        assert_eq!(EventLeases::new(Duration::ZERO).next(&*kv).await.ok(), Some(0));
+        assert_eq!(EventLeases::new(Duration::ZERO).lease_id(&*kv).await.ok(), Some(0));
     }
 }

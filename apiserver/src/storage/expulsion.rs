@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{
-    Condition, Outcome, Storage, keys,
+    Condition, Mutation, Storage, keys,
     write::{delete, put},
 };
 
@@ -40,7 +40,7 @@ impl Storage {
 
     /// A precondition for the creation of a Node that fails if the node is expelled, however stale
     /// the cache is.
-    pub fn unless_expelled(&self, node: &str) -> Result<Condition, Status> {
+    pub fn not_expelled_condition(&self, node: &str) -> Result<Condition, Status> {
         if self.has_record(NODE, node) {
             Self::record_key(NODE, node).map(Condition::Present)
         } else {
@@ -54,11 +54,11 @@ impl Storage {
     pub(super) async fn expel_if_deleted(
         &self,
         stored: &Encoded,
-        outcome: &mut Outcome,
+        mutation: &mut Mutation,
     ) -> Result<Vec<pb::RequestOp>, Status> {
-        match outcome {
-            Outcome::Remove(node, _) => self.expel(node, meta::is_deleting(&stored.value())).await,
-            Outcome::Store(node, _) if meta::is_deleting(node) => {
+        match mutation {
+            Mutation::Remove(node, _) => self.expel(node, meta::is_deleting(&stored.value())).await,
+            Mutation::Store(node, _) if meta::is_deleting(node) => {
                 let writes = self.expel(node, meta::is_deleting(&stored.value())).await?;
                 if !writes.is_empty() {
                     // The Node stays Ready until its lease expires, but its kubelet cannot start
@@ -67,7 +67,7 @@ impl Storage {
                 }
                 Ok(writes)
             }
-            Outcome::Store(..) | Outcome::StoreBytes(_) => Ok(Vec::new()),
+            Mutation::Store(..) | Mutation::StoreBytes(_) => Ok(Vec::new()),
         }
     }
 
@@ -137,7 +137,7 @@ impl Storage {
             meta::remove(&mut secret, "resourceVersion");
         }
         let key = Self::record_key(kind, key)?;
-        Ok(put(&key, self.seal(secrets()?, &key, stored_bytes(&secret))?, 0))
+        Ok(put(&key, self.encrypt(secrets()?, &key, stored_bytes(&secret))?, 0))
     }
 }
 
@@ -151,7 +151,7 @@ mod tests {
 
     const RECORDS: &str = "/api/v1/namespaces/kube-system/secrets";
 
-    async fn admin(handle: &Handle, method: Method, path: &str, body: Value) -> Value {
+    async fn call_as_admin(handle: &Handle, method: Method, path: &str, body: Value) -> Value {
         let (code, body) = testing::call(handle, &UserInfo::apiserver(), method, path, &body).await;
         assert!(code.is_success(), "{body}");
         body
@@ -159,7 +159,8 @@ mod tests {
 
     async fn join(handle: &Handle, role: &str) {
         let record = json!({ "role": role, "secret_hash": "hash" });
-        admin(handle, Method::POST, RECORDS, records::encode(NODE, "a", &record).unwrap()).await;
+        call_as_admin(handle, Method::POST, RECORDS, records::encode(NODE, "a", &record).unwrap())
+            .await;
     }
 
     async fn register(handle: &Handle, annotations: &Value) -> u16 {
@@ -181,9 +182,9 @@ mod tests {
                 join(&handle, role).await;
             }
             assert_eq!(register(&handle, &annotations).await, 201);
-            admin(&handle, Method::DELETE, "/api/v1/nodes/a?dryRun=All", Value::Null).await;
+            call_as_admin(&handle, Method::DELETE, "/api/v1/nodes/a?dryRun=All", Value::Null).await;
             assert_eq!(register(&handle, &annotations).await, 409);
-            admin(&handle, Method::DELETE, "/api/v1/nodes", Value::Null).await;
+            call_as_admin(&handle, Method::DELETE, "/api/v1/nodes", Value::Null).await;
             assert_eq!(register(&handle, &annotations).await, expected, "{role:?} {annotations}");
         }
     }
@@ -193,19 +194,21 @@ mod tests {
         let handle = testing::server().await;
         let path = "/api/v1/nodes/a";
         let finalizers = |names: Value| json!({ "metadata": { "finalizers": names } });
-        let records =
-            async || admin(&handle, Method::GET, RECORDS, Value::Null).await["items"].take();
+        let records = async || {
+            call_as_admin(&handle, Method::GET, RECORDS, Value::Null).await["items"].take()
+        };
         join(&handle, "agent").await;
         assert_eq!(register(&handle, &json!({ JOINED_ANNOTATION: "true" })).await, 201);
-        admin(&handle, Method::PATCH, path, finalizers(json!(["example.com/inventory"]))).await;
+        call_as_admin(&handle, Method::PATCH, path, finalizers(json!(["example.com/inventory"])))
+            .await;
 
-        let node = admin(&handle, Method::DELETE, path, Value::Null).await;
+        let node = call_as_admin(&handle, Method::DELETE, path, Value::Null).await;
         assert_eq!(node["spec"]["unschedulable"], true);
         let expelled = records().await;
         assert_eq!(Revocation::from_secret(&expelled[1]).unwrap().user, "system:node:a");
 
-        admin(&handle, Method::DELETE, path, Value::Null).await;
-        admin(&handle, Method::PATCH, path, finalizers(Value::Null)).await;
+        call_as_admin(&handle, Method::DELETE, path, Value::Null).await;
+        call_as_admin(&handle, Method::PATCH, path, finalizers(Value::Null)).await;
         assert_eq!(records().await, expelled);
         assert_eq!(register(&handle, &json!({})).await, 403);
     }
@@ -214,11 +217,12 @@ mod tests {
     async fn terminating_node_that_is_still_a_member_is_expelled_by_another_deletion() {
         let handle = testing::server().await;
         let node = json!({ "metadata": { "name": "a", "finalizers": ["example.com/inventory"] } });
-        admin(&handle, Method::POST, "/api/v1/nodes", node).await;
-        admin(&handle, Method::DELETE, "/api/v1/nodes/a", Value::Null).await;
+        call_as_admin(&handle, Method::POST, "/api/v1/nodes", node).await;
+        call_as_admin(&handle, Method::DELETE, "/api/v1/nodes/a", Value::Null).await;
         join(&handle, "agent").await;
-        admin(&handle, Method::DELETE, "/api/v1/nodes/a", Value::Null).await;
-        admin(&handle, Method::GET, &format!("{RECORDS}/kontiki-expulsion-a"), Value::Null).await;
+        call_as_admin(&handle, Method::DELETE, "/api/v1/nodes/a", Value::Null).await;
+        call_as_admin(&handle, Method::GET, &format!("{RECORDS}/kontiki-expulsion-a"), Value::Null)
+            .await;
     }
 
     #[tokio::test]
@@ -229,11 +233,11 @@ mod tests {
         for _ in 0..2 {
             join(&handle, "agent").await;
             assert_eq!(register(&handle, &json!({})).await, 201);
-            let admitted = storage.unless_expelled("a").unwrap();
-            admin(&handle, Method::DELETE, "/api/v1/nodes/a", Value::Null).await;
+            let admitted = storage.not_expelled_condition("a").unwrap();
+            call_as_admin(&handle, Method::DELETE, "/api/v1/nodes/a", Value::Null).await;
             assert!(!storage.delete_if(&[admitted], "/unused").await.unwrap());
 
-            let list = admin(&handle, Method::GET, RECORDS, Value::Null).await;
+            let list = call_as_admin(&handle, Method::GET, RECORDS, Value::Null).await;
             let [expulsion, revocation] = list["items"].as_array().unwrap().as_slice() else {
                 panic!("{list}")
             };

@@ -5,11 +5,11 @@ use kontiki_store::kv::Leadership;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::limits::CUT_OFF_AFTER;
+use crate::limits::LEADER_LOSS_TIMEOUT;
 
-/// Returns a flag that is set after `CUT_OFF_AFTER` without a leader, and cleared when there is one
-/// again.
-pub fn follow(
+/// Returns a flag that is set after `LEADER_LOSS_TIMEOUT` without a leader, and cleared when there
+/// is one again.
+pub fn monitor(
     mut leadership: watch::Receiver<Leadership>,
     shutdown: CancellationToken,
 ) -> watch::Receiver<bool> {
@@ -24,12 +24,12 @@ pub fn follow(
                 lost_at.get_or_insert_with(tokio::time::Instant::now);
             }
             let waiting = lost_at.filter(|_| !*sender.borrow());
-            let too_long = waiting
-                .map(|lost_at| lost_at + CUT_OFF_AFTER)
+            let deadline = waiting
+                .map(|lost_at| lost_at + LEADER_LOSS_TIMEOUT)
                 .unwrap_or_else(tokio::time::Instant::now);
             tokio::select! {
                 changed = leadership.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep_until(too_long), if waiting.is_some() => {
+                () = tokio::time::sleep_until(deadline), if waiting.is_some() => {
                     sender.send_replace(true);
                 }
                 () = shutdown.cancelled() => return,

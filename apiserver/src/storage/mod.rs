@@ -10,7 +10,7 @@ pub mod continue_token;
 mod create;
 mod event_leases;
 mod expulsion;
-mod guard;
+mod key_claims;
 pub mod keys;
 pub mod leader_loss;
 mod quota;
@@ -31,12 +31,12 @@ use crate::{
     outbound::{Connections, loopback::Loopback},
 };
 
-pub use create::taken;
+pub use create::already_exists;
 pub use event_leases::EventLeases;
-pub use guard::{Claim, Guard, Seen};
+pub use key_claims::{Claim, KeyClaims, RangeRead};
 pub use quota::{Quota, is_store_full};
 pub use read::{ListOptions, Page, VersionMatch};
-pub use write::{Condition, Outcome, Transaction, Written};
+pub use write::{Condition, Mutation, Transaction, WriteResult};
 
 /// Access to API objects through the store and the watch caches. Cheap to clone.
 #[derive(Clone)]
@@ -50,6 +50,7 @@ pub struct Storage {
     pub event_leases: Arc<EventLeases>,
     /// Whether this member has had no leader for too long. Its data may be stale and must not be
     /// served as current.
+    #[deprecated(note = "cut_off=>leader_lost")]
     pub cut_off: watch::Receiver<bool>,
     /// Connections to conversion and admission webhooks.
     pub connections: Arc<Connections>,
@@ -59,12 +60,12 @@ pub struct Storage {
 
 impl Storage {
     /// Encrypts a value for storage under `key`, if encryption is configured.
-    fn seal(&self, resource: &Resource, key: &str, value: Bytes) -> Result<Bytes, Status> {
+    fn encrypt(&self, resource: &Resource, key: &str, value: Bytes) -> Result<Bytes, Status> {
         self.encryption.seal(resource, key, value).map_err(Status::internal_error)
     }
 
     /// Decrypts a value read from `key`, if it is encrypted.
-    fn open(&self, resource: &Resource, key: &str, stored: &Bytes) -> Result<Opened, Status> {
+    fn decrypt(&self, resource: &Resource, key: &str, stored: &Bytes) -> Result<Opened, Status> {
         self.encryption.open(resource, key, stored).map_err(Status::internal_error)
     }
 }

@@ -12,7 +12,7 @@ use kontiki_store::error::Error as StoreError;
 use super::Storage;
 
 /// The store keys of all records start with this.
-const RECORDS: &str = "/registry/secrets/kube-system/";
+const RECORD_KEY_PREFIX: &str = "/registry/secrets/kube-system/";
 
 /// Whether the store's quota applies to a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,12 +24,12 @@ pub enum Quota {
 impl Quota {
     /// Exempts revocation and expulsion records. `ClusterRecords` admission reserves their names
     /// for cluster administrators.
-    pub(super) fn of_key(key: &str) -> Self {
+    pub(super) fn for_key(key: &str) -> Self {
         let withdraws_access = |name: &str| {
             name.starts_with(revocation::SECRET_PREFIX)
                 || name.starts_with(&records::secret_name(records::EXPULSION, ""))
         };
-        if key.strip_prefix(RECORDS).is_some_and(withdraws_access) {
+        if key.strip_prefix(RECORD_KEY_PREFIX).is_some_and(withdraws_access) {
             Self::Exempt
         } else {
             Self::Enforced
@@ -72,12 +72,13 @@ mod tests {
     };
 
     const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
-    const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
+    const SERVICE_ACCOUNTS_PATH: &str = "/api/v1/namespaces/default/serviceaccounts";
 
     #[tokio::test]
     async fn full_store_accepts_only_withdrawals_of_access() {
         let store = Arc::new(FaultyStore::default());
-        let handle = testing::server_of(Options { kv: store.clone(), ..testing::options() }).await;
+        let handle =
+            testing::server_with(Options { kv: store.clone(), ..testing::options() }).await;
         let admin = UserInfo::apiserver();
         let carol = UserInfo::authenticated("carol", [""; 0]);
         let plain = |name: &str| json!({ "metadata": { "name": name } });
@@ -91,8 +92,8 @@ mod tests {
         for (path, object) in [
             (SECRETS, record(records::NODE)),
             ("/api/v1/nodes", finalized("a")),
-            (ACCOUNTS, plain("plain")),
-            (ACCOUNTS, finalized("held")),
+            (SERVICE_ACCOUNTS_PATH, plain("plain")),
+            (SERVICE_ACCOUNTS_PATH, finalized("held")),
         ] {
             assert_eq!(
                 testing::call(&handle, &admin, Method::POST, path, &object).await.0,
@@ -102,7 +103,7 @@ mod tests {
         }
 
         store.is_full.store(true, Ordering::Relaxed);
-        let held = format!("{ACCOUNTS}/held");
+        let held = format!("{SERVICE_ACCOUNTS_PATH}/held");
         let label = json!({ "metadata": { "labels": { "a": "b" } } });
         for (user, method, path, body, expected) in [
             (&admin, Method::POST, SECRETS, record("revocation"), 201),
@@ -116,7 +117,7 @@ mod tests {
                 plain("kontiki-revocation-b"),
                 500,
             ),
-            (&carol, Method::DELETE, &format!("{ACCOUNTS}/plain"), Value::Null, 200),
+            (&carol, Method::DELETE, &format!("{SERVICE_ACCOUNTS_PATH}/plain"), Value::Null, 200),
             (&carol, Method::DELETE, &held, Value::Null, 500),
             (&admin, Method::DELETE, &held, Value::Null, 200),
             (&carol, Method::PATCH, &held, label.clone(), 500),

@@ -13,19 +13,19 @@ use kontiki_store::error::Error as StoreError;
 
 use super::{Storage, continue_token, keys, store_failure};
 use crate::{
-    cache::{CachedObject, Interest, Remainder, ResourceCache, Snapshot, decode_object},
+    cache::{CachedObject, RemainingRange, ResourceCache, Snapshot, WatchScope, decode_object},
     metrics::store::timed,
 };
 
 /// How long a read waits for this member to catch up.
-const CATCH_UP_DEADLINE: Duration = Duration::from_secs(3);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The `resourceVersion` semantics of a list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum VersionMatch {
     /// A consistent read of the latest state.
     #[default]
-    Newest,
+    Latest,
     /// The cached state, at this revision or later.
     NotOlderThan(i64),
     /// The state at exactly this revision.
@@ -76,7 +76,7 @@ const INCONSISTENT_CONTINUE: &str = "The provided continue parameter is too old 
                                      time the first chunk was returned and now may show up in the \
                                      list.";
 /// Batch size for reading history when the list has a selector.
-const HISTORY_CHUNK: usize = 500;
+const HISTORY_BATCH_SIZE: usize = 500;
 
 impl Storage {
     fn cache(&self, resource: &Resource) -> Result<Arc<ResourceCache>, Status> {
@@ -90,12 +90,17 @@ impl Storage {
     ///
     /// # Errors
     /// 429, as in kube-apiserver, which clients retry automatically.
-    pub async fn filled(&self) -> Result<(), Status> {
+    pub async fn wait_for_initial_sync(&self) -> Result<(), Status> {
         if self.caches.current_revision() > 0 {
             return Ok(());
         }
-        let mut seen = self.caches.revision();
-        match tokio::time::timeout(CATCH_UP_DEADLINE, seen.wait_for(|seen| *seen > 0)).await {
+        let mut cache_revision = self.caches.revision();
+        match tokio::time::timeout(
+            CATCH_UP_TIMEOUT,
+            cache_revision.wait_for(|cache_revision| *cache_revision > 0),
+        )
+        .await
+        {
             Ok(Ok(_)) => Ok(()),
             _ => Err(Status::too_many_requests("storage is (re)initializing", 1)),
         }
@@ -105,15 +110,16 @@ impl Storage {
     pub async fn catch_up(&self) -> Result<i64, Status> {
         // Safe to retry: there are no side effects yet, and a leader change completes within a
         // second.
-        let again = |status: Status| status.with_retry_after(1);
-        let unreachable =
-            || again(Status::service_unavailable("the store has no leader or is not responding"));
-        let mut cut_off = self.cut_off.clone();
+        let retryable = |status: Status| status.with_retry_after(1);
+        let unreachable = || {
+            retryable(Status::service_unavailable("the store has no leader or is not responding"))
+        };
+        let mut leader_lost = self.cut_off.clone();
         let revision = tokio::select! {
-            result = tokio::time::timeout(CATCH_UP_DEADLINE, self.kv.read_index()) => {
-                result.map_err(|_| unreachable())?.map_err(|error| again(store_failure(&error)))?
+            result = tokio::time::timeout(CATCH_UP_TIMEOUT, self.kv.read_index()) => {
+                result.map_err(|_| unreachable())?.map_err(|error| retryable(store_failure(&error)))?
             }
-            _ = cut_off.wait_for(|cut_off| *cut_off) => return Err(unreachable()),
+            _ = leader_lost.wait_for(|leader_lost| *leader_lost) => return Err(unreachable()),
         };
         self.wait_for(revision).await?;
         Ok(revision)
@@ -121,9 +127,12 @@ impl Storage {
 
     /// Waits until the cache has reached a revision.
     pub async fn wait_for(&self, revision: i64) -> Result<(), Status> {
-        let mut seen = self.caches.revision();
-        let wait =
-            tokio::time::timeout(CATCH_UP_DEADLINE, seen.wait_for(|seen| *seen >= revision)).await;
+        let mut cache_revision = self.caches.revision();
+        let wait = tokio::time::timeout(
+            CATCH_UP_TIMEOUT,
+            cache_revision.wait_for(|cache_revision| *cache_revision >= revision),
+        )
+        .await;
         match wait {
             Ok(Ok(_)) => Ok(()),
             _ => Err(Status::resource_version_too_large(revision, self.caches.current_revision())),
@@ -139,7 +148,7 @@ impl Storage {
     ) -> Result<Arc<CachedObject>, Status> {
         self.catch_up().await?;
         let object = self.get_cached(resource, namespace, name)?;
-        self.serve_uncached(resource, object).await
+        self.convert_fresh(resource, object).await
     }
 
     /// Returns an object from the cache, which may be stale.
@@ -151,16 +160,16 @@ impl Storage {
     ) -> Result<Arc<CachedObject>, Status> {
         let key = keys::object(resource, namespace, name);
         let cache = self.cache(resource)?;
-        cache.get(&key).ok_or_else(|| match cache.unreadable(&key) {
-            Some(why) => Status::internal_error(why),
+        cache.get(&key).ok_or_else(|| match cache.decode_error(&key) {
+            Some(message) => Status::internal_error(message),
             None => Status::not_found(resource.key.group, resource.key.plural, name),
         })
     }
 
     /// Fails if any object under `prefix` cannot be decrypted or decoded.
-    pub fn all_readable(&self, resource: &Resource, prefix: &str) -> Result<(), Status> {
+    pub fn check_readable(&self, resource: &Resource, prefix: &str) -> Result<(), Status> {
         match self.cache(resource)?.first_unreadable(prefix) {
-            Some((key, why)) => Err(unreadable(&key, &why)),
+            Some((key, message)) => Err(unreadable_error(&key, &message)),
             None => Ok(()),
         }
     }
@@ -175,7 +184,7 @@ impl Storage {
             return self.list_converted(resource, options).await;
         }
         let mut page = self.list_stored(resource, options).await?;
-        page.objects = self.serve_all(resource, page.objects).await?;
+        page.objects = self.convert_all(resource, page.objects).await?;
         Ok(page)
     }
 
@@ -186,10 +195,12 @@ impl Storage {
         resource: &'static Resource,
         options: &ListOptions,
     ) -> Result<Page, Status> {
-        let wider = ListOptions { fields: FieldSelector::default(), limit: 0, ..options.clone() };
-        let mut page = self.list_stored(resource, &wider).await?;
-        page.objects = self.serve_all(resource, page.objects).await?;
-        page.objects.retain(|object| object.selected(resource, &options.labels, &options.fields));
+        let unfiltered =
+            ListOptions { fields: FieldSelector::default(), limit: 0, ..options.clone() };
+        let mut page = self.list_stored(resource, &unfiltered).await?;
+        page.objects = self.convert_all(resource, page.objects).await?;
+        page.objects
+            .retain(|object| object.matches_selectors(resource, &options.labels, &options.fields));
         Ok(page)
     }
 
@@ -204,7 +215,7 @@ impl Storage {
         if !options.continue_token.is_empty() {
             let token = continue_token::decode(&options.continue_token, &prefix)?;
             start = token.start;
-            version = token.revision.map_or(VersionMatch::Newest, VersionMatch::Exact);
+            version = token.revision.map_or(VersionMatch::Latest, VersionMatch::Exact);
         }
         match version {
             VersionMatch::Exact(revision) => {
@@ -214,28 +225,28 @@ impl Storage {
                 let cache = self.cache(resource)?;
                 // A continue token must expire when its revision is compacted, even if no object
                 // has changed, so use only a retained snapshot.
-                let known = if options.continue_token.is_empty() {
+                let cached = if options.continue_token.is_empty() {
                     cache.snapshot_at(revision, self.caches.current_revision())
                 } else {
-                    cache.kept(revision)
+                    cache.retained_snapshot(revision)
                 };
-                if let Some(snapshot) = known {
-                    self.all_readable(resource, &prefix)?;
+                if let Some(snapshot) = cached {
+                    self.check_readable(resource, &prefix)?;
                     return Ok(self.page(resource, options, &prefix, &start, &snapshot, revision));
                 }
                 return self.list_history(resource, options, &prefix, &start, revision).await;
             }
             VersionMatch::NotOlderThan(revision) => self.wait_for(revision.max(1)).await?,
-            VersionMatch::Newest => {
+            VersionMatch::Latest => {
                 self.catch_up().await?;
             }
         }
-        self.all_readable(resource, &prefix)?;
+        self.check_readable(resource, &prefix)?;
         let revision = self.caches.current_revision();
         // The snapshot may include changes after `revision`, and the list must match the revision
         // that it reports.
-        let (snapshot, last) = self.cache(resource)?.snapshot_and_revision();
-        Ok(self.page(resource, options, &prefix, &start, &snapshot, revision.max(last)))
+        let (snapshot, last_revision) = self.cache(resource)?.snapshot_and_revision();
+        Ok(self.page(resource, options, &prefix, &start, &snapshot, revision.max(last_revision)))
     }
 
     /// Returns a page of a snapshot, and retains the snapshot if more pages follow.
@@ -248,12 +259,14 @@ impl Storage {
         snapshot: &Snapshot,
         revision: i64,
     ) -> Page {
-        let interest = Interest::of(resource, &options.namespace, &options.labels, &options.fields);
+        let scope =
+            WatchScope::for_request(resource, &options.namespace, &options.labels, &options.fields);
         let is_selected = |object: &&Arc<CachedObject>| {
-            options.selects_all() || object.selected(resource, &options.labels, &options.fields)
+            options.selects_all()
+                || object.matches_selectors(resource, &options.labels, &options.fields)
         };
         let mut selected = snapshot
-            .candidates(&interest, &options.labels, prefix, start)
+            .candidates(&scope, &options.labels, prefix, start)
             .filter(is_selected)
             .peekable();
         let limit = if options.limit == 0 { usize::MAX } else { options.limit };
@@ -265,17 +278,23 @@ impl Storage {
         let (Some(_), Some(cache)) = (selected.peek(), self.caches.of(resource)) else {
             return page;
         };
-        let rest = |start: &str| Remainder { prefix: prefix.to_owned(), start: start.to_owned() };
+        let remaining_range =
+            |start: &str| RemainingRange { prefix: prefix.to_owned(), start: start.to_owned() };
         let remaining = options.selects_all().then(|| {
-            let counted = if start == cache.prefix {
+            let cached_count = if start == cache.prefix {
                 Some(snapshot.len())
             } else {
-                cache.counted(revision, &rest(start))
+                cache.remaining_count(revision, &remaining_range(start))
             };
-            counted.map_or_else(|| selected.count(), |counted| counted.saturating_sub(limit))
+            cached_count
+                .map_or_else(|| selected.count(), |cached_count| cached_count.saturating_sub(limit))
         });
-        cache.keep(revision, snapshot, page.next_key().map(|next| rest(&next)).zip(remaining));
-        page.finish(prefix, remaining);
+        cache.retain_snapshot(
+            revision,
+            snapshot,
+            page.next_key().map(|next| remaining_range(&next)).zip(remaining),
+        );
+        page.set_continue(prefix, remaining);
         page
     }
 
@@ -288,60 +307,60 @@ impl Storage {
         start: &str,
         revision: i64,
     ) -> Result<Page, Status> {
-        let unselected = options.selects_all();
+        let selects_all = options.selects_all();
         let mut page = Page { revision, ..Page::default() };
-        let mut from = start.to_owned();
+        let mut start_key = start.to_owned();
         loop {
-            let wanted = if unselected {
+            let batch_size = if selects_all {
                 options.limit - page.objects.len().min(options.limit)
             } else {
-                HISTORY_CHUNK
+                HISTORY_BATCH_SIZE
             };
             let request = pb::RangeRequest {
-                key: Bytes::copy_from_slice(from.as_bytes()),
+                key: Bytes::copy_from_slice(start_key.as_bytes()),
                 range_end: keys::range_end(prefix),
                 revision,
                 limit: if options.limit == 0 {
                     0
                 } else {
-                    i64::try_from(wanted).unwrap_or(i64::MAX)
+                    i64::try_from(batch_size).unwrap_or(i64::MAX)
                 },
                 ..pb::RangeRequest::default()
             };
-            let answer = match timed("list", resource, self.kv.range(request)).await {
-                Ok(answer) => answer,
+            let response = match timed("list", resource, self.kv.range(request)).await {
+                Ok(response) => response,
                 // The partial page is discarded, so the list must resume at the start of the page.
                 Err(error) => return Err(history_failure(&error, options, prefix, start)),
             };
-            let read = i64::try_from(answer.kvs.len()).unwrap_or(i64::MAX);
-            for pair in &answer.kvs {
-                let key = String::from_utf8_lossy(&pair.key);
-                self.encryption.unlock(&pair.value).await;
+            let read_count = i64::try_from(response.kvs.len()).unwrap_or(i64::MAX);
+            for key_value in &response.kvs {
+                let key = String::from_utf8_lossy(&key_value.key);
+                self.encryption.unlock(&key_value.value).await;
                 let decoded = decode_object(
                     &self.encryption,
                     resource.stored(),
                     &key,
-                    &pair.value,
-                    pair.mod_revision,
+                    &key_value.value,
+                    key_value.mod_revision,
                 );
-                let object = decoded.map_err(|error| unreadable(&key, &error.to_string()))?;
-                if !object.selected(resource, &options.labels, &options.fields) {
+                let object = decoded.map_err(|error| unreadable_error(&key, &error.to_string()))?;
+                if !object.matches_selectors(resource, &options.labels, &options.fields) {
                     continue;
                 }
                 if options.limit > 0 && page.objects.len() == options.limit {
-                    page.finish(prefix, None);
+                    page.set_continue(prefix, None);
                     return Ok(page);
                 }
                 page.objects.push(Arc::new(object));
             }
-            match answer.kvs.last() {
-                Some(last) if answer.more => {
-                    from = format!("{}\0", String::from_utf8_lossy(&last.key))
+            match response.kvs.last() {
+                Some(last_entry) if response.more => {
+                    start_key = format!("{}\0", String::from_utf8_lossy(&last_entry.key))
                 }
                 _ => return Ok(page),
             }
-            if unselected {
-                page.finish(prefix, usize::try_from(answer.count - read).ok());
+            if selects_all {
+                page.set_continue(prefix, usize::try_from(response.count - read_count).ok());
                 return Ok(page);
             }
         }
@@ -349,30 +368,36 @@ impl Storage {
 }
 
 /// The list error for an object that cannot be decrypted or decoded.
-fn unreadable(key: &str, why: &str) -> Status {
-    Status::internal_error(format!("unable to transform key {key:?}: {why}"))
+fn unreadable_error(key: &str, message: &str) -> Status {
+    Status::internal_error(format!("unable to transform key {key:?}: {message}"))
 }
 
 /// Maps a failed history read to a Status. After a compaction, it includes a token to continue from
 /// the current state.
-fn history_failure(error: &StoreError, options: &ListOptions, prefix: &str, from: &str) -> Status {
+fn history_failure(
+    error: &StoreError,
+    options: &ListOptions,
+    prefix: &str,
+    start_key: &str,
+) -> Status {
     let status = store_failure(error);
     if status.code != 410 || options.continue_token.is_empty() {
         return status;
     }
     let mut status = Status::expired(INCONSISTENT_CONTINUE);
-    status.metadata = serde_json::json!({ "continue": continue_token::encode(prefix, from, None) });
+    status.metadata =
+        serde_json::json!({ "continue": continue_token::encode(prefix, start_key, None) });
     status
 }
 
 impl Page {
     /// The smallest key after the page's last object.
     fn next_key(&self) -> Option<String> {
-        self.objects.last().map(|last| format!("{}\0", last.key))
+        self.objects.last().map(|last_entry| format!("{}\0", last_entry.key))
     }
 
     /// Sets the continue token and remaining count on a page that is not the last.
-    fn finish(&mut self, prefix: &str, remaining: Option<usize>) {
+    fn set_continue(&mut self, prefix: &str, remaining: Option<usize>) {
         if let Some(next) = self.next_key() {
             self.continue_token = continue_token::encode(prefix, &next, Some(self.revision));
             self.remaining = remaining;

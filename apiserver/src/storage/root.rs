@@ -24,6 +24,7 @@ const DEFAULT_PREFIX: &str = "/registry";
 
 /// The key prefix in the store, with a leading slash and no trailing slash.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[deprecated(note = "Root=>KeyPrefix")]
 pub struct Root(Arc<str>);
 
 impl Default for Root {
@@ -39,8 +40,8 @@ impl Root {
         Self(
             prefix
                 .split('/')
-                .filter(|step| !step.is_empty())
-                .flat_map(|step| ["/", step])
+                .filter(|segment| !segment.is_empty())
+                .flat_map(|segment| ["/", segment])
                 .collect::<String>()
                 .into(),
         )
@@ -48,22 +49,23 @@ impl Root {
 
     /// Wraps `store` so that this prefix appears as `/registry`.
     #[must_use]
+    #[deprecated(note = "within=>wrap")]
     pub fn within(&self, store: Arc<dyn Kv>) -> Arc<dyn Kv> {
         if *self.0 == *DEFAULT_PREFIX {
             store
         } else {
-            Arc::new(Rooted { root: self.clone(), store })
+            Arc::new(PrefixedKv { prefix: self.clone(), store })
         }
     }
 
     /// Returns the actual store key, which encryption uses as authenticated data.
-    pub(crate) fn stored<'a>(&self, key: &'a str) -> Cow<'a, str> {
+    pub(crate) fn store_key<'a>(&self, key: &'a str) -> Cow<'a, str> {
         key.strip_prefix(DEFAULT_PREFIX).map_or(key.into(), |rest| [&self.0, rest].concat().into())
     }
 
     /// Translates request keys to store keys. The compaction key has no prefix and is shared by all
     /// clusters.
-    fn send<const N: usize>(&self, keys: [&mut Bytes; N]) {
+    fn to_store_keys<const N: usize>(&self, keys: [&mut Bytes; N]) {
         for key in keys {
             if let Some(rest) = key.strip_prefix(DEFAULT_PREFIX.as_bytes()) {
                 *key = [self.0.as_bytes(), rest].concat().into();
@@ -73,7 +75,7 @@ impl Root {
 
     /// Translates a store key back to its `/registry` form. A key that belongs to another cluster
     /// is cleared.
-    fn receive(&self, key: &mut Bytes) {
+    fn restore_key(&self, key: &mut Bytes) {
         match key.strip_prefix(self.0.as_bytes()).filter(|rest| rest.starts_with(b"/")) {
             Some(rest) => *key = [DEFAULT_PREFIX.as_bytes(), rest].concat().into(),
             None if key.starts_with(b"/") => key.clear(),
@@ -81,92 +83,92 @@ impl Root {
         }
     }
 
-    fn receive_pairs<'a>(&self, pairs: impl IntoIterator<Item = &'a mut KeyValue>) {
-        for pair in pairs {
-            self.receive(&mut pair.key);
-            if pair.key.is_empty() {
-                pair.value.clear();
+    fn restore_key_values<'a>(&self, pairs: impl IntoIterator<Item = &'a mut KeyValue>) {
+        for key_value in pairs {
+            self.restore_key(&mut key_value.key);
+            if key_value.key.is_empty() {
+                key_value.value.clear();
             }
         }
     }
 
-    fn send_transaction(&self, transaction: &mut pb::TxnRequest) {
+    fn translate_request(&self, transaction: &mut pb::TxnRequest) {
         transaction
             .compare
             .iter_mut()
-            .for_each(|compare| self.send([&mut compare.key, &mut compare.range_end]));
+            .for_each(|compare| self.to_store_keys([&mut compare.key, &mut compare.range_end]));
         for operation in transaction.success.iter_mut().chain(&mut transaction.failure) {
             match &mut operation.request {
                 Some(Request::RequestRange(range)) => {
-                    self.send([&mut range.key, &mut range.range_end])
+                    self.to_store_keys([&mut range.key, &mut range.range_end])
                 }
-                Some(Request::RequestPut(put)) => self.send([&mut put.key]),
+                Some(Request::RequestPut(put)) => self.to_store_keys([&mut put.key]),
                 Some(Request::RequestDeleteRange(range)) => {
-                    self.send([&mut range.key, &mut range.range_end])
+                    self.to_store_keys([&mut range.key, &mut range.range_end])
                 }
-                Some(Request::RequestTxn(inner)) => self.send_transaction(inner),
+                Some(Request::RequestTxn(inner)) => self.translate_request(inner),
                 None => {}
             }
         }
     }
 
-    fn receive_transaction(&self, transaction: &mut pb::TxnResponse) {
+    fn translate_response(&self, transaction: &mut pb::TxnResponse) {
         for operation in &mut transaction.responses {
             match &mut operation.response {
-                Some(Response::ResponseRange(range)) => self.receive_pairs(&mut range.kvs),
-                Some(Response::ResponsePut(put)) => self.receive_pairs(&mut put.prev_kv),
+                Some(Response::ResponseRange(range)) => self.restore_key_values(&mut range.kvs),
+                Some(Response::ResponsePut(put)) => self.restore_key_values(&mut put.prev_kv),
                 Some(Response::ResponseDeleteRange(range)) => {
-                    self.receive_pairs(&mut range.prev_kvs)
+                    self.restore_key_values(&mut range.prev_kvs)
                 }
-                Some(Response::ResponseTxn(inner)) => self.receive_transaction(inner),
+                Some(Response::ResponseTxn(inner)) => self.translate_response(inner),
                 None => {}
             }
         }
     }
 }
 
-struct Rooted {
-    root: Root,
+struct PrefixedKv {
+    prefix: Root,
     store: Arc<dyn Kv>,
 }
 
 #[async_trait]
-impl Kv for Rooted {
+impl Kv for PrefixedKv {
     async fn range(&self, mut request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        self.root.send([&mut request.key, &mut request.range_end]);
-        let mut answer = self.store.range(request).await?;
-        self.root.receive_pairs(&mut answer.kvs);
-        Ok(answer)
+        self.prefix.to_store_keys([&mut request.key, &mut request.range_end]);
+        let mut response = self.store.range(request).await?;
+        self.prefix.restore_key_values(&mut response.kvs);
+        Ok(response)
     }
 
     async fn put(&self, mut request: pb::PutRequest) -> Result<pb::PutResponse, Error> {
-        self.root.send([&mut request.key]);
-        let mut answer = self.store.put(request).await?;
-        self.root.receive_pairs(&mut answer.prev_kv);
-        Ok(answer)
+        self.prefix.to_store_keys([&mut request.key]);
+        let mut response = self.store.put(request).await?;
+        self.prefix.restore_key_values(&mut response.prev_kv);
+        Ok(response)
     }
 
     async fn delete_range(
         &self,
         mut request: pb::DeleteRangeRequest,
     ) -> Result<pb::DeleteRangeResponse, Error> {
-        self.root.send([&mut request.key, &mut request.range_end]);
-        let mut answer = self.store.delete_range(request).await?;
-        self.root.receive_pairs(&mut answer.prev_kvs);
-        Ok(answer)
+        self.prefix.to_store_keys([&mut request.key, &mut request.range_end]);
+        let mut response = self.store.delete_range(request).await?;
+        self.prefix.restore_key_values(&mut response.prev_kvs);
+        Ok(response)
     }
 
     async fn txn(&self, mut request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        self.root.send_transaction(&mut request);
-        let mut answer = self.store.txn(request).await?;
-        self.root.receive_transaction(&mut answer);
-        Ok(answer)
+        self.prefix.translate_request(&mut request);
+        let mut response = self.store.txn(request).await?;
+        self.prefix.translate_response(&mut response);
+        Ok(response)
     }
 
     async fn txn_over_quota(&self, mut request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        self.root.send_transaction(&mut request);
+        self.prefix.translate_request(&mut request);
         let mut response = self.store.txn_over_quota(request).await?;
-        self.root.receive_transaction(&mut response);
+        self.prefix.translate_response(&mut response);
         Ok(response)
     }
 
@@ -174,21 +176,20 @@ impl Kv for Rooted {
         &self,
         mut request: pb::WatchCreateRequest,
     ) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
-        self.root.send([&mut request.key, &mut request.range_end]);
-        let root = self.root.clone();
-        let mut answers = self.store.watch(request).await?;
+        self.prefix.to_store_keys([&mut request.key, &mut request.range_end]);
+        let key_prefix = self.prefix.clone();
+        let mut responses = self.store.watch(request).await?;
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
-            while let Some(mut answer) =
-                tokio::select! { answer = answers.recv() => answer, () = sender.closed() => None }
+            while let Some(mut response) = tokio::select! { response = responses.recv() => response, () = sender.closed() => None }
             {
-                root.receive_pairs(
-                    answer
+                key_prefix.restore_key_values(
+                    response
                         .events
                         .iter_mut()
                         .flat_map(|event| event.kv.iter_mut().chain(&mut event.prev_kv)),
                 );
-                if sender.send(answer).await.is_err() {
+                if sender.send(response).await.is_err() {
                     return;
                 }
             }
@@ -200,9 +201,9 @@ impl Kv for Rooted {
         &self,
         request: pb::LeaseTimeToLiveRequest,
     ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
-        let mut answer = self.store.lease_time_to_live(request).await?;
-        answer.keys.iter_mut().for_each(|key| self.root.receive(key));
-        Ok(answer)
+        let mut response = self.store.lease_time_to_live(request).await?;
+        response.keys.iter_mut().for_each(|key| self.prefix.restore_key(key));
+        Ok(response)
     }
 
     async fn compact(
@@ -260,7 +261,7 @@ mod tests {
     use super::*;
     use crate::{auth::UserInfo, service::Options, testing};
 
-    const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+    const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";
 
     #[tokio::test]
     async fn clusters_sharing_a_store_are_isolated() {
@@ -268,66 +269,97 @@ mod tests {
         let mut servers = Vec::new();
         for prefix in ["/registry", "/registry/a/", "b", "/bb"] {
             let kv = Root::new(prefix).within(Arc::clone(&store));
-            servers.push((prefix, testing::server_of(Options { kv, ..testing::options() }).await));
+            servers
+                .push((prefix, testing::server_with(Options { kv, ..testing::options() }).await));
         }
         let user = UserInfo::apiserver();
         for (prefix, server) in &servers {
             for name in ["one", "two", "gone"] {
                 let map =
                     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
-                assert_eq!(testing::call(server, &user, Method::POST, MAPS, &map).await.0, 201);
-                assert_eq!(testing::call(server, &user, Method::POST, MAPS, &map).await.0, 409);
+                assert_eq!(
+                    testing::call(server, &user, Method::POST, CONFIG_MAPS_PATH, &map).await.0,
+                    201
+                );
+                assert_eq!(
+                    testing::call(server, &user, Method::POST, CONFIG_MAPS_PATH, &map).await.0,
+                    409
+                );
                 let patch = json!({"data": {"of": prefix}});
                 assert_eq!(
-                    testing::call(server, &user, Method::PATCH, &format!("{MAPS}/{name}"), &patch)
-                        .await
-                        .0,
+                    testing::call(
+                        server,
+                        &user,
+                        Method::PATCH,
+                        &format!("{CONFIG_MAPS_PATH}/{name}"),
+                        &patch
+                    )
+                    .await
+                    .0,
                     200
                 );
             }
             assert_eq!(
-                testing::call(server, &user, Method::DELETE, &format!("{MAPS}/gone"), &Value::Null)
-                    .await
-                    .0,
+                testing::call(
+                    server,
+                    &user,
+                    Method::DELETE,
+                    &format!("{CONFIG_MAPS_PATH}/gone"),
+                    &Value::Null
+                )
+                .await
+                .0,
                 200
             );
         }
         // The cluster with the default prefix writes last: its store keys equal the other clusters'
         // internal keys.
         let patch = json!({"data": {"last": "yes"}});
-        let (_, last) =
-            testing::call(&servers[0].1, &user, Method::PATCH, &format!("{MAPS}/one"), &patch)
-                .await;
+        let (_, last) = testing::call(
+            &servers[0].1,
+            &user,
+            Method::PATCH,
+            &format!("{CONFIG_MAPS_PATH}/one"),
+            &patch,
+        )
+        .await;
         let exact = format!(
             "?resourceVersionMatch=Exact&resourceVersion={}",
             last["metadata"]["resourceVersion"].as_str().unwrap()
         );
-        testing::call(&servers[0].1, &user, Method::PATCH, &format!("{MAPS}/two"), &patch).await;
+        testing::call(
+            &servers[0].1,
+            &user,
+            Method::PATCH,
+            &format!("{CONFIG_MAPS_PATH}/two"),
+            &patch,
+        )
+        .await;
         for (prefix, server) in &servers {
             for query in ["", &exact] {
                 let (_, list) = testing::call(
                     server,
                     &user,
                     Method::GET,
-                    &format!("{MAPS}{query}"),
+                    &format!("{CONFIG_MAPS_PATH}{query}"),
                     &Value::Null,
                 )
                 .await;
-                let seen: Vec<_> = list["items"]
+                let prefixes: Vec<_> = list["items"]
                     .as_array()
                     .unwrap()
                     .iter()
                     .map(|map| &map["data"]["of"])
                     .collect();
-                assert_eq!(seen, [prefix; 2], "{query}");
+                assert_eq!(prefixes, [prefix; 2], "{query}");
             }
         }
-        for root in ["/registry", "/registry/a", "/b", "/bb"] {
-            let key = format!("{root}/configmaps/default/one").into();
+        for key_prefix in ["/registry", "/registry/a", "/b", "/bb"] {
+            let key = format!("{key_prefix}/configmaps/default/one").into();
             assert_eq!(
                 store.range(pb::RangeRequest { key, ..Default::default() }).await.unwrap().count,
                 1,
-                "{root}"
+                "{key_prefix}"
             );
         }
     }

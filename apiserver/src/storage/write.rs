@@ -18,9 +18,9 @@ use kontiki_store::error::Error as StoreError;
 use serde_json::Value;
 
 use super::{
-    Guard, Quota, Storage,
-    guard::{read_conflicts_on_failure, refusals},
-    is_store_full, keys, store_failure, unknown_outcome,
+    KeyClaims, Quota, Storage, is_store_full,
+    key_claims::{conflict_errors, read_conflicts_on_failure},
+    keys, store_failure, unknown_outcome,
 };
 use crate::{addresses::AllocationError, metrics::store::timed};
 
@@ -28,7 +28,7 @@ use crate::{addresses::AllocationError, metrics::store::timed};
 const ATTEMPTS_MAX: usize = 64;
 /// Step of the linear, jittered backoff from the third attempt on. The second attempt is immediate,
 /// because the failed transaction returns the current object.
-const ATTEMPT_DELAY: Duration = Duration::from_millis(2);
+const BACKOFF_STEP: Duration = Duration::from_millis(2);
 
 /// A precondition for a put or delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub enum Condition {
     /// The key exists.
     Present(String),
     /// The key was last modified at this revision.
-    At(String, i64),
+    ModifiedAt(String, i64),
 }
 
 impl Condition {
@@ -49,33 +49,33 @@ impl Condition {
                 result: pb::compare::CompareResult::NotEqual as i32,
                 ..is_absent(key)
             },
-            Self::At(key, revision) => is_at(key, *revision),
+            Self::ModifiedAt(key, revision) => has_mod_revision(key, *revision),
         }
     }
 }
 
 /// The result of a write.
 #[derive(Debug)]
-pub enum Written {
+pub enum WriteResult {
     /// The object with its new resourceVersion.
     Stored(Encoded),
     /// The final state of the deleted object, to return to the client.
     Removed(Encoded),
     /// The write was a no-op.
     Unchanged(Encoded),
-    /// Some of the guard's keys were already taken. Holds an error for each key that cannot be
+    /// Some of the claimed keys were already taken. Holds an error for each key that cannot be
     /// replaced by allocating another.
-    Taken(Vec<AllocationError>),
+    AllocationConflict(Vec<AllocationError>),
 }
 
 /// The change to commit for an object.
-pub enum Outcome {
+pub enum Mutation {
     /// Store this state.
-    Store(Value, Guard),
+    Store(Value, KeyClaims),
     /// Store this state of a built-in kind, which is already encoded.
     StoreBytes(Bytes),
     /// Delete the object and return this as its final state.
-    Remove(Value, Guard),
+    Remove(Value, KeyClaims),
 }
 
 impl Storage {
@@ -84,12 +84,12 @@ impl Storage {
         if resource.stored_as != EVENTS {
             return Ok(0);
         }
-        self.event_leases.next(&*self.kv).await.map_err(|error| store_failure(&error))
+        self.event_leases.lease_id(&*self.kv).await.map_err(|error| store_failure(&error))
     }
 
     /// Encodes an object for the client and for the store. If the storage version differs, the
     /// client gets the round-tripped object, as a later read would return it.
-    pub(super) async fn both_bytes(
+    pub(super) async fn encode_served_and_stored(
         &self,
         resource: &Resource,
         object: Value,
@@ -118,22 +118,22 @@ impl Storage {
         // The cached object may be stale. A write based on a stale object fails its compare and is
         // recomputed from the response. An error based on the cached object must be confirmed by a
         // fresh read before it is returned.
-        let fresh = cached.is_none();
+        let is_fresh = cached.is_none();
         let (current, served) = match cached {
             // Assume that the object needs no re-encryption. This is checked only if the write
             // would otherwise be a no-op.
             Some(object) => {
-                let current = Current { object: object.encoded.clone(), stale: false };
-                (current, self.serve_uncached(resource, object).await?.encoded.clone())
+                let current = StoredObject { object: object.encoded.clone(), needs_rewrite: false };
+                (current, self.convert_fresh(resource, object).await?.encoded.clone())
             }
             None => {
                 let missing = || Status::not_found(resource.key.group, resource.key.plural, name);
                 let current = self.read(resource, &key).await?.ok_or_else(missing)?;
-                let served = self.serve(resource, &current.object).await?;
+                let served = self.to_served_encoded(resource, &current.object).await?;
                 (current, served)
             }
         };
-        let quota = Quota::of_key(&key);
+        let quota = Quota::for_key(&key);
         Ok(Transaction {
             storage: self,
             resource,
@@ -141,14 +141,18 @@ impl Storage {
             current,
             served,
             decoded: OnceLock::new(),
-            fresh,
+            is_fresh: is_fresh,
             attempt: 0,
             quota,
         })
     }
 
     /// Converts a stored object to the resource's served version.
-    async fn serve(&self, resource: &Resource, stored: &Encoded) -> Result<Encoded, Status> {
+    async fn to_served_encoded(
+        &self,
+        resource: &Resource,
+        stored: &Encoded,
+    ) -> Result<Encoded, Status> {
         if resource.strategy.custom().is_none() {
             return Ok(stored.clone());
         }
@@ -160,17 +164,17 @@ impl Storage {
 
     /// Updates or deletes an object. `change` receives the current object, with its
     /// resourceVersion, and may be called several times.
-    pub async fn change(
+    pub async fn update_with(
         &self,
         resource: &Resource,
         namespace: &str,
         name: &str,
-        mut change: impl FnMut(Value) -> Result<Outcome, Status>,
-    ) -> Result<Written, Status> {
+        mut change: impl FnMut(Value) -> Result<Mutation, Status>,
+    ) -> Result<WriteResult, Status> {
         let mut transaction = self.begin(resource, namespace, name).await?;
         loop {
-            let outcome = change(transaction.take_object());
-            if let Some(written) = transaction.commit(outcome).await? {
+            let mutation = change(transaction.take_object());
+            if let Some(written) = transaction.commit(mutation).await? {
                 return Ok(written);
             }
         }
@@ -179,25 +183,29 @@ impl Storage {
     /// Puts a raw value if all conditions hold. Returns whether they held.
     pub async fn put_if(
         &self,
-        holds: &[Condition],
+        preconditions: &[Condition],
         key: &str,
         value: Bytes,
     ) -> Result<bool, Status> {
-        self.act_if(holds, put(key, value, 0)).await
+        self.commit_if(preconditions, put(key, value, 0)).await
     }
 
     /// Deletes a raw key if all conditions hold. Returns whether they held.
-    pub async fn delete_if(&self, holds: &[Condition], key: &str) -> Result<bool, Status> {
-        self.act_if(holds, delete(key)).await
+    pub async fn delete_if(&self, preconditions: &[Condition], key: &str) -> Result<bool, Status> {
+        self.commit_if(preconditions, delete(key)).await
     }
 
-    async fn act_if(&self, holds: &[Condition], act: pb::RequestOp) -> Result<bool, Status> {
-        let compare = holds.iter().map(Condition::compare).collect();
-        let request = pb::TxnRequest { compare, success: vec![act], failure: Vec::new() };
+    async fn commit_if(
+        &self,
+        preconditions: &[Condition],
+        operation: pb::RequestOp,
+    ) -> Result<bool, Status> {
+        let compare = preconditions.iter().map(Condition::compare).collect();
+        let request = pb::TxnRequest { compare, success: vec![operation], failure: Vec::new() };
         self.kv
             .txn(request)
             .await
-            .map(|answer| answer.succeeded)
+            .map(|response| response.succeeded)
             .map_err(|error| store_failure(&error))
     }
 
@@ -212,17 +220,18 @@ impl Storage {
         request: pb::TxnRequest,
         quota: Quota,
     ) -> Result<(pb::TxnResponse, Option<Status>), Status> {
-        let unknown = match timed(operation, resource, self.txn(request.clone(), quota)).await {
-            Ok(answer) => return Ok((answer, None)),
-            Err(error) if error.is_undecided() => unknown_outcome(&error),
-            Err(error) => return Err(store_failure(&error)),
-        };
+        let unknown_outcome_error =
+            match timed(operation, resource, self.txn(request.clone(), quota)).await {
+                Ok(response) => return Ok((response, None)),
+                Err(error) if error.is_undecided() => unknown_outcome(&error),
+                Err(error) => return Err(store_failure(&error)),
+            };
         if *self.cut_off.borrow() {
-            return Err(unknown);
+            return Err(unknown_outcome_error);
         }
         match timed(operation, resource, self.txn(request, quota)).await {
-            Ok(answer) => Ok((answer, Some(unknown))),
-            Err(_) => Err(unknown),
+            Ok(response) => Ok((response, Some(unknown_outcome_error))),
+            Err(_) => Err(unknown_outcome_error),
         }
     }
 
@@ -234,9 +243,9 @@ impl Storage {
         Ok(self.kv.range(request).await?.kvs.into_iter().next())
     }
 
-    async fn read(&self, resource: &Resource, key: &str) -> Result<Option<Current>, Status> {
+    async fn read(&self, resource: &Resource, key: &str) -> Result<Option<StoredObject>, Status> {
         match timed("get", resource, self.find(key)).await.map_err(|error| store_failure(&error))? {
-            Some(pair) => self.current(resource, key, &pair).await.map(Some),
+            Some(key_value) => self.current(resource, key, &key_value).await.map(Some),
             None => Ok(None),
         }
     }
@@ -245,19 +254,22 @@ impl Storage {
         &self,
         resource: &Resource,
         key: &str,
-        pair: &mvccpb::KeyValue,
-    ) -> Result<Current, Status> {
-        self.encryption.unlock(&pair.value).await;
-        let opened = self.open(resource, key, &pair.value)?;
-        Ok(Current { object: encode(&opened.value, pair.mod_revision)?, stale: opened.stale })
+        key_value: &mvccpb::KeyValue,
+    ) -> Result<StoredObject, Status> {
+        self.encryption.unlock(&key_value.value).await;
+        let decrypted = self.decrypt(resource, key, &key_value.value)?;
+        Ok(StoredObject {
+            object: encode(&decrypted.value, key_value.mod_revision)?,
+            needs_rewrite: decrypted.stale,
+        })
     }
 }
 
 /// An object in its storage version.
-pub(super) struct Current {
+pub(super) struct StoredObject {
     pub(super) object: Encoded,
     /// Whether the object's stored form is outdated, so that even a no-op update must rewrite it.
-    stale: bool,
+    needs_rewrite: bool,
 }
 
 /// An optimistic read-modify-write of one object. Compute the change from [`Transaction::object`],
@@ -267,13 +279,13 @@ pub struct Transaction<'a> {
     resource: &'a Resource,
     key: String,
     /// The object in its storage version.
-    current: Current,
+    current: StoredObject,
     /// The object in its served version. `decoded` caches its decoded form while a change is
     /// computed.
     served: Encoded,
     decoded: OnceLock<Value>,
     /// Whether `current` was read after the transaction began.
-    fresh: bool,
+    is_fresh: bool,
     attempt: usize,
     quota: Quota,
 }
@@ -311,101 +323,107 @@ impl Transaction<'_> {
     /// object and must be recomputed.
     pub async fn commit(
         &mut self,
-        outcome: Result<Outcome, Status>,
-    ) -> Result<Option<Written>, Status> {
-        let mut outcome = match outcome {
+        mutation: Result<Mutation, Status>,
+    ) -> Result<Option<WriteResult>, Status> {
+        let mut mutation = match mutation {
             // Retry only if the object has changed, so that webhooks are not called twice with the
             // same input.
-            Err(error) if !self.fresh => {
+            Err(error) if !self.is_fresh => {
                 return if self.is_current().await? { Err(error) } else { Ok(None) };
             }
-            outcome => outcome?,
+            mutation => mutation?,
         };
         let revision = self.resource_version();
         let mut request = pb::TxnRequest {
-            compare: vec![is_at(&self.key, revision)],
+            compare: vec![has_mod_revision(&self.key, revision)],
             ..pb::TxnRequest::default()
         };
         self.decoded.take();
         if self.resource.key == NODES {
             request.success =
-                Box::pin(self.storage.expel_if_deleted(&self.current.object, &mut outcome)).await?;
+                Box::pin(self.storage.expel_if_deleted(&self.current.object, &mut mutation))
+                    .await?;
         }
         let is_expulsion = !request.success.is_empty();
-        let (shown, mut written, guard) = match outcome {
-            Outcome::Store(object, guard) => {
-                let (served, stored) = self.storage.both_bytes(self.resource, object).await?;
-                (served, Some(stored), guard)
+        let (response_bytes, mut written, key_claims) = match mutation {
+            Mutation::Store(object, key_claims) => {
+                let (served, stored) =
+                    self.storage.encode_served_and_stored(self.resource, object).await?;
+                (served, Some(stored), key_claims)
             }
-            Outcome::StoreBytes(stored) => (stored.clone(), Some(stored), Guard::default()),
-            Outcome::Remove(shown, guard) => {
+            Mutation::StoreBytes(stored) => (stored.clone(), Some(stored), KeyClaims::default()),
+            Mutation::Remove(response_bytes, key_claims) => {
                 request.success.push(delete(&self.key));
-                (stored_bytes(&shown), None, guard)
+                (stored_bytes(&response_bytes), None, key_claims)
             }
         };
         if let Some(stored) = &mut written {
             if self.current.object.is_stored_as(stored)
-                && guard == Guard::default()
-                && !self.current.stale
+                && key_claims == KeyClaims::default()
+                && !self.current.needs_rewrite
                 && !is_expulsion
             {
-                let is_unchanged = self.fresh || self.is_current().await? && !self.current.stale;
-                return Ok(is_unchanged.then(|| Written::Unchanged(self.served.clone())));
+                let is_unchanged =
+                    self.is_fresh || self.is_current().await? && !self.current.needs_rewrite;
+                return Ok(is_unchanged.then(|| WriteResult::Unchanged(self.served.clone())));
             }
-            *stored = self.storage.seal(self.resource, &self.key, std::mem::take(stored))?;
+            *stored = self.storage.encrypt(self.resource, &self.key, std::mem::take(stored))?;
             request.success.push(put(
                 &self.key,
                 stored.clone(),
                 self.storage.lease(self.resource).await?,
             ));
         }
-        self.storage.add_guard(&mut request, &guard)?;
-        read_conflicts_on_failure(&mut request, &self.key, &guard);
+        self.storage.add_key_claims(&mut request, &key_claims)?;
+        read_conflicts_on_failure(&mut request, &self.key, &key_claims);
         let operation = if written.is_some() { "update" } else { "delete" };
         let quota = if is_expulsion { Quota::Exempt } else { self.quota };
         let committed =
             self.storage.commit_with_resend(operation, self.resource, request, quota).await;
         // A full store refuses a put without comparing revisions, but the current object may need
         // only a deletion.
-        if !self.fresh
+        if !self.is_fresh
             && committed.as_ref().is_err_and(is_store_full)
             && !Box::pin(self.is_current()).await?
         {
             return Ok(None);
         }
-        let (answer, unknown) = committed?;
-        let found = first_pair(&answer);
-        let done = match &unknown {
-            _ if answer.succeeded => Some(revision_of(&answer)),
-            Some(_) => done_before(&answer, written.as_ref(), revision),
+        let (response, unknown_outcome_error) = committed?;
+        let found = current_key_value(&response);
+        let committed_revision = match &unknown_outcome_error {
+            _ if response.succeeded => Some(revision_of(&response)),
+            Some(_) => first_attempt_revision(&response, written.as_ref(), revision),
             None => None,
         };
-        if let Some(revision) = done {
-            return encode(&shown, revision)
-                .map(if written.is_some() { Written::Stored } else { Written::Removed })
+        if let Some(revision) = committed_revision {
+            return encode(&response_bytes, revision)
+                .map(if written.is_some() { WriteResult::Stored } else { WriteResult::Removed })
                 .map(Some);
         }
         // The first attempt may have succeeded and been overwritten, so recomputing could apply the
         // change twice.
-        if let Some(unknown) = unknown {
-            return Err(unknown);
+        if let Some(unknown_outcome_error) = unknown_outcome_error {
+            return Err(unknown_outcome_error);
         }
-        let Some(pair) = found else { return Err(self.refusal(Status::not_found)) };
-        if pair.mod_revision == revision {
-            return Ok(Some(Written::Taken(refusals(&answer, &guard))));
+        let Some(key_value) = found else { return Err(self.error_status(Status::not_found)) };
+        if key_value.mod_revision == revision {
+            return Ok(Some(WriteResult::AllocationConflict(conflict_errors(
+                &response,
+                &key_claims,
+            ))));
         }
         self.attempt += 1;
         if self.attempt == ATTEMPTS_MAX {
-            return Err(self.refusal(Status::modified));
+            return Err(self.error_status(Status::modified));
         }
         match self.attempt - 1 {
             0 => {
-                self.decide_from(self.storage.current(self.resource, &self.key, &pair).await?)
+                self.rebase(self.storage.current(self.resource, &self.key, &key_value).await?)
                     .await?
             }
-            repeated => {
+            retries => {
                 tokio::time::sleep(
-                    ATTEMPT_DELAY.mul_f64(repeated as f64 * rand::random_range(0.5..1.5)),
+                    BACKOFF_STEP.mul_f64(retries as f64 * rand::random_range(0.5..1.5)),
                 )
                 .await;
                 // Re-read: under contention, the object has probably changed during the backoff.
@@ -417,20 +435,21 @@ impl Transaction<'_> {
 
     /// Finishes a dry run without writing. Returns `None` if the object has changed and the caller
     /// must recompute.
-    pub async fn leave(&mut self) -> Result<Option<Written>, Status> {
-        let is_current = self.fresh || self.is_current().await?;
-        Ok(is_current.then(|| Written::Unchanged(self.served.clone())))
+    pub async fn finish_dry_run(&mut self) -> Result<Option<WriteResult>, Status> {
+        let is_current = self.is_fresh || self.is_current().await?;
+        Ok(is_current.then(|| WriteResult::Unchanged(self.served.clone())))
     }
 
-    /// Whether committing `object` would be a no-op. Used for dry runs, after [`Self::leave`].
+    /// Whether committing `object` would be a no-op. Used for dry runs, after
+    /// [`Self::finish_dry_run`].
     pub async fn is_unchanged_by(&self, object: Value) -> Result<bool, Status> {
-        let (_, stored) = self.storage.both_bytes(self.resource, object).await?;
-        Ok(self.current.object.is_stored_as(&stored) && !self.current.stale)
+        let (_, stored) = self.storage.encode_served_and_stored(self.resource, object).await?;
+        Ok(self.current.object.is_stored_as(&stored) && !self.current.needs_rewrite)
     }
 
     /// Builds an error Status for this object.
-    fn refusal(&self, make: fn(&str, &str, &str) -> Status) -> Status {
-        make(
+    fn error_status(&self, constructor: fn(&str, &str, &str) -> Status) -> Status {
+        constructor(
             self.resource.key.group,
             self.resource.key.plural,
             self.key.rsplit('/').next().unwrap_or_default(),
@@ -443,17 +462,17 @@ impl Transaction<'_> {
             .storage
             .read(self.resource, &self.key)
             .await?
-            .ok_or_else(|| self.refusal(Status::not_found))?;
+            .ok_or_else(|| self.error_status(Status::not_found))?;
         let is_same = current.object.resource_version() == self.resource_version();
-        self.decide_from(current).await?;
+        self.rebase(current).await?;
         Ok(is_same)
     }
 
-    async fn decide_from(&mut self, current: Current) -> Result<(), Status> {
-        self.served = self.storage.serve(self.resource, &current.object).await?;
+    async fn rebase(&mut self, current: StoredObject) -> Result<(), Status> {
+        self.served = self.storage.to_served_encoded(self.resource, &current.object).await?;
         self.decoded.take();
         self.current = current;
-        self.fresh = true;
+        self.is_fresh = true;
         Ok(())
     }
 }
@@ -463,11 +482,11 @@ pub(super) fn encode(stored: &[u8], revision: i64) -> Result<Encoded, Status> {
         .map_err(|error| Status::internal_error(error.to_string()))
 }
 
-pub(super) fn revision_of(answer: &pb::TxnResponse) -> i64 {
-    answer.header.as_ref().map_or(0, |header| header.revision)
+pub(super) fn revision_of(response: &pb::TxnResponse) -> i64 {
+    response.header.as_ref().map_or(0, |header| header.revision)
 }
 
-pub(super) fn pair(response: &pb::ResponseOp) -> Option<&mvccpb::KeyValue> {
+pub(super) fn range_key_value(response: &pb::ResponseOp) -> Option<&mvccpb::KeyValue> {
     match &response.response {
         Some(pb::response_op::Response::ResponseRange(range)) => range.kvs.first(),
         _ => None,
@@ -475,21 +494,25 @@ pub(super) fn pair(response: &pb::ResponseOp) -> Option<&mvccpb::KeyValue> {
 }
 
 /// Returns the object read by the failure branch that [`read_conflicts_on_failure`] added.
-pub(super) fn first_pair(answer: &pb::TxnResponse) -> Option<mvccpb::KeyValue> {
-    answer.responses.first().and_then(pair).cloned()
+pub(super) fn current_key_value(response: &pb::TxnResponse) -> Option<mvccpb::KeyValue> {
+    response.responses.first().and_then(range_key_value).cloned()
 }
 
 /// Checks whether a resent transaction failed because the first attempt succeeded, and if so
 /// returns the resulting revision. An update succeeded if the stored value equals `written`; a
 /// delete succeeded if the object last modified at `revision` is gone.
-fn done_before(answer: &pb::TxnResponse, written: Option<&Bytes>, revision: i64) -> Option<i64> {
-    match (written, first_pair(answer)) {
-        (Some(written), Some(pair)) => {
-            (pair.value == *written && pair.mod_revision != revision).then_some(pair.mod_revision)
-        }
-        (None, found) => {
-            found.is_none_or(|pair| pair.create_revision > revision).then(|| revision_of(answer))
-        }
+fn first_attempt_revision(
+    response: &pb::TxnResponse,
+    written: Option<&Bytes>,
+    revision: i64,
+) -> Option<i64> {
+    match (written, current_key_value(response)) {
+        (Some(written), Some(key_value)) => (key_value.value == *written
+            && key_value.mod_revision != revision)
+            .then_some(key_value.mod_revision),
+        (None, found) => found
+            .is_none_or(|key_value| key_value.create_revision > revision)
+            .then(|| revision_of(response)),
         (Some(_), None) => None,
     }
 }
@@ -512,7 +535,7 @@ pub(super) fn is_absent(key: &str) -> pb::Compare {
     compare(key, pb::compare::CompareTarget::Create, pb::compare::TargetUnion::CreateRevision(0))
 }
 
-fn is_at(key: &str, revision: i64) -> pb::Compare {
+fn has_mod_revision(key: &str, revision: i64) -> pb::Compare {
     compare(key, pb::compare::CompareTarget::Mod, pb::compare::TargetUnion::ModRevision(revision))
 }
 

@@ -27,13 +27,13 @@ use crate::{
 };
 
 /// A self-signed test CA.
-pub struct Authority {
+pub struct TestCa {
     /// The CA certificate, as PEM.
     pub certificate: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
+impl TestCa {
     pub fn new() -> Self {
         let key = KeyPair::generate().unwrap();
         let mut parameters = CertificateParams::new(Vec::new()).unwrap();
@@ -66,24 +66,25 @@ pub struct Extension {
     /// Listening port on loopback.
     pub port: u16,
     /// The CA that signed the serving certificate.
-    pub authority: Authority,
+    pub ca: TestCa,
 }
 
-/// Builds a TLS acceptor. If `clients` is set, it requires client certificates from that CA.
-pub fn acceptor(own: &Identity, clients: Option<&Authority>) -> TlsAcceptor {
-    let chain =
-        CertificateDer::pem_slice_iter(&own.certificate).collect::<Result<Vec<_>, _>>().unwrap();
-    let key = PrivateKeyDer::from_pem_slice(&own.key).unwrap();
+/// Builds a TLS acceptor. If `client_ca` is set, it requires client certificates from that CA.
+pub fn acceptor(identity: &Identity, client_ca: Option<&TestCa>) -> TlsAcceptor {
+    let chain = CertificateDer::pem_slice_iter(&identity.certificate)
+        .collect::<Result<Vec<_>, _>>()
+        .unwrap();
+    let key = PrivateKeyDer::from_pem_slice(&identity.key).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .unwrap();
-    let builder = match clients {
+    let builder = match client_ca {
         None => builder.with_no_client_auth(),
-        Some(clients) => {
+        Some(client_ca) => {
             let mut roots = RootCertStore::empty();
             roots
-                .add(CertificateDer::from_pem_slice(clients.certificate.as_bytes()).unwrap())
+                .add(CertificateDer::from_pem_slice(client_ca.certificate.as_bytes()).unwrap())
                 .unwrap();
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
                 .build()
@@ -95,18 +96,18 @@ pub fn acceptor(own: &Identity, clients: Option<&Authority>) -> TlsAcceptor {
 }
 
 /// Request header that passes the client certificate's common name to the handler.
-pub const CLIENT: &str = "test-client";
+pub const CLIENT_NAME_HEADER: &str = "test-client";
 
 impl Extension {
-    /// Starts a server with a certificate for `names`. If `clients` is set, it requires client
+    /// Starts a server with a certificate for `names`. If `client_ca` is set, it requires client
     /// certificates from that CA.
-    pub async fn start<H, F>(names: &[&str], clients: Option<&Authority>, handler: H) -> Self
+    pub async fn start<H, F>(names: &[&str], client_ca: Option<&TestCa>, handler: H) -> Self
     where
         H: Fn(Request<Bytes>) -> F + Clone + Send + Sync + 'static,
         F: Future<Output = Response<Full<Bytes>>> + Send + 'static,
     {
-        let authority = Authority::new();
-        let acceptor = acceptor(&authority.sign("extension", names), clients);
+        let ca = TestCa::new();
+        let acceptor = acceptor(&ca.sign("extension", names), client_ca);
         let listener = TcpListener::bind("localhost:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         tokio::spawn(async move {
@@ -116,18 +117,18 @@ impl Extension {
                 tokio::spawn(async move {
                     // Some tests expect the handshake to fail.
                     let Ok(stream) = acceptor.accept(stream).await else { return };
-                    let shown = stream
+                    let client_user = stream
                         .get_ref()
                         .1
                         .peer_certificates()
                         .and_then(|chain| certificate::user(chain.first()?));
                     let service = service_fn(move |request: Request<Incoming>| {
                         let handler = handler.clone();
-                        let shown = shown.clone();
+                        let client_user = client_user.clone();
                         async move {
                             let (mut head, body) = request.into_parts();
-                            if let Some(user) = shown {
-                                head.headers.insert(CLIENT, user.name.parse().unwrap());
+                            if let Some(user) = client_user {
+                                head.headers.insert(CLIENT_NAME_HEADER, user.name.parse().unwrap());
                             }
                             let body = body.collect().await.unwrap().to_bytes();
                             Ok::<_, Infallible>(handler(Request::from_parts(head, body)).await)
@@ -139,21 +140,21 @@ impl Extension {
                 });
             }
         });
-        Self { port, authority }
+        Self { port, ca }
     }
 
     /// Returns a `clientConfig` for `path` on this server.
     pub fn client_config(&self, path: &str) -> serde_json::Value {
         serde_json::json!({
             "url": format!("https://localhost:{}{path}", self.port),
-            "caBundle": self.authority.bundle(),
+            "caBundle": self.ca.bundle(),
         })
     }
 }
 
 impl Extension {
     /// Returns a parsed kubeconfig for `path` on this server.
-    pub fn in_kubeconfig(&self, path: &str) -> Server {
+    pub fn kubeconfig_server(&self, path: &str) -> Server {
         let config = self.client_config(path);
         let cluster = serde_json::json!({
             "server": config["url"],

@@ -67,13 +67,13 @@ impl Device for Log {
     }
 }
 
-type Entrance = mpsc::Sender<std::io::Result<Connection>>;
+type Listener = mpsc::Sender<std::io::Result<Connection>>;
 
 /// In-memory connections between members. A partitioned member loses its connections and cannot
 /// open new ones.
 struct Network {
-    entrances: Mutex<BTreeMap<String, Entrance>>,
-    cut_off: watch::Sender<BTreeSet<String>>,
+    listeners: Mutex<BTreeMap<String, Listener>>,
+    partitioned: watch::Sender<BTreeSet<String>>,
 }
 
 /// One member's dialer.
@@ -87,34 +87,35 @@ impl Dial for Dialer {
         let network = Arc::clone(&self.network);
         let from = self.from.clone();
         Box::pin(async move {
-            let mut cut_off = network.cut_off.subscribe();
-            let is_cut = move |cut_off: &BTreeSet<String>, host: &str| {
-                cut_off.contains(&from) || cut_off.contains(host)
+            let mut partitioned = network.partitioned.subscribe();
+            let is_partitioned = move |partitioned: &BTreeSet<String>, host: &str| {
+                partitioned.contains(&from) || partitioned.contains(host)
             };
             // Dialing across a partition hangs.
-            let whole = cut_off.wait_for(|cut_off| !is_cut(cut_off, &host)).await;
-            drop(whole.map_err(IoError::other)?);
-            let entrance = network
-                .entrances
+            let healed =
+                partitioned.wait_for(|partitioned| !is_partitioned(partitioned, &host)).await;
+            drop(healed.map_err(IoError::other)?);
+            let listener = network
+                .listeners
                 .lock()
                 .get(&host)
                 .cloned()
                 .ok_or(std::io::ErrorKind::ConnectionRefused)?;
-            let (near, mut out) = tokio::io::duplex(1 << 16);
-            let (mut inside, far) = tokio::io::duplex(1 << 16);
-            let far: Box<dyn Io> = Box::new(far);
-            entrance
-                .send(Ok(Connection::clear(far)))
+            let (client_io, mut client_relay) = tokio::io::duplex(1 << 16);
+            let (mut server_relay, server_io) = tokio::io::duplex(1 << 16);
+            let server_io: Box<dyn Io> = Box::new(server_io);
+            listener
+                .send(Ok(Connection::clear(server_io)))
                 .await
                 .map_err(|_| std::io::ErrorKind::ConnectionRefused)?;
             tokio::spawn(async move {
                 tokio::select! {
-                    _ = tokio::io::copy_bidirectional(&mut out, &mut inside) => {}
-                    _ = cut_off.wait_for(|cut_off| is_cut(cut_off, &host)) => {}
+                    _ = tokio::io::copy_bidirectional(&mut client_relay, &mut server_relay) => {}
+                    _ = partitioned.wait_for(|partitioned| is_partitioned(partitioned, &host)) => {}
                 }
             });
-            let near: Box<dyn Io> = Box::new(near);
-            Ok(near)
+            let client_io: Box<dyn Io> = Box::new(client_io);
+            Ok(client_io)
         })
     }
 }
@@ -136,8 +137,10 @@ impl Servers {
     /// Starts three servers and waits for a leader and synced caches.
     pub async fn start() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let network =
-            Arc::new(Network { entrances: Mutex::default(), cut_off: watch::Sender::default() });
+        let network = Arc::new(Network {
+            listeners: Mutex::default(),
+            partitioned: watch::Sender::default(),
+        });
         let base = super::options();
         let starting = (0..3).map(|member| store(member, directory.path(), Arc::clone(&network)));
         let stores = futures::future::join_all(starting).await;
@@ -160,34 +163,39 @@ impl Servers {
     }
 
     /// Partitions a member from the others, in both directions.
-    pub fn cut_off(&self, member: usize) {
-        self.network.cut_off.send_modify(|cut_off| {
-            cut_off.insert(name(member));
+    pub fn partition(&self, member: usize) {
+        self.network.partitioned.send_modify(|partitioned| {
+            partitioned.insert(name(member));
         });
     }
 
     /// Removes all partitions.
     pub fn heal(&self) {
-        self.network.cut_off.send_modify(BTreeSet::clear);
+        self.network.partitioned.send_modify(BTreeSet::clear);
     }
 
     /// Waits for a leader and returns the index of a follower.
     pub async fn follower(&self) -> usize {
         use kontiki_store::kv::Kv;
         let mut leadership = self.stores[0].leadership();
-        let leader = leadership.wait_for(|seen| seen.leader_id.is_some()).await.unwrap().leader_id;
+        let leader =
+            leadership.wait_for(|state| state.leader_id.is_some()).await.unwrap().leader_id;
         self.stores.iter().position(|store| Some(store.member_id()) != leader).unwrap()
     }
 }
 
 async fn store(member: usize, directory: &std::path::Path, network: Arc<Network>) -> Store {
-    let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
-    let mut options =
-        StoreOptions::new(&name(member), directory.join(name(member)), nowhere, nowhere);
+    let unused_address = SocketAddr::from(([0, 0, 0, 0], 0));
+    let mut options = StoreOptions::new(
+        &name(member),
+        directory.join(name(member)),
+        unused_address,
+        unused_address,
+    );
     options.initial_cluster =
         (0..3).map(|other| (name(other), format!("http://{}:1", name(other)))).collect();
-    let (entrance, peers) = mpsc::channel(64);
-    network.entrances.lock().insert(name(member), entrance);
+    let (listener, peers) = mpsc::channel(64);
+    network.listeners.lock().insert(name(member), listener);
     let dial = Arc::new(Dialer { network, from: name(member) });
     Service::start_within(options, Surroundings { log: Arc::<Log>::default(), dial, peers })
         .await

@@ -1,7 +1,7 @@
 //! Test helpers: an API server with an in-memory store.
 #![allow(clippy::unwrap_used)]
 
-pub mod damage;
+pub mod corruption;
 pub mod extension;
 pub mod faulty;
 pub mod members;
@@ -41,11 +41,11 @@ pub fn options() -> Options {
 
 /// Starts a server with synced caches and the system namespaces.
 pub async fn server() -> Handle {
-    server_of(options()).await
+    server_with(options()).await
 }
 
 /// Starts an additional server on an already initialized store.
-pub async fn another(options: Options) -> Handle {
+pub async fn additional_server(options: Options) -> Handle {
     let handle = service::start(options, Registry::default(), CancellationToken::new());
     let caches = &handle.server().storage.caches;
     caches.revision().wait_for(|revision| *revision > 0).await.unwrap();
@@ -53,8 +53,8 @@ pub async fn another(options: Options) -> Handle {
 }
 
 /// Like `server`, with custom options.
-pub async fn server_of(options: Options) -> Handle {
-    let handle = another(options).await;
+pub async fn server_with(options: Options) -> Handle {
+    let handle = additional_server(options).await;
     for name in ["default", "kube-system", "kube-public", "kube-node-lease"] {
         let namespace = serde_json::json!({
             "apiVersion": "v1",
@@ -119,11 +119,11 @@ pub async fn grant_all_resources(handle: &Handle, user: &str) {
 }
 
 /// Polls until the closure returns `Some`, yielding to background tasks. Panics after 10 seconds.
-pub async fn eventually<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
+pub async fn eventually<T>(mut poll: impl AsyncFnMut() -> Option<T>) -> T {
     let wait = async {
         loop {
-            if let Some(answer) = ask().await {
-                return answer;
+            if let Some(value) = poll().await {
+                return value;
             }
             tokio::task::yield_now().await;
         }
@@ -132,13 +132,13 @@ pub async fn eventually<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
 }
 
 /// A raw, buffered response.
-pub struct Answer {
+pub struct BufferedResponse {
     pub code: StatusCode,
     pub headers: http::HeaderMap,
     pub body: Bytes,
 }
 
-impl Answer {
+impl BufferedResponse {
     /// Parses the body as JSON; null if it is invalid.
     pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or(Value::Null)
@@ -152,14 +152,14 @@ pub async fn send(
     path: &str,
     headers: &[(&str, &str)],
     body: impl Into<Bytes>,
-) -> Answer {
+) -> BufferedResponse {
     let mut request = Request::builder().method(method).uri(path);
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
     let response = handle.call(UserInfo::apiserver(), request.body(body.into()).unwrap()).await;
     let (head, body) = response.into_parts();
-    Answer {
+    BufferedResponse {
         code: head.status,
         headers: head.headers,
         body: body.collect().await.unwrap().to_bytes(),

@@ -12,7 +12,7 @@ use kontiki_store::{kv::Kv, memory::MemoryStore};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{MAPS, create, get, version};
+use super::{CONFIG_MAPS_PATH, create, get, version};
 use crate::{
     auth::UserInfo,
     service::{Handle, Options},
@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Interval between server starts, and therefore between their compaction attempts.
-const APART: Duration = Duration::from_secs(100);
+const START_INTERVAL: Duration = Duration::from_secs(100);
 
 struct Server {
     handle: Handle,
@@ -29,9 +29,9 @@ struct Server {
 
 impl Server {
     /// Starts the first server, which creates the system namespaces.
-    async fn first() -> Self {
+    async fn start_first() -> Self {
         let member = Arc::new(FaultyStore::member_of(&MemoryStore::new()));
-        let handle = testing::server_of(Options {
+        let handle = testing::server_with(Options {
             kv: Arc::<FaultyStore>::clone(&member),
             ..testing::options()
         })
@@ -39,21 +39,21 @@ impl Server {
         Self { handle, member }
     }
 
-    /// Starts another server on the same store after `APART`.
-    async fn another(&self) -> Self {
-        sleep(APART).await;
-        let member = Arc::new(FaultyStore::member_of(&self.member.whole));
+    /// Starts another server on the same store after `START_INTERVAL`.
+    async fn start_another(&self) -> Self {
+        sleep(START_INTERVAL).await;
+        let member = Arc::new(FaultyStore::member_of(&self.member.inner));
         let options = Options {
             kv: Arc::<FaultyStore>::clone(&member),
             ..self.handle.server().options.clone()
         };
-        Self { handle: testing::another(options).await, member }
+        Self { handle: testing::additional_server(options).await, member }
     }
 
-    async fn three() -> [Self; 3] {
-        let first = Self::first().await;
-        let second = first.another().await;
-        let third = second.another().await;
+    async fn start_three() -> [Self; 3] {
+        let first = Self::start_first().await;
+        let second = first.start_another().await;
+        let third = second.start_another().await;
         [first, second, third]
     }
 
@@ -64,8 +64,14 @@ impl Server {
     }
 
     async fn write(&self, method: Method, name: &str, body: &Value) -> (StatusCode, Value) {
-        testing::call(&self.handle, &UserInfo::apiserver(), method, &format!("{MAPS}/{name}"), body)
-            .await
+        testing::call(
+            &self.handle,
+            &UserInfo::apiserver(),
+            method,
+            &format!("{CONFIG_MAPS_PATH}/{name}"),
+            body,
+        )
+        .await
     }
 
     /// Merges `data` into a ConfigMap and returns the result.
@@ -76,13 +82,13 @@ impl Server {
     }
 
     /// Watches for five seconds. Returns each event's type with the object name or error code.
-    async fn watched(&self, from: i64) -> Vec<String> {
-        let answer = get(
+    async fn watch_events(&self, from: i64) -> Vec<String> {
+        let response = get(
             &self.handle,
-            &format!("{MAPS}?watch=true&timeoutSeconds=5&resourceVersion={from}"),
+            &format!("{CONFIG_MAPS_PATH}?watch=true&timeoutSeconds=5&resourceVersion={from}"),
         )
         .await;
-        assert_eq!(answer.code, StatusCode::OK);
+        assert_eq!(response.code, StatusCode::OK);
         let describe = |line: &str| {
             let event: Value = serde_json::from_str(line).unwrap();
             let event_type = event["type"].as_str().unwrap();
@@ -92,13 +98,13 @@ impl Server {
                 None => format!("{event_type} {}", object["code"]),
             }
         };
-        std::str::from_utf8(&answer.body).unwrap().lines().map(describe).collect()
+        std::str::from_utf8(&response.body).unwrap().lines().map(describe).collect()
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn change_based_on_stale_cache_is_recomputed() {
-    let [first, second, lagging] = Server::three().await;
+    let [first, second, lagging] = Server::start_three().await;
     create(&first.handle, "a").await;
     let mut stale = first.patch("a", json!({"k": "old"})).await;
     lagging.fall_behind().await;
@@ -119,27 +125,30 @@ async fn change_based_on_stale_cache_is_recomputed() {
 
     // The resourceVersion matches the stale cache but not the store.
     stale["data"] = json!({"k": "lost"});
-    let (code, refused) = lagging.write(Method::PUT, "a", &stale).await;
-    assert_eq!(code, StatusCode::CONFLICT, "{refused}");
+    let (code, rejected) = lagging.write(Method::PUT, "a", &stale).await;
+    assert_eq!(code, StatusCode::CONFLICT, "{rejected}");
 
-    let cached = get(&lagging.handle, &format!("{MAPS}/a?resourceVersion=0")).await.json();
+    let cached =
+        get(&lagging.handle, &format!("{CONFIG_MAPS_PATH}/a?resourceVersion=0")).await.json();
     assert_eq!(version(&cached), version(&stale), "it has lagged all the time");
-    let stored = get(&first.handle, &format!("{MAPS}/a")).await.json();
+    let stored = get(&first.handle, &format!("{CONFIG_MAPS_PATH}/a")).await.json();
     assert_eq!((version(&stored), &stored["data"]), (version(&updated), &updated["data"]));
 }
 
 #[tokio::test(start_paused = true)]
 async fn lagging_server_responds_if_it_catches_up_within_three_seconds() {
-    let [first, second, lagging] = Server::three().await;
+    let [first, second, lagging] = Server::start_three().await;
     for (name, lag, code) in
         [("soon", 2900, StatusCode::OK), ("late", 3100, StatusCode::GATEWAY_TIMEOUT)]
     {
         lagging.fall_behind().await;
         let written = create(&first.handle, name).await;
         let paths = [
-            format!("{MAPS}/{name}"),
-            format!("{MAPS}/{name}?resourceVersion={written}"),
-            format!("{MAPS}?resourceVersion={written}&resourceVersionMatch=NotOlderThan"),
+            format!("{CONFIG_MAPS_PATH}/{name}"),
+            format!("{CONFIG_MAPS_PATH}/{name}?resourceVersion={written}"),
+            format!(
+                "{CONFIG_MAPS_PATH}?resourceVersion={written}&resourceVersionMatch=NotOlderThan"
+            ),
         ];
         assert_eq!(
             version(&get(&second.handle, &paths[0]).await.json()),
@@ -148,13 +157,13 @@ async fn lagging_server_responds_if_it_catches_up_within_three_seconds() {
         );
         let responses =
             futures::future::join_all(paths.iter().map(|path| get(&lagging.handle, path)));
-        let (answers, ()) = tokio::join!(responses, async {
+        let (replies, ()) = tokio::join!(responses, async {
             sleep(Duration::from_millis(lag)).await;
             lagging.member.set_lagging(false);
         });
-        for (path, answer) in paths.iter().zip(answers) {
-            let body = answer.json();
-            assert_eq!(answer.code, code, "{path}: {body}");
+        for (path, response) in paths.iter().zip(replies) {
+            let body = response.json();
+            assert_eq!(response.code, code, "{path}: {body}");
             if code == StatusCode::OK {
                 assert_eq!(version(body.pointer("/items/0").unwrap_or(&body)), written, "{path}");
             } else {
@@ -169,67 +178,67 @@ async fn lagging_server_responds_if_it_catches_up_within_three_seconds() {
 
 #[tokio::test(start_paused = true)]
 async fn watch_from_before_server_start_uses_history_until_compacted() {
-    let first = Server::first().await;
-    let second = first.another().await;
+    let first = Server::start_first().await;
+    let second = first.start_another().await;
     let from = create(&first.handle, "a").await;
     create(&second.handle, "b").await;
     assert_eq!(first.write(Method::DELETE, "a", &Value::Null).await.0, StatusCode::OK);
     let changed = version(&second.patch("b", json!({"k": "v"})).await);
     // The new server's event window has none of these changes.
-    let late = second.another().await;
+    let late = second.start_another().await;
 
-    let all = ["ADDED b", "DELETED a", "MODIFIED b", "ADDED c"];
-    let (events, _) = tokio::join!(late.watched(from), async {
+    let all_events = ["ADDED b", "DELETED a", "MODIFIED b", "ADDED c"];
+    let (events, _) = tokio::join!(late.watch_events(from), async {
         sleep(Duration::from_secs(1)).await;
         create(&first.handle, "c").await
     });
-    assert_eq!(events, all);
+    assert_eq!(events, all_events);
 
     first
         .member
-        .whole
+        .inner
         .compact(pb::CompactionRequest { revision: changed, physical: false })
         .await
         .unwrap();
-    assert_eq!(late.watched(from).await, ["ERROR 410"]);
+    assert_eq!(late.watch_events(from).await, ["ERROR 410"]);
     assert_eq!(
-        late.watched(changed).await,
+        late.watch_events(changed).await,
         ["ADDED c"],
         "what is left of history is enough for this one"
     );
-    assert_eq!(second.watched(from).await, all, "a window needs no history");
+    assert_eq!(second.watch_events(from).await, all_events, "a window needs no history");
 }
 
 #[tokio::test(start_paused = true)]
 async fn one_server_compacts_every_five_minutes_and_another_takes_over() {
-    let begun = Instant::now();
-    let until = |seconds: u64| sleep_until(begun + Duration::from_secs(seconds));
+    let started_at = Instant::now();
+    let sleep_until_second = |seconds: u64| sleep_until(started_at + Duration::from_secs(seconds));
     // The three servers first attempt compaction at 300 s, 400 s and 500 s respectively, then every
     // 300 s.
-    let servers = Server::three().await;
+    let servers = Server::start_three().await;
     let compactions = || servers.each_ref().map(|server| server.member.compactions.lock().clone());
     let counts = || compactions().map(|revisions| revisions.len());
     let writer = &servers[2].handle;
     let old = create(writer, "old").await;
-    until(350).await;
+    sleep_until_second(350).await;
     let newer = create(writer, "newer").await;
-    until(550).await;
+    sleep_until_second(550).await;
     assert_eq!(counts(), [0, 0, 0], "each has only taken note");
 
-    until(850).await;
+    sleep_until_second(850).await;
     assert_eq!(counts(), [1, 0, 0]);
     assert!((old..newer).contains(&compactions()[0][0]), "at 600 s goes what was there at 300 s");
 
     servers[0].handle.server().shutdown.cancel();
     let newest = create(writer, "newest").await;
-    until(1150).await;
+    sleep_until_second(1150).await;
     assert_eq!(counts(), [1, 1, 0]);
     assert!(
         (newer..newest).contains(&compactions()[1][0]),
         "at 1000 s goes what was there at 700 s"
     );
 
-    let store = &servers[2].member.whole;
+    let store = &servers[2].member.inner;
     let rounds = pb::RangeRequest { key: "compact_rev_key".into(), ..pb::RangeRequest::default() };
     assert!(
         store.range(pb::RangeRequest { revision: newer, ..rounds.clone() }).await.is_err(),

@@ -44,7 +44,7 @@ impl CelAuthorizer {
     /// Creates an authorizer with no cached decisions.
     #[must_use]
     pub fn of(context: &Context) -> Arc<Self> {
-        let others = context.access.chain.have_webhook().then(|| Arc::clone(&context.access.chain));
+        let others = context.access.chain.has_webhook().then(|| Arc::clone(&context.access.chain));
         Arc::new(Self {
             authorizer: Arc::clone(&context.access.authorizer),
             others,
@@ -71,7 +71,7 @@ impl CelAuthorizer {
         if self
             .others
             .as_ref()
-            .is_none_or(|others| others.allow_at_once(&self.authorizer, user, wanted))
+            .is_none_or(|others| others.first_step_allows(&self.authorizer, user, wanted))
         {
             return Ok(self.authorizer.authorize(user, wanted));
         }
@@ -153,7 +153,7 @@ impl Check {
 
     fn decide(&self, verb: &str) -> Result<CelValue, EvalError> {
         let attributes = if self.step == Step::Path {
-            Attributes::of_path(verb, &self.path)
+            Attributes::non_resource(verb, &self.path)
         } else {
             Attributes {
                 verb: verb.to_owned(),
@@ -163,8 +163,8 @@ impl Check {
                 subresource: self.subresource.clone(),
                 namespace: self.namespace.clone(),
                 name: self.name.clone(),
-                fields: self.fields.clone(),
-                labels: self.labels.clone(),
+                field_selector: self.fields.clone(),
+                label_selector: self.labels.clone(),
                 ..Attributes::default()
             }
         };

@@ -18,7 +18,7 @@ use crate::{
     service::Handle,
     testing::{
         self, call, eventually,
-        extension::{Authority, Extension, json as answer_json},
+        extension::{Extension, TestCa, json as answer_json},
     },
 };
 
@@ -176,7 +176,7 @@ async fn validating_webhooks_deny_and_honour_failure_policy() {
     let server = Extension::start(&["localhost"], None, webhook).await;
     let at = |path: &str| server.client_config(path);
     let mut stranger = at("/deny");
-    stranger["caBundle"] = json!(Authority::new().bundle());
+    stranger["caBundle"] = json!(TestCa::new().bundle());
     let ignored = json!({ "failurePolicy": "Ignore" });
     let quick = json!({ "timeoutSeconds": 1 });
     let condition = json!([{ "name": "named", "expression": "object.metadata.name != 'spared'" }]);
@@ -702,7 +702,7 @@ async fn webhook_calls_use_kubeconfig_credentials() {
             Ok(users.clone().into_bytes())
         })
         .unwrap();
-    let handle = testing::server_of(options).await;
+    let handle = testing::server_with(options).await;
     configure(
         &handle,
         "ValidatingWebhookConfiguration",

@@ -21,7 +21,7 @@ async fn with(plugin: &str, admission: &str) -> Handle {
     let settings =
         Settings { plugins_on: vec![plugin.to_owned()], admission, ..Settings::default() };
     let handle =
-        testing::server_of(crate::service::Options { settings, ..testing::options() }).await;
+        testing::server_with(crate::service::Options { settings, ..testing::options() }).await;
     post(
         &handle,
         "/api/v1/namespaces/default/serviceaccounts",

@@ -244,7 +244,7 @@ async fn cluster_defaults_and_exemptions_are_applied() {
     };
     let settings = crate::settings::Settings { admission, ..crate::settings::Settings::default() };
     let handle =
-        testing::server_of(crate::service::Options { settings, ..testing::options() }).await;
+        testing::server_with(crate::service::Options { settings, ..testing::options() }).await;
     let create = async |user: &str, namespace: &str, pod: &Value| {
         let user = UserInfo::authenticated(user, ["system:masters"]);
         let path = format!("/api/v1/namespaces/{namespace}/pods");

@@ -17,7 +17,7 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use crate::{
     admission::lookup,
-    storage::{Guard, Outcome, Storage, Transaction},
+    storage::{KeyClaims, Mutation, Storage, Transaction},
 };
 
 /// A write to be charged against quotas.
@@ -192,7 +192,7 @@ fn decide(charges: &[Charge], quotas: &[Transaction<'_>], now: Timestamp) -> Vec
 async fn are_current(quotas: &mut Vec<Transaction<'_>>) -> Result<bool, Status> {
     let mut are_current = true;
     for mut quota in std::mem::take(quotas) {
-        let found = unless_gone(quota.leave().await)?;
+        let found = unless_gone(quota.finish_dry_run().await)?;
         are_current &= matches!(found, Some(Some(_)));
         quotas.extend(found.map(|_| quota));
     }
@@ -221,7 +221,8 @@ async fn write(
         }
         let mut after = quota.object().clone();
         add_usage(&mut after, &added);
-        let written = unless_gone(quota.commit(Ok(Outcome::Store(after, Guard::default()))).await)?;
+        let written =
+            unless_gone(quota.commit(Ok(Mutation::Store(after, KeyClaims::default()))).await)?;
         if !matches!(written, Some(None)) {
             return Ok(());
         }
@@ -258,9 +259,9 @@ async fn roll_back(storage: &Storage, namespace: &str, name: &str, excess: &List
         let mut used = List::parse(quota.at("/status/used"));
         used.take_away(excess);
         quota["status"]["used"] = used.to_value();
-        Ok(Outcome::Store(quota, Guard::default()))
+        Ok(Mutation::Store(quota, KeyClaims::default()))
     };
-    if let Err(status) = storage.change(resource, namespace, name, less).await {
+    if let Err(status) = storage.update_with(resource, namespace, name, less).await {
         tracing::debug!(
             name,
             %status,

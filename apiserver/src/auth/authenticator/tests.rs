@@ -496,7 +496,7 @@ async fn corrupted_token_is_rejected() {
     let valid = answer["status"]["token"].as_str().unwrap();
     let now = at("2026-01-01T00:00:10Z");
     assert!(authenticator.token(valid, authenticator.audiences(), now).await.is_ok());
-    for bytes in crate::testing::damage::damaged(valid.as_bytes(), 150) {
+    for bytes in crate::testing::corruption::corrupted_copies(valid.as_bytes(), 150) {
         let token = String::from_utf8_lossy(&bytes);
         let refusal = authenticator.token(&token, authenticator.audiences(), now).await.err();
         assert_eq!(refusal, Some(TokenError::invalid("invalid bearer token")), "{token}");

@@ -391,7 +391,7 @@ fn corrupted_certificate_never_authenticates_as_another_user() {
     };
     let valid = users.leaf("somebody-with-a-name-that-damage-often-hits").to_vec();
     let owner = named(valid.clone()).unwrap();
-    for leaf in crate::testing::damage::damaged(&valid, 600) {
+    for leaf in crate::testing::corruption::corrupted_copies(&valid, 600) {
         assert!(named(leaf.clone()).is_none_or(|found| found == owner), "{leaf:?}");
     }
 }

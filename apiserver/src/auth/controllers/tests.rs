@@ -72,11 +72,16 @@ async fn servers() -> (Handle, Handle) {
     let kv = Arc::clone(&options.kv);
     let service_account_keys = Arc::clone(&options.service_account_keys);
     let settings = Settings { has_controllers: true, ..Settings::default() };
-    let first = testing::server_of(options).await;
+    let first = testing::server_with(options).await;
     (
         first,
-        testing::another(Options { kv, service_account_keys, settings, ..testing::options() })
-            .await,
+        testing::additional_server(Options {
+            kv,
+            service_account_keys,
+            settings,
+            ..testing::options()
+        })
+        .await,
     )
 }
 

@@ -193,7 +193,7 @@ mod tests {
             let issuer = json!({
                 "url": url,
                 "audiences": ["kube"],
-                "certificateAuthority": server.authority.certificate,
+                "certificateAuthority": server.ca.certificate,
             });
             json!({
                 "issuer": issuer,

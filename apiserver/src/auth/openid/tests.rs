@@ -70,7 +70,7 @@ async fn tokens_authenticate_before_and_after_key_rotation() {
     let settings = Settings {
         issuer_url: url.clone(),
         client_id: "kube".into(),
-        authorities: server.authority.certificate.clone().into_bytes(),
+        authorities: server.ca.certificate.clone().into_bytes(),
         username_claim: "sub".into(),
         username_prefix: "-".into(),
         signing_algorithms: vec!["ES256".into()],

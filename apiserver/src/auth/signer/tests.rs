@@ -123,7 +123,7 @@ async fn external_signer_signs_tokens_and_rotates_keys() {
     assert_eq!(life, Ok(Duration::from_secs(7200)));
     let keys = Arc::new(Keys::of_signer(Arc::clone(&signer)));
     let handle =
-        testing::server_of(Options { service_account_keys: keys, ..testing::options() }).await;
+        testing::server_with(Options { service_account_keys: keys, ..testing::options() }).await;
     ask(&handle, "/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "a"}}))
         .await;
     let first = token(&handle).await;

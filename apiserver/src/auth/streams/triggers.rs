@@ -62,7 +62,7 @@ impl TokenStreams {
             return;
         }
         let Ok(events) =
-            cache.window_after(revision).and_then(|mut window| cache.read(&mut window, usize::MAX))
+            cache.cursor_after(revision).and_then(|mut window| cache.read(&mut window, usize::MAX))
         else {
             // The events have left the window, so compare the objects themselves.
             let has_changed =

@@ -18,7 +18,7 @@ async fn start() -> (Handle, Arc<FaultyStore>) {
     let store = Arc::new(FaultyStore::default());
     let mut options = Options { kv: store.clone(), ..testing::options() };
     options.settings.bootstrap_tokens = true;
-    (testing::server_of(options).await, store)
+    (testing::server_with(options).await, store)
 }
 
 #[tokio::test]

@@ -146,9 +146,9 @@ fn aggregation_selects_roles_by_label() {
     ]);
     let alice = UserInfo::authenticated("alice", [""; 0]);
     assert!(!index.authorize(&alice, &get("a", "pods")).is_allowed());
-    let mut part = reader("pods");
-    part["metadata"] = json!({"labels": {"to": "view"}});
-    index.set_role("", "part", Some(part.to_string().as_bytes()));
+    let mut aggregated_role = reader("pods");
+    aggregated_role["metadata"] = json!({"labels": {"to": "view"}});
+    index.set_role("", "part", Some(aggregated_role.to_string().as_bytes()));
     assert!(index.authorize(&alice, &get("a", "pods")).is_allowed());
     assert_eq!(index.rules_for(&alice, "a").len(), 1);
 }

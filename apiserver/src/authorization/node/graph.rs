@@ -62,10 +62,10 @@ pub struct Graph {
     /// Pods, VolumeAttachments and ResourceSlices.
     sources: HashMap<Key, Source>,
     /// Per node, the number of sources that reference each object.
-    reached: HashMap<String, HashMap<Key, u32>>,
+    reference_counts: HashMap<String, HashMap<Key, u32>>,
     volumes: HashMap<String, Volume>,
     /// Names of the PersistentVolumes that reference each Secret.
-    by_secret: HashMap<(String, String), HashSet<String>>,
+    volumes_by_secret: HashMap<(String, String), HashSet<String>>,
 }
 
 impl Graph {
@@ -113,69 +113,69 @@ impl Graph {
         let mut targets = vec![vertex.clone()];
         if kind == Kind::Pod {
             targets.extend(
-                references::of_pod(namespace, object)
+                references::pod_references(namespace, object)
                     .iter()
                     .map(|(kind, namespace, name)| key(*kind, namespace, name)),
             );
         }
-        let reached = self.reached.entry(node.to_owned()).or_default();
+        let reference_counts = self.reference_counts.entry(node.to_owned()).or_default();
         for target in &targets {
-            *reached.entry(target.clone()).or_default() += 1;
+            *reference_counts.entry(target.clone()).or_default() += 1;
         }
         self.sources.insert(vertex, Source { node: node.to_owned(), targets: targets.into() });
     }
 
     fn remove(&mut self, vertex: &Key) {
         let Some(source) = self.sources.remove(vertex) else { return };
-        let Some(reached) = self.reached.get_mut(&source.node) else { return };
+        let Some(reference_counts) = self.reference_counts.get_mut(&source.node) else { return };
         for target in &source.targets {
-            if let Some(count) = reached.get_mut(target) {
+            if let Some(count) = reference_counts.get_mut(target) {
                 *count -= 1;
                 if *count == 0 {
-                    reached.remove(target);
+                    reference_counts.remove(target);
                 }
             }
         }
-        if reached.is_empty() {
-            self.reached.remove(&source.node);
+        if reference_counts.is_empty() {
+            self.reference_counts.remove(&source.node);
         }
     }
 
     fn set_volume(&mut self, name: &str, object: Option<&Value>) {
         if let Some(old) = self.volumes.remove(name) {
             for secret in old.secrets {
-                if let Some(volumes) = self.by_secret.get_mut(&secret) {
+                if let Some(volumes) = self.volumes_by_secret.get_mut(&secret) {
                     volumes.remove(name);
                     if volumes.is_empty() {
-                        self.by_secret.remove(&secret);
+                        self.volumes_by_secret.remove(&secret);
                     }
                 }
             }
         }
-        let Some(volume) = object.and_then(references::of_volume) else { return };
+        let Some(volume) = object.and_then(references::volume_references) else { return };
         for secret in &volume.secrets {
-            self.by_secret.entry(secret.clone()).or_default().insert(name.to_owned());
+            self.volumes_by_secret.entry(secret.clone()).or_default().insert(name.to_owned());
         }
         self.volumes.insert(name.to_owned(), volume);
     }
 
     /// Whether the graph has a path from the node to the object.
     #[must_use]
-    pub fn leads_to(&self, node: &str, kind: Kind, namespace: &str, name: &str) -> bool {
-        let Some(reached) = self.reached.get(node) else { return false };
-        if reached.contains_key(&key(kind, namespace, name)) {
+    pub fn has_path(&self, node: &str, kind: Kind, namespace: &str, name: &str) -> bool {
+        let Some(reference_counts) = self.reference_counts.get(node) else { return false };
+        if reference_counts.contains_key(&key(kind, namespace, name)) {
             return true;
         }
         let mounts = |volume: &str| {
             self.volumes.get(volume).is_some_and(|volume| {
                 let (namespace, name) = &volume.claim;
-                reached.contains_key(&key(Kind::PersistentVolumeClaim, namespace, name))
+                reference_counts.contains_key(&key(Kind::PersistentVolumeClaim, namespace, name))
             })
         };
         match kind {
             Kind::PersistentVolume => mounts(name),
             Kind::Secret => {
-                let volumes = self.by_secret.get(&(namespace.to_owned(), name.to_owned()));
+                let volumes = self.volumes_by_secret.get(&(namespace.to_owned(), name.to_owned()));
                 volumes.into_iter().flatten().any(|volume| mounts(volume))
             }
             _ => false,

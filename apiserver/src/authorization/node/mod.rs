@@ -12,7 +12,7 @@ use super::{Attributes, Decision, rules::PolicyRule};
 pub use graph::{Graph, Kind};
 
 /// Namespace of the nodes' leases.
-const LEASES: &str = "kube-node-lease";
+const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
 
 /// Authorizes a node's request. `rules` are the rules of the `system:node` ClusterRole.
 #[must_use]
@@ -68,14 +68,14 @@ fn no_opinion(reason: impl Into<String>) -> Decision {
 fn reads_routing_table(request: &Attributes) -> bool {
     matches!((request.verb.as_str(), request.name.as_str()), ("list" | "watch", ""))
         && request.namespace == kontiki_api::records::NAMESPACE
-        && request.fields.required("type") == Some(kontiki_routes::SECRET_TYPE)
+        && request.field_selector.required("type") == Some(kontiki_routes::SECRET_TYPE)
 }
 
 fn authorize_related(graph: &Graph, node: &str, kind: Kind, request: &Attributes) -> Decision {
     if request.name.is_empty() {
         return no_opinion("No Object name found");
     }
-    if graph.leads_to(node, kind, &request.namespace, &request.name) {
+    if graph.has_path(node, kind, &request.namespace, &request.name) {
         return allow();
     }
     no_opinion(format!("no relationship found between node '{node}' and this object"))
@@ -117,8 +117,10 @@ fn authorize_lease(node: &str, request: &Attributes) -> Decision {
     if !matches!(verb, "get" | "create" | "update" | "patch" | "delete") {
         return no_opinion("can only get, create, update, patch, or delete a node lease");
     }
-    if request.namespace != LEASES {
-        return no_opinion(format!("can only access leases in the {LEASES:?} system namespace"));
+    if request.namespace != NODE_LEASE_NAMESPACE {
+        return no_opinion(format!(
+            "can only access leases in the {NODE_LEASE_NAMESPACE:?} system namespace"
+        ));
     }
     // A create has no name at authorization time; admission checks it.
     if verb != "create" && request.name != node {
@@ -151,7 +153,7 @@ fn authorize_resource_slice(graph: &Graph, node: &str, request: &Attributes) -> 
             authorize_related(graph, node, Kind::ResourceSlice, request)
         }
         "watch" | "list" | "deletecollection"
-            if request.fields.required("spec.nodeName") == Some(node) =>
+            if request.field_selector.required("spec.nodeName") == Some(node) =>
         {
             allow()
         }
@@ -184,7 +186,11 @@ fn authorize_node(node: &str, request: &Attributes) -> Decision {
 fn authorize_pod(graph: &Graph, node: &str, request: &Attributes) -> Decision {
     match (request.subresource.as_str(), request.verb.as_str()) {
         ("", "get") => authorize_related(graph, node, Kind::Pod, request),
-        ("", "list" | "watch") if request.fields.required("spec.nodeName") == Some(node) => allow(),
+        ("", "list" | "watch")
+            if request.field_selector.required("spec.nodeName") == Some(node) =>
+        {
+            allow()
+        }
         ("", "list" | "watch") if !request.name.is_empty() => {
             authorize_related(graph, node, Kind::Pod, request)
         }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::*;
 
 /// Reduces an object to the fields that the graph receives.
-fn parts(object: &Value) -> Option<Value> {
+fn graph_fields(object: &Value) -> Option<Value> {
     Graph::PARTS.decode(object.to_string().as_bytes()).ok()
 }
 
@@ -44,13 +44,13 @@ fn graph() -> Graph {
             "csi": {"nodeStageSecretRef": {"namespace": "s", "name": "stage"}},
         },
     });
-    graph.set("pods", "a", "p", parts(&pod).as_ref());
-    graph.set("persistentvolumes", "", "volume", parts(&volume).as_ref());
+    graph.set("pods", "a", "p", graph_fields(&pod).as_ref());
+    graph.set("persistentvolumes", "", "volume", graph_fields(&volume).as_ref());
     graph.set("volumeattachments", "", "attachment", Some(&json!({"spec": {"nodeName": "n"}})));
     graph
 }
 
-fn ask(
+fn check_access(
     graph: &Graph,
     path: &str,
     verb: &str,
@@ -67,7 +67,7 @@ fn ask(
         subresource: subresource.into(),
         namespace: namespace.into(),
         name: name.into(),
-        fields: FieldSelector::parse(fields).unwrap_or_default(),
+        field_selector: FieldSelector::parse(fields).unwrap_or_default(),
         ..Attributes::default()
     };
     let rule = PolicyRule::resources(&["get", "list", "watch"], &[""], &["services"]);
@@ -91,7 +91,7 @@ fn node_lists_no_secrets_but_the_routing_table() {
         ("list", "kube-system", "", "type=kontiki.io/token", false),
     ] {
         assert_eq!(
-            ask(&graph(), "secrets", verb, namespace, name, fields).is_ok(),
+            check_access(&graph(), "secrets", verb, namespace, name, fields).is_ok(),
             is_allowed,
             "{verb} {namespace} {fields}"
         );
@@ -141,7 +141,7 @@ fn node_can_access_objects_referenced_by_its_pods() {
         ("services", "list", "", "", ""),
     ] {
         assert_eq!(
-            ask(&graph, path, verb, namespace, name, fields),
+            check_access(&graph, path, verb, namespace, name, fields),
             Ok(()),
             "{verb} {path} {namespace}/{name}"
         );
@@ -151,17 +151,17 @@ fn node_can_access_objects_referenced_by_its_pods() {
 #[test]
 fn node_cannot_access_unrelated_objects() {
     let graph = graph();
-    let stranger = "no relationship found between node 'n' and this object";
-    for (path, verb, namespace, name, why) in [
-        ("secrets", "get", "b", "key", stranger),
+    let no_relationship = "no relationship found between node 'n' and this object";
+    for (path, verb, namespace, name, reason) in [
+        ("secrets", "get", "b", "key", no_relationship),
         ("secrets", "list", "a", "", "No Object name found"),
         ("secrets", "list", "", "", "can only read namespaced object of this type"),
         ("secrets", "delete", "a", "key", "can only read resources of this type"),
-        ("persistentvolumes", "get", "", "other", stranger),
+        ("persistentvolumes", "get", "", "other", no_relationship),
         ("persistentvolumes", "list", "", "", "can only get individual resources of this type"),
-        ("serviceaccounts.token", "create", "a", "other", stranger),
+        ("serviceaccounts.token", "create", "a", "other", no_relationship),
         ("pods", "list", "", "", "can only list/watch pods with spec.nodeName field selector"),
-        ("pods", "get", "a", "q", stranger),
+        ("pods", "get", "a", "q", no_relationship),
         ("nodes", "list", "", "", "node 'n' cannot read all nodes, only its own Node object"),
         ("nodes", "get", "", "m", "node 'n' cannot read 'm', only its own Node object"),
         (
@@ -174,8 +174,8 @@ fn node_cannot_access_unrelated_objects() {
         ("namespaces", "list", "", "", ""),
     ] {
         assert_eq!(
-            ask(&graph, path, verb, namespace, name, ""),
-            Err(why.to_owned()),
+            check_access(&graph, path, verb, namespace, name, ""),
+            Err(reason.to_owned()),
             "{verb} {path} {namespace}/{name}"
         );
     }
@@ -190,25 +190,25 @@ fn access_is_revoked_when_last_referencing_pod_is_deleted() {
     });
     graph.set("pods", "a", "q", Some(&second));
     graph.set("pods", "a", "p", None);
-    assert!(graph.leads_to("n", Kind::Secret, "a", "key"));
-    assert!(!graph.leads_to("n", Kind::Secret, "a", "file"));
-    assert!(!graph.leads_to("n", Kind::PersistentVolume, "", "volume"));
+    assert!(graph.has_path("n", Kind::Secret, "a", "key"));
+    assert!(!graph.has_path("n", Kind::Secret, "a", "file"));
+    assert!(!graph.has_path("n", Kind::PersistentVolume, "", "volume"));
     graph.set("pods", "a", "q", None);
-    assert!(!graph.leads_to("n", Kind::Secret, "a", "key"));
+    assert!(!graph.has_path("n", Kind::Secret, "a", "key"));
     let mirror = json!({
         "metadata": {"annotations": {"kubernetes.io/config.mirror": "x"}},
         "spec": {"nodeName": "n", "serviceAccountName": "s"},
     });
-    graph.set("pods", "a", "mirror", parts(&mirror).as_ref());
-    assert!(!graph.leads_to("n", Kind::ServiceAccount, "a", "s"));
-    assert!(graph.leads_to("n", Kind::Pod, "a", "mirror"));
+    graph.set("pods", "a", "mirror", graph_fields(&mirror).as_ref());
+    assert!(!graph.has_path("n", Kind::ServiceAccount, "a", "s"));
+    assert!(graph.has_path("n", Kind::Pod, "a", "mirror"));
 }
 
 #[test]
 fn generated_resource_claims_are_read_from_pod_status() {
     let graph = graph();
     assert_eq!(
-        ["made", "extended", "other"].map(|claim| graph.leads_to(
+        ["made", "extended", "other"].map(|claim| graph.has_path(
             "n",
             Kind::ResourceClaim,
             "a",
@@ -225,10 +225,10 @@ fn node_with_empty_name_cannot_list_nodes_or_unscheduled_pods() {
         let request = Attributes {
             verb: "list".into(),
             resource: resource.into(),
-            fields,
+            field_selector: fields,
             ..Attributes::default()
         };
-        let refusal = Decision::NoOpinion(r#"unknown node for user "system:node:""#.to_owned());
-        assert_eq!(authorize(&graph(), &[], "", &request), refusal, "{resource}");
+        let rejection = Decision::NoOpinion(r#"unknown node for user "system:node:""#.to_owned());
+        assert_eq!(authorize(&graph(), &[], "", &request), rejection, "{resource}");
     }
 }

@@ -8,27 +8,33 @@ use kontiki_api::{
 };
 use serde_json::{Value, json};
 
-use super::{PathAttributes, Selector, Spec};
+use super::{NonResourceAttributes, Selector, Spec};
 
 type Errors = Vec<FieldError>;
 
 /// Returns all validation errors of a review. `namespace` comes from the request path.
-pub(super) fn all(key: &ResourceKey, namespace: &str, spec: &Spec, metadata: &Value) -> Errors {
+pub(super) fn validate(
+    key: &ResourceKey,
+    namespace: &str,
+    spec: &Spec,
+    metadata: &Value,
+) -> Errors {
     let is_local = *key == LOCAL_SUBJECT_ACCESS_REVIEWS;
     let mut errors = Vec::new();
-    check(spec, *key == SELF_SUBJECT_ACCESS_REVIEWS, &mut errors);
-    errors.extend(named(metadata, is_local));
+    validate_spec(spec, *key == SELF_SUBJECT_ACCESS_REVIEWS, &mut errors);
+    errors.extend(validate_metadata(metadata, is_local));
     if is_local {
-        errors.extend(elsewhere(spec, namespace));
+        errors.extend(validate_local_scope(spec, namespace));
     }
     errors
 }
 
-fn check(spec: &Spec, about_self: bool, errors: &mut Errors) {
+fn validate_spec(spec: &Spec, is_self_review: bool, errors: &mut Errors) {
     match (&spec.resource_attributes, &spec.non_resource_attributes) {
-        (Some(_), Some(path)) => {
-            errors.push(refused(path, "cannot be specified in combination with resourceAttributes"))
-        }
+        (Some(_), Some(path)) => errors.push(non_resource_attributes_error(
+            path,
+            "cannot be specified in combination with resourceAttributes",
+        )),
         (None, None) => errors.push(FieldError::invalid(
             "spec.resourceAttributes",
             &Value::Null,
@@ -36,7 +42,7 @@ fn check(spec: &Spec, about_self: bool, errors: &mut Errors) {
         )),
         _ => {}
     }
-    if !about_self && spec.user.is_empty() && spec.groups.as_ref().is_none_or(Vec::is_empty) {
+    if !is_self_review && spec.user.is_empty() && spec.groups.as_ref().is_none_or(Vec::is_empty) {
         errors.push(FieldError::invalid(
             "spec.user",
             &json!(""),
@@ -100,18 +106,18 @@ fn check_selector(
 
 /// Reviews are not stored, so their metadata must be empty, except for the namespace of a local
 /// review.
-fn named(metadata: &Value, is_local: bool) -> Option<FieldError> {
+fn validate_metadata(metadata: &Value, is_local: bool) -> Option<FieldError> {
     let mut fields =
         metadata.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
-    let is_free = |field: &str| field == "managedFields" || is_local && field == "namespace";
-    fields.any(|(field, _)| !is_free(field)).then(|| {
+    let is_allowed = |field: &str| field == "managedFields" || is_local && field == "namespace";
+    fields.any(|(field, _)| !is_allowed(field)).then(|| {
         let detail = if is_local { "must be empty except for namespace" } else { "must be empty" };
         FieldError::invalid("metadata", metadata, detail)
     })
 }
 
 /// Errors for attributes of a LocalSubjectAccessReview that are outside its namespace.
-fn elsewhere(spec: &Spec, namespace: &str) -> Errors {
+fn validate_local_scope(spec: &Spec, namespace: &str) -> Errors {
     let resource = spec
         .resource_attributes
         .as_ref()
@@ -123,17 +129,17 @@ fn elsewhere(spec: &Spec, namespace: &str) -> Errors {
     let path = spec
         .non_resource_attributes
         .as_ref()
-        .map(|path| refused(path, "disallowed on this kind of request"));
+        .map(|path| non_resource_attributes_error(path, "disallowed on this kind of request"));
     resource.into_iter().chain(path).collect()
 }
 
 /// The error for disallowed `nonResourceAttributes`, with the field names of Kubernetes' internal
 /// type.
-fn refused(path: &PathAttributes, why: &str) -> FieldError {
+fn non_resource_attributes_error(path: &NonResourceAttributes, detail: &str) -> FieldError {
     FieldError::invalid(
         "spec.nonResourceAttributes",
         &json!({"Path": path.path, "Verb": path.verb}),
-        why,
+        detail,
     )
 }
 
@@ -149,7 +155,7 @@ mod tests {
         let error_of = |name: &str, requirement: Value| {
             let spec =
                 json!({"user": "a", "resourceAttributes": {name: {"requirements": [requirement]}}});
-            let errors = all(
+            let errors = validate(
                 &SUBJECT_ACCESS_REVIEWS,
                 "",
                 &Spec::deserialize(&spec).unwrap_or_default(),
@@ -161,26 +167,26 @@ mod tests {
                 .collect::<Vec<_>>()
                 .join(", ")
         };
-        let at = |name: &str, field: &str| {
+        let field_path = |name: &str, field: &str| {
             format!("spec.resourceAttributes.{name}.requirements[0].{field}")
         };
         let fields = "fieldSelector";
         let labels = "labelSelector";
         assert_eq!(
             error_of(fields, json!({"operator": "In", "values": ["b"]})),
-            at(fields, "key Required")
+            field_path(fields, "key Required")
         );
         assert_eq!(
             error_of(labels, json!({"key": "a", "operator": "In"})),
-            at(labels, "values Required")
+            field_path(labels, "values Required")
         );
         assert_eq!(
             error_of(fields, json!({"key": "a", "operator": "Exists", "values": ["b"]})),
-            at(fields, "values Forbidden")
+            field_path(fields, "values Forbidden")
         );
         assert_eq!(
             error_of(labels, json!({"key": "a/b/c", "operator": "Exists"})),
-            at(labels, "key Invalid")
+            field_path(labels, "key Invalid")
         );
         for name in [fields, labels] {
             assert_eq!(error_of(name, json!({"key": "a", "operator": "Near"})), "");

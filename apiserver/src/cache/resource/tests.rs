@@ -39,25 +39,25 @@ fn put(cache: &ResourceCache, name: &str, revision: i64) {
 fn window_returns_each_later_event_once() {
     let cache = cache();
     put(&cache, "x", 5);
-    let mut window = cache.window_after(5).unwrap();
+    let mut cursor = cache.cursor_after(5).unwrap();
     put(&cache, "y", 6);
     cache.delete("/registry/configmaps/a/x", 7);
-    let events = cache.read(&mut window, 10).unwrap();
+    let events = cache.read(&mut cursor, 10).unwrap();
     assert_eq!(events.iter().map(|event| event.revision).collect::<Vec<_>>(), [6, 7]);
-    assert!(cache.read(&mut window, 10).unwrap().is_empty());
+    assert!(cache.read(&mut cursor, 10).unwrap().is_empty());
     assert!(cache.get("/registry/configmaps/a/x").is_none());
 }
 
 #[test]
 fn reading_evicted_events_fails_with_too_old_error() {
     let cache = cache();
-    let mut slow = cache.window_after(0).unwrap();
+    let mut slow = cache.cursor_after(0).unwrap();
     for revision in 1..=(WINDOW_EVENTS_MAX as i64 + 1) {
         put(&cache, "x", revision);
     }
     assert_eq!(cache.read(&mut slow, 1).unwrap_err(), WindowError::TooOld);
-    assert_eq!(cache.window_after(0).unwrap_err(), WindowError::TooOld);
-    assert!(cache.window_after(1).is_ok());
+    assert_eq!(cache.cursor_after(0).unwrap_err(), WindowError::TooOld);
+    assert!(cache.cursor_after(1).is_ok());
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn snapshot_is_unaffected_by_later_writes() {
     assert_eq!((before.len(), revision, cache.snapshot().len()), (1, 1, 2));
 }
 
-fn taken(subscription: &Subscription) -> Vec<i64> {
+fn take_revisions(subscription: &Subscription) -> Vec<i64> {
     subscription.take(10).unwrap().iter().map(|event| event.revision).collect()
 }
 
@@ -77,16 +77,17 @@ fn taken(subscription: &Subscription) -> Vec<i64> {
 fn watcher_receives_only_events_in_its_scope() {
     let cache = Arc::new(cache());
     put(&cache, "x", 1);
-    let name = |name: &str| Interest::Object(format!("/registry/configmaps/a/{name}"));
+    let name = |name: &str| WatchScope::Object(format!("/registry/configmaps/a/{name}"));
     let x = cache.subscribe(name("x"), 0).unwrap();
     let y = cache.subscribe(name("y"), 0).unwrap();
     let namespace =
-        cache.subscribe(Interest::Namespace("/registry/configmaps/a/".into()), 1).unwrap();
-    let other = cache.subscribe(Interest::Namespace("/registry/configmaps/b/".into()), 1).unwrap();
+        cache.subscribe(WatchScope::Namespace("/registry/configmaps/a/".into()), 1).unwrap();
+    let other =
+        cache.subscribe(WatchScope::Namespace("/registry/configmaps/b/".into()), 1).unwrap();
     put(&cache, "y", 2);
     cache.delete("/registry/configmaps/a/x", 3);
-    assert_eq!((taken(&x), taken(&y)), (vec![1, 3], vec![2]));
-    assert_eq!((taken(&namespace), taken(&other)), (vec![2, 3], vec![]));
+    assert_eq!((take_revisions(&x), take_revisions(&y)), (vec![1, 3], vec![2]));
+    assert_eq!((take_revisions(&namespace), take_revisions(&other)), (vec![2, 3], vec![]));
 }
 
 /// The cost of a write must not depend on unrelated watchers. Counts notifications with 1,000
@@ -101,9 +102,9 @@ fn write_notifies_only_matching_field_watchers() {
         .iter()
         .position(|field| *field == "spec.nodeName")
         .unwrap();
-    let of_node =
-        |node: usize| cache.subscribe(Interest::Field(field, format!("n{node}")), 0).unwrap();
-    let watchers: Vec<_> = (0..1000).map(of_node).collect();
+    let watch_node =
+        |node: usize| cache.subscribe(WatchScope::Field(field, format!("n{node}")), 0).unwrap();
+    let watchers: Vec<_> = (0..1000).map(watch_node).collect();
     let pod = |node: &str, revision: i64| {
         let stored = serde_json::json!({
             "kind": "Pod",
@@ -129,7 +130,7 @@ fn write_notifies_only_matching_field_watchers() {
     pod("n8", 2);
     assert_eq!(cache.notification_count(), 3);
     assert_eq!(
-        (taken(&watchers[7]), taken(&watchers[8]), taken(&watchers[9])),
+        (take_revisions(&watchers[7]), take_revisions(&watchers[8]), take_revisions(&watchers[9])),
         (vec![1, 2], vec![2], vec![])
     );
     drop(watchers);
@@ -146,7 +147,12 @@ fn write_notifies_only_matching_label_watchers() {
         let selector = LabelSelector::parse(selector).unwrap();
         cache
             .subscribe(
-                Interest::of(cache.resource, namespace, &selector, &FieldSelector::default()),
+                WatchScope::for_request(
+                    cache.resource,
+                    namespace,
+                    &selector,
+                    &FieldSelector::default(),
+                ),
                 revision,
             )
             .unwrap()
@@ -167,19 +173,23 @@ fn write_notifies_only_matching_label_watchers() {
         );
     };
     let watchers: Vec<_> = (0..1000).map(|app| watch("a", &format!("tier,app={app}"), 0)).collect();
-    let [everywhere, elsewhere, tier] = [("", "app=7"), ("b", "app=7"), ("a", "tier=web")]
-        .map(|(namespace, selector)| watch(namespace, selector, 0));
+    let [all_namespaces, other_namespace, tier] =
+        [("", "app=7"), ("b", "app=7"), ("a", "tier=web")]
+            .map(|(namespace, selector)| watch(namespace, selector, 0));
     put("7", 1);
     assert_eq!(cache.notification_count(), 3);
     put("8", 2);
     cache.delete("/registry/configmaps/a/x", 3);
     assert_eq!(
-        [&watchers[7], &watchers[8], &watchers[9]].map(taken),
+        [&watchers[7], &watchers[8], &watchers[9]].map(take_revisions),
         [vec![1, 2], vec![2, 3], vec![]]
     );
-    assert_eq!([&everywhere, &elsewhere, &tier].map(taken), [vec![1, 2], vec![], vec![1, 2, 3]]);
     assert_eq!(
-        taken(&watch("a", "app=7", 1)),
+        [&all_namespaces, &other_namespace, &tier].map(take_revisions),
+        [vec![1, 2], vec![], vec![1, 2, 3]]
+    );
+    assert_eq!(
+        take_revisions(&watch("a", "app=7", 1)),
         [2],
         "a later watcher replays the event from the window"
     );
@@ -188,7 +198,7 @@ fn write_notifies_only_matching_label_watchers() {
 #[test]
 fn slow_watcher_gets_resource_version_too_old_error() {
     let cache = Arc::new(cache());
-    let slow = cache.subscribe(Interest::Everything, 0).unwrap();
+    let slow = cache.subscribe(WatchScope::Everything, 0).unwrap();
     for revision in 1..=(WINDOW_EVENTS_MAX as i64 + 2) {
         put(&cache, "x", revision);
     }
@@ -198,7 +208,7 @@ fn slow_watcher_gets_resource_version_too_old_error() {
 #[test]
 fn watcher_gets_resource_version_too_old_error_after_cache_reset() {
     let cache = Arc::new(cache());
-    let watcher = cache.subscribe(Interest::Everything, 0).unwrap();
+    let watcher = cache.subscribe(WatchScope::Everything, 0).unwrap();
     // The window lacks the events between the old and the new state.
     cache.reset(Vec::new(), BTreeMap::new(), 9);
     put(&cache, "x", 10);
@@ -208,7 +218,7 @@ fn watcher_gets_resource_version_too_old_error_after_cache_reset() {
 #[test]
 fn event_batch_never_splits_a_revision() {
     let cache = Arc::new(cache());
-    let slow = cache.subscribe(Interest::Everything, 0).unwrap();
+    let slow = cache.subscribe(WatchScope::Everything, 0).unwrap();
     for (name, revision) in [("x", 5), ("y", 5), ("z", 5), ("x", 6)] {
         put(&cache, name, revision);
     }
@@ -216,14 +226,14 @@ fn event_batch_never_splits_a_revision() {
         slow.take(2).unwrap().iter().map(|event| event.revision).collect::<Vec<_>>(),
         [5, 5, 5]
     );
-    assert_eq!(taken(&slow), [6]);
+    assert_eq!(take_revisions(&slow), [6]);
 }
 
 #[test]
 fn window_position_is_invalid_after_a_relist() {
     let cache = cache();
     put(&cache, "x", 1);
-    let (_, mut window) = cache.snapshot_and_window();
+    let (_, mut cursor) = cache.snapshot_and_cursor();
     cache.reset(Vec::new(), BTreeMap::new(), 5);
-    assert_eq!(cache.read(&mut window, 1).unwrap_err(), WindowError::TooOld);
+    assert_eq!(cache.read(&mut cursor, 1).unwrap_err(), WindowError::TooOld);
 }

@@ -4,57 +4,63 @@ use super::*;
 
 #[tokio::test]
 async fn spec_field_named_finalizers_does_not_block_deletion() {
-    let handle = established().await;
+    let handle = server_with_crd().await;
     let mut object = foo(json!({"size": 1, "finalizers": ["x"]}));
-    for own in [json!([]), json!(["example.com/f"])] {
-        object["metadata"]["finalizers"] = own;
-        let (code, body) = ask(&handle, Method::POST, FOOS, object.clone()).await;
+    for finalizers in [json!([]), json!(["example.com/f"])] {
+        object["metadata"]["finalizers"] = finalizers;
+        let (code, body) = request_as_admin(&handle, Method::POST, FOOS, object.clone()).await;
         assert_eq!((code, &body["spec"]["finalizers"]), (201, &json!(["x"])), "{body}");
-        ask(&handle, Method::DELETE, &format!("{FOOS}/a"), Value::Null).await;
+        request_as_admin(&handle, Method::DELETE, &format!("{FOOS}/a"), Value::Null).await;
         // The object may already be deleted.
-        ask(
+        request_as_admin(
             &handle,
             Method::PATCH,
             &format!("{FOOS}/a"),
             json!({"metadata": {"finalizers": null}}),
         )
         .await;
-        assert_eq!(ask(&handle, Method::GET, &format!("{FOOS}/a"), Value::Null).await.0, 404);
+        assert_eq!(
+            request_as_admin(&handle, Method::GET, &format!("{FOOS}/a"), Value::Null).await.0,
+            404
+        );
     }
 }
 
 #[tokio::test]
 async fn deleting_crd_deletes_its_objects() {
-    let handle = established().await;
-    ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
+    let handle = server_with_crd().await;
+    request_as_admin(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
     let (code, body) =
-        ask(&handle, Method::DELETE, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await;
+        request_as_admin(&handle, Method::DELETE, &format!("{CRDS}/foos.example.com"), Value::Null)
+            .await;
     assert_eq!(
         (code, kontiki_api::custom::definition::has_condition(&body, "Terminating")),
         (200, true),
         "{body}"
     );
-    until(&handle, |found| found.is_none()).await;
-    let (code, _) = ask(&handle, Method::GET, &format!("{FOOS}/a"), Value::Null).await;
+    wait_for_crd(&handle, |found| found.is_none()).await;
+    let (code, _) = request_as_admin(&handle, Method::GET, &format!("{FOOS}/a"), Value::Null).await;
     assert_eq!(code, 404);
-    let (code, body) = ask(&handle, Method::POST, DEFINITIONS, definition()).await;
+    let (code, body) = request_as_admin(&handle, Method::POST, CRDS, foo_crd()).await;
     assert_eq!(code, 201, "{body}");
-    until(&handle, |found| {
+    wait_for_crd(&handle, |found| {
         found.is_some_and(|found| {
             kontiki_api::custom::definition::has_condition(found, "Established")
         })
     })
     .await;
-    let (_, body) = ask(&handle, Method::GET, FOOS, Value::Null).await;
+    let (_, body) = request_as_admin(&handle, Method::GET, FOOS, Value::Null).await;
     assert_eq!(body["items"], json!([]), "{body}");
 }
 
 /// Creates a CRD with one object and an unreachable conversion webhook.
-async fn abandoned(served: [bool; 2]) -> Handle {
-    let handle = established().await;
-    ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
+async fn server_with_unreachable_webhook(served: [bool; 2]) -> Handle {
+    let handle = server_with_crd().await;
+    request_as_admin(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
     let mut changed =
-        ask(&handle, Method::GET, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await.1;
+        request_as_admin(&handle, Method::GET, &format!("{CRDS}/foos.example.com"), Value::Null)
+            .await
+            .1;
     let client = json!({"url": "https://127.0.0.1:1/"});
     changed["spec"]["conversion"] = json!({
         "strategy": "Webhook",
@@ -65,14 +71,14 @@ async fn abandoned(served: [bool; 2]) -> Handle {
         changed["spec"]["versions"][index]["served"] = json!(served[index]);
     }
     let (code, body) =
-        ask(&handle, Method::PUT, &format!("{DEFINITIONS}/foos.example.com"), changed).await;
+        request_as_admin(&handle, Method::PUT, &format!("{CRDS}/foos.example.com"), changed).await;
     assert_eq!(code, 200, "{body}");
     handle
 }
 
 #[tokio::test]
 async fn unreachable_webhooks_do_not_block_crd_deletion() {
-    let handle = abandoned([true, true]).await;
+    let handle = server_with_unreachable_webhook([true, true]).await;
     let hook = json!({
         "name": "a.example.com",
         "clientConfig": {"url": "https://127.0.0.1:1/"},
@@ -86,7 +92,7 @@ async fn unreachable_webhooks_do_not_block_crd_deletion() {
         }],
     });
     let configurations = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
-    let (code, body) = ask(
+    let (code, body) = request_as_admin(
         &handle,
         Method::POST,
         configurations,
@@ -95,51 +101,56 @@ async fn unreachable_webhooks_do_not_block_crd_deletion() {
     .await;
     assert_eq!(code, 201, "{body}");
     assert_eq!(
-        ask(&handle, Method::DELETE, &format!("{DEFINITIONS}/foos.example.com"), Value::Null)
+        request_as_admin(&handle, Method::DELETE, &format!("{CRDS}/foos.example.com"), Value::Null)
             .await
             .0,
         200
     );
-    until(&handle, |found| found.is_none()).await;
+    wait_for_crd(&handle, |found| found.is_none()).await;
 }
 
 #[tokio::test]
 async fn deleting_crd_deletes_objects_of_unserved_versions() {
-    let handle = abandoned([false, false]).await;
+    let handle = server_with_unreachable_webhook([false, false]).await;
     eventually(async || {
-        (ask(&handle, Method::GET, FOOS, Value::Null).await.0 == 404).then_some(())
+        (request_as_admin(&handle, Method::GET, FOOS, Value::Null).await.0 == 404).then_some(())
     })
     .await;
-    ask(&handle, Method::DELETE, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await;
-    until(&handle, |found| found.is_none()).await;
-    ask(&handle, Method::POST, DEFINITIONS, definition()).await;
-    until(&handle, |found| {
+    request_as_admin(&handle, Method::DELETE, &format!("{CRDS}/foos.example.com"), Value::Null)
+        .await;
+    wait_for_crd(&handle, |found| found.is_none()).await;
+    request_as_admin(&handle, Method::POST, CRDS, foo_crd()).await;
+    wait_for_crd(&handle, |found| {
         found.is_some_and(|found| {
             kontiki_api::custom::definition::has_condition(found, "Established")
         })
     })
     .await;
-    assert_eq!(ask(&handle, Method::GET, FOOS, Value::Null).await.1["items"], json!([]));
+    assert_eq!(
+        request_as_admin(&handle, Method::GET, FOOS, Value::Null).await.1["items"],
+        json!([])
+    );
 }
 
 #[tokio::test]
 async fn crd_deletion_waits_for_object_finalizers_and_reports_progress() {
-    let handle = established().await;
+    let handle = server_with_crd().await;
     let mut object = foo(json!({"size": 1}));
     object["metadata"]["finalizers"] = json!(["example.com/f"]);
-    ask(&handle, Method::POST, FOOS, object).await;
-    ask(&handle, Method::DELETE, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await;
+    request_as_admin(&handle, Method::POST, FOOS, object).await;
+    request_as_admin(&handle, Method::DELETE, &format!("{CRDS}/foos.example.com"), Value::Null)
+        .await;
     let reason = |found: Option<&Value>| {
         let condition =
             found.and_then(|found| kontiki_api::object::condition(found, "Terminating").cloned());
         condition.map(|condition| condition["reason"].clone())
     };
-    until(&handle, |found| reason(found) == Some(json!("InstanceDeletionInProgress"))).await;
-    let (code, body) = ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
-    let refusal = "foos.example.com \"a\" is forbidden: create not allowed while custom resource \
+    wait_for_crd(&handle, |found| reason(found) == Some(json!("InstanceDeletionInProgress"))).await;
+    let (code, body) = request_as_admin(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
+    let rejection = "foos.example.com \"a\" is forbidden: create not allowed while custom resource \
                    definition is terminating";
-    assert_eq!((code, &body["message"]), (403, &json!(refusal)));
-    let (code, body) = ask(
+    assert_eq!((code, &body["message"]), (403, &json!(rejection)));
+    let (code, body) = request_as_admin(
         &handle,
         Method::PATCH,
         &format!("{FOOS}/a"),
@@ -147,5 +158,5 @@ async fn crd_deletion_waits_for_object_finalizers_and_reports_progress() {
     )
     .await;
     assert_eq!(code, 200, "{body}");
-    until(&handle, |found| found.is_none()).await;
+    wait_for_crd(&handle, |found| found.is_none()).await;
 }

@@ -225,7 +225,7 @@ async fn server_serves_secret_encrypted_by_another_server() {
     let _plugin = plugin(&directory.path().join("socket"), &Arc::new(Mutex::new("one".to_owned())));
     let encryption = start(directory.path()).await;
     let other = start(directory.path()).await;
-    let handle = testing::server_of(Options { encryption, ..testing::options() }).await;
+    let handle = testing::server_with(Options { encryption, ..testing::options() }).await;
     let secret = r#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s","namespace":"default"},"data":{"a":"dmFsdWU="}}"#;
     let value = other.seal(secrets(), PLACE, secret.into()).unwrap();
     let put = etcdserverpb::PutRequest { key: PLACE.into(), value, ..Default::default() };

@@ -23,30 +23,31 @@ use crate::{
     negotiate,
     response::Body,
     service::{ApiServer, Call},
-    storage::{Guard, Outcome, Quota, Storage, Written, is_store_full},
+    storage::{KeyClaims, Mutation, Quota, Storage, WriteResult, is_store_full},
 };
 
 /// Handles `delete`.
-pub async fn one(
+pub async fn handle_delete(
     server: &ApiServer,
     call: &Call,
     resource: &'static Resource,
 ) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
-    let options = Options::of(call)?;
+    let options = Options::from_call(call)?;
     let namespace = call.info.namespace_of(resource);
     let name = call.info.name.as_str();
     let request = admission_request(call, resource, namespace, name, &options)?;
-    let written = run(server, Some(&request), resource, namespace, name, &options).await?;
+    let written =
+        delete_object(server, Some(&request), resource, namespace, name, &options).await?;
     match written {
-        Deleted::Gone(encoded) if resource.shows_deleted() => encode::object(
+        DeleteOutcome::Removed(encoded) if resource.shows_deleted() => encode::object(
             StatusCode::OK,
             resource,
             &encoded,
             &accepted,
             encode::include_object(&call.info)?,
         ),
-        Deleted::Gone(encoded) => {
+        DeleteOutcome::Removed(encoded) => {
             let object = encoded.value();
             let key = &resource.key;
             let status =
@@ -56,9 +57,9 @@ pub async fn one(
                 .map_err(|error| Status::internal_error(error.to_string()))?;
             // Kubernetes omits `code` from this response body.
             status.as_object_mut().and_then(|members| members.remove("code"));
-            encode::value_in(StatusCode::OK, &status, &accepted)
+            encode::value_response(StatusCode::OK, &status, &accepted)
         }
-        Deleted::Begun(encoded) => {
+        DeleteOutcome::Terminating(encoded) => {
             // Kubernetes returns 202 only for the deprecated `orphanDependents=false`.
             let code = if options.orphan_dependents == Some(false) {
                 StatusCode::ACCEPTED
@@ -70,9 +71,9 @@ pub async fn one(
     }
 }
 
-enum Deleted {
-    Gone(Encoded),
-    Begun(Encoded),
+enum DeleteOutcome {
+    Removed(Encoded),
+    Terminating(Encoded),
 }
 
 /// Builds the admission request for a deletion.
@@ -86,7 +87,7 @@ fn admission_request<'a>(
     let mut request = Request::of(call, resource, Operation::Delete, name)?;
     request.namespace = namespace;
     request.dry_run = options.dry_run;
-    request.delete_options.clone_from(&options.shown);
+    request.delete_options.clone_from(&options.admission_object);
     if let Some(warning) = plan::warning(resource, options) {
         request.warn(warning);
     }
@@ -95,7 +96,7 @@ fn admission_request<'a>(
 
 /// Deletes an object without running admission, for a request that was already admitted, such as an
 /// eviction.
-pub async fn admitted(
+pub async fn delete_admitted(
     server: &ApiServer,
     resource: &'static Resource,
     (namespace, name): (&str, &str),
@@ -103,20 +104,20 @@ pub async fn admitted(
     dry_run: bool,
 ) -> Result<(), Status> {
     let options = Options::from_value(options, dry_run)?;
-    run(server, None, resource, namespace, name, &options).await.map(drop)
+    delete_object(server, None, resource, namespace, name, &options).await.map(drop)
 }
 
 /// Deletes an object or marks it for deletion. Skips admission if `request` is `None`.
-async fn run(
+async fn delete_object(
     server: &ApiServer,
     request: Option<&Request<'_>>,
     resource: &'static Resource,
     namespace: &str,
     name: &str,
     options: &Options,
-) -> Result<Deleted, Status> {
+) -> Result<DeleteOutcome, Status> {
     let result =
-        attempt(server, request, resource, namespace, name, options, Quota::Enforced).await;
+        try_delete(server, request, resource, namespace, name, options, Quota::Enforced).await;
     let Some(user) =
         request.map(|request| request.user).filter(|_| result.as_ref().is_err_and(is_store_full))
     else {
@@ -127,10 +128,10 @@ async fn run(
     if !Box::pin(may_write_records(&server.access, user)).await? {
         return result;
     }
-    Box::pin(attempt(server, request, resource, namespace, name, options, Quota::Exempt)).await
+    Box::pin(try_delete(server, request, resource, namespace, name, options, Quota::Exempt)).await
 }
 
-async fn attempt(
+async fn try_delete(
     server: &ApiServer,
     request: Option<&Request<'_>>,
     resource: &'static Resource,
@@ -138,7 +139,7 @@ async fn attempt(
     name: &str,
     options: &Options,
     quota: Quota,
-) -> Result<Deleted, Status> {
+) -> Result<DeleteOutcome, Status> {
     let now = Timestamp::now();
     let mut transaction = server.storage.begin(resource, namespace, name).await?;
     if quota == Quota::Exempt {
@@ -146,83 +147,85 @@ async fn attempt(
     }
     loop {
         let current = transaction.take_object();
-        let begins = !meta::is_deleting(&current);
-        let admitted = match request {
+        let is_first_delete = !meta::is_deleting(&current);
+        let admission_result = match request {
             Some(request) => server.admission.admit(request, &mut Value::Null, &current).await,
             None => Ok(()),
         };
-        let decided = match admitted {
-            Ok(()) => plan::next(resource, current, options, now),
+        let mutation = match admission_result {
+            Ok(()) => plan::plan_delete(resource, current, options, now),
             Err(status) => Err(status),
         };
-        let decided = match decided {
-            Ok(Outcome::Remove(object, _)) if options.dry_run => {
+        let mutation = match mutation {
+            Ok(Mutation::Remove(object, _)) if options.dry_run => {
                 let encoded = Encoded::from_value(&object, transaction.resource_version());
                 let encoded = encoded.map_err(|error| Status::internal_error(error.to_string()))?;
-                return Ok(Deleted::Gone(encoded));
+                return Ok(DeleteOutcome::Removed(encoded));
             }
-            Ok(Outcome::Store(object, _)) if options.dry_run => {
+            Ok(Mutation::Store(object, _)) if options.dry_run => {
                 let encoded = Encoded::from_value(&object, transaction.resource_version());
                 let encoded = encoded.map_err(|error| Status::internal_error(error.to_string()))?;
-                return Ok(Deleted::Begun(encoded));
+                return Ok(DeleteOutcome::Terminating(encoded));
             }
             // Even with a zero grace period, watchers must see `deletionTimestamp` set before the
             // object is removed.
-            Ok(Outcome::Remove(object, _)) if begins && meta::is_deleting(&object) => {
-                match transaction.commit(Ok(Outcome::Store(object, Guard::default()))).await? {
-                    Some(Written::Stored(ended)) => {
-                        return remove(server, resource, namespace, name, ended).await;
+            Ok(Mutation::Remove(object, _)) if is_first_delete && meta::is_deleting(&object) => {
+                match transaction.commit(Ok(Mutation::Store(object, KeyClaims::default()))).await? {
+                    Some(WriteResult::Stored(marked)) => {
+                        return remove_marked(server, resource, namespace, name, marked).await;
                     }
                     _ => continue,
                 }
             }
-            decided => decided,
+            mutation => mutation,
         };
-        match transaction.commit(decided).await? {
+        match transaction.commit(mutation).await? {
             None => {}
-            Some(Written::Removed(encoded)) => return Ok(Deleted::Gone(encoded)),
-            Some(Written::Stored(encoded) | Written::Unchanged(encoded)) => {
-                return Ok(Deleted::Begun(encoded));
+            Some(WriteResult::Removed(encoded)) => return Ok(DeleteOutcome::Removed(encoded)),
+            Some(WriteResult::Stored(encoded) | WriteResult::Unchanged(encoded)) => {
+                return Ok(DeleteOutcome::Terminating(encoded));
             }
-            Some(Written::Taken(_)) => return Err(unexpected_conflict()),
+            Some(WriteResult::AllocationConflict(_)) => return Err(unexpected_conflict()),
         }
     }
 }
 
 /// Removes an object that was just marked for deletion, unless a finalizer was added concurrently.
-async fn remove(
+async fn remove_marked(
     server: &ApiServer,
     resource: &'static Resource,
     namespace: &str,
     name: &str,
-    ended: Encoded,
-) -> Result<Deleted, Status> {
+    marked: Encoded,
+) -> Result<DeleteOutcome, Status> {
     let key = &resource.key;
-    let uid = ended.uid();
-    let removal = server.storage.change(resource, namespace, name, |current| {
+    let uid = marked.uid();
+    let removal = server.storage.update_with(resource, namespace, name, |current| {
         if meta::uid(&current) != uid {
             return Err(Status::not_found(key.group, key.plural, name));
         }
-        let is_held = meta::finalizers(&current).next().is_some();
-        Ok(if is_held {
-            Outcome::Store(current, Guard::default())
+        let has_finalizers = meta::finalizers(&current).next().is_some();
+        Ok(if has_finalizers {
+            Mutation::Store(current, KeyClaims::default())
         } else {
-            Outcome::Remove(current, Guard::default())
+            Mutation::Remove(current, KeyClaims::default())
         })
     });
     match removal.await {
-        Ok(Written::Removed(encoded)) => Ok(Deleted::Gone(encoded)),
+        Ok(WriteResult::Removed(encoded)) => Ok(DeleteOutcome::Removed(encoded)),
         // Another client, typically the kubelet, removed it first.
-        Err(status) if status.code == 404 => Ok(Deleted::Gone(ended)),
+        Err(status) if status.code == 404 => Ok(DeleteOutcome::Removed(marked)),
         Err(status) => Err(status),
-        Ok(Written::Stored(encoded) | Written::Unchanged(encoded)) => Ok(Deleted::Begun(encoded)),
-        Ok(Written::Taken(_)) => Err(unexpected_conflict()),
+        Ok(WriteResult::Stored(encoded) | WriteResult::Unchanged(encoded)) => {
+            Ok(DeleteOutcome::Terminating(encoded))
+        }
+        Ok(WriteResult::AllocationConflict(_)) => Err(unexpected_conflict()),
     }
 }
 
 /// Deletes an object or marks it for deletion on the server's own behalf, skipping admission.
 /// Returns 404 if it was recreated with another UID.
-pub async fn without_admission(
+pub async fn delete_without_admission(
     storage: &Storage,
     resource: &Resource,
     object: &CachedObject,
@@ -232,24 +235,24 @@ pub async fn without_admission(
         if meta::uid(&current) != object.uid() {
             return Err(Status::not_found(resource.key.group, resource.key.plural, object.name()));
         }
-        plan::next(resource, current, &Options::default(), now)
+        plan::plan_delete(resource, current, &Options::default(), now)
     };
-    storage.change(resource, object.namespace(), object.name(), change).await.map(drop)
+    storage.update_with(resource, object.namespace(), object.name(), change).await.map(drop)
 }
 
 /// Concurrent deletions per collection, which can share a disk sync.
-const DELETIONS_AT_ONCE: usize = 16;
+const CONCURRENT_DELETIONS: usize = 16;
 
 /// Handles `deletecollection`, with one transaction per object. Objects that are already deleted
 /// are ignored.
-pub async fn collection(
+pub async fn handle_delete_collection(
     server: &ApiServer,
     call: &Call,
     resource: &'static Resource,
 ) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
-    let options = Options::of(call)?;
-    let page = server.storage.list(resource, &read::options(resource, &call.info)?).await?;
+    let options = Options::from_call(call)?;
+    let page = server.storage.list(resource, &read::list_options(resource, &call.info)?).await?;
     let names: Vec<(String, String)> = page
         .objects
         .iter()
@@ -259,12 +262,12 @@ pub async fn collection(
     let deletions = futures::stream::iter(names).map(async |(namespace, name)| {
         let mut request = admission_request(call, resource, &namespace, &name, options)?;
         request.is_delete_collection = true;
-        match run(server, Some(&request), resource, &namespace, &name, options).await {
+        match delete_object(server, Some(&request), resource, &namespace, &name, options).await {
             Err(status) if status.code != 404 => Err(status),
             _ => Ok(()),
         }
     });
-    let mut deletions = std::pin::pin!(deletions.buffer_unordered(DELETIONS_AT_ONCE));
+    let mut deletions = std::pin::pin!(deletions.buffer_unordered(CONCURRENT_DELETIONS));
     while let Some(deleted) = deletions.next().await {
         deleted?;
     }

@@ -36,7 +36,7 @@ pub(super) struct Options {
     pub orphan_dependents: Option<bool>,
     pub dry_run: bool,
     /// The `DeleteOptions` object passed to admission.
-    pub shown: Value,
+    pub admission_object: Value,
 }
 
 impl Options {
@@ -44,27 +44,28 @@ impl Options {
     ///
     /// # Errors
     /// 400 if they are malformed, 422 if they are invalid or conflict.
-    pub(super) fn of(call: &Call) -> Result<Self, Status> {
+    pub(super) fn from_call(call: &Call) -> Result<Self, Status> {
         let sent = if call.body.is_empty() {
-            of_query(call)?
+            parse_query(call)?
         } else {
             decode::decode_delete_options(&body::json(call, "DeleteOptions")?)?
         };
-        let options = Self::of_object(&sent).map(|options| Self { shown: shown(sent), ..options });
+        let options = Self::validate(&sent)
+            .map(|options| Self { admission_object: to_admission_object(sent), ..options });
         // Honour `dryRun` in the query even if there is a body, because that is the safe choice.
-        let queried = call.dry_run_option().map_err(|error| refuse(&[error]))?;
+        let query_dry_run = call.dry_run_option().map_err(|error| invalid_options(&[error]))?;
         options
-            .map(|options| Self { dry_run: options.dry_run || queried, ..options })
-            .map_err(|errors| refuse(&errors))
+            .map(|options| Self { dry_run: options.dry_run || query_dry_run, ..options })
+            .map_err(|errors| invalid_options(&errors))
     }
 
     /// Parses options embedded in another request, such as an Eviction.
     pub(super) fn from_value(sent: &Value, dry_run: bool) -> Result<Self, Status> {
-        let options = Self::of_object(sent).map_err(|errors| refuse(&errors))?;
+        let options = Self::validate(sent).map_err(|errors| invalid_options(&errors))?;
         Ok(Self { dry_run: options.dry_run || dry_run, ..options })
     }
 
-    fn of_object(sent: &Value) -> Result<Self, Vec<FieldError>> {
+    fn validate(sent: &Value) -> Result<Self, Vec<FieldError>> {
         let mut errors = Vec::new();
         let policy = text(sent, "/propagationPolicy");
         let orphan_dependents = sent["orphanDependents"].as_bool();
@@ -78,8 +79,12 @@ impl Options {
             "Foreground" => Some(Propagation::Foreground),
             "Orphan" => Some(Propagation::Orphan),
             other => {
-                let known = ["Foreground", "Background", "Orphan", "nil"];
-                errors.push(FieldError::not_supported("propagationPolicy", &other.into(), &known));
+                let supported = ["Foreground", "Background", "Orphan", "nil"];
+                errors.push(FieldError::not_supported(
+                    "propagationPolicy",
+                    &other.into(),
+                    &supported,
+                ));
                 None
             }
         };
@@ -102,12 +107,12 @@ impl Options {
             propagation,
             orphan_dependents,
             dry_run: !dry_run.is_empty(),
-            shown: Value::Null,
+            admission_object: Value::Null,
         })
     }
 }
 
-fn shown(mut sent: Value) -> Value {
+fn to_admission_object(mut sent: Value) -> Value {
     if let Some(members) = sent.as_object_mut() {
         members.retain(|_, value| !value.is_null());
         members.insert("kind".into(), "DeleteOptions".into());
@@ -116,7 +121,7 @@ fn shown(mut sent: Value) -> Value {
     sent
 }
 
-fn of_query(call: &Call) -> Result<Value, Status> {
+fn parse_query(call: &Call) -> Result<Value, Status> {
     let info = &call.info;
     let mut sent = json!({});
     if let Some(seconds) = info.query.get("gracePeriodSeconds") {
@@ -139,6 +144,6 @@ fn of_query(call: &Call) -> Result<Value, Status> {
     Ok(sent)
 }
 
-fn refuse(errors: &[FieldError]) -> Status {
+fn invalid_options(errors: &[FieldError]) -> Status {
     Status::invalid("meta.k8s.io", "DeleteOptions", "", errors)
 }

@@ -15,28 +15,32 @@ use super::options::{Options, Propagation};
 use crate::{
     admission::namespace,
     handlers::hooks::on_remove,
-    storage::{Guard, Outcome},
+    storage::{KeyClaims, Mutation},
 };
 
 /// Finalizers that pass the propagation policy to the garbage collector.
-const FOREGROUND: &str = "foregroundDeletion";
-const ORPHAN: &str = "orphan";
+const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
+const ORPHAN_FINALIZER: &str = "orphan";
 /// Kinds that orphan their dependents by default, for backward compatibility.
-const ORPHANING: [(&str, &str); 2] = [("", "ReplicationController"), ("batch", "Job")];
+const ORPHAN_BY_DEFAULT_KINDS: [(&str, &str); 2] =
+    [("", "ReplicationController"), ("batch", "Job")];
 
 /// Removes the object, or stores it as terminating if a finalizer or grace period is pending.
-pub(super) fn next(
+pub(super) fn plan_delete(
     resource: &Resource,
     old: Value,
     options: &Options,
     now: Timestamp,
-) -> Result<Outcome, Status> {
+) -> Result<Mutation, Status> {
     check_preconditions(resource, &old, options)?;
-    let left = meta::get(&old, "deletionGracePeriodSeconds").and_then(Value::as_i64);
-    let left = left.filter(|left| *left > 0 && meta::is_deleting(&old));
+    let current_grace = meta::get(&old, "deletionGracePeriodSeconds").and_then(Value::as_i64);
+    let current_grace =
+        current_grace.filter(|current_grace| *current_grace > 0 && meta::is_deleting(&old));
     // During a graceful deletion, another delete can only shorten the grace period.
-    if left.is_some_and(|left| options.grace_period_seconds.is_none_or(|seconds| seconds >= left)) {
-        return Ok(Outcome::Store(old, Guard::default()));
+    if current_grace.is_some_and(|current_grace| {
+        options.grace_period_seconds.is_none_or(|seconds| seconds >= current_grace)
+    }) {
+        return Ok(Mutation::Store(old, KeyClaims::default()));
     }
     let mut object = old;
     set_propagation(resource, &mut object, options);
@@ -54,9 +58,9 @@ pub(super) fn next(
         object["status"]["phase"] = json!("Terminating");
     }
     let grace = resource.strategy.grace_period_seconds(&object, options.grace_period_seconds);
-    let (grace_seconds, deadline) = match (left, grace.unwrap_or(0)) {
-        (Some(left), _) => {
-            shortened_grace(&object, left, options.grace_period_seconds.unwrap_or(0), now)
+    let (grace_seconds, deadline) = match (current_grace, grace.unwrap_or(0)) {
+        (Some(current_grace), _) => {
+            shortened_grace(&object, current_grace, options.grace_period_seconds.unwrap_or(0), now)
         }
         (None, seconds) => {
             (seconds, now.checked_add(SignedDuration::from_secs(seconds)).unwrap_or(now))
@@ -71,19 +75,19 @@ pub(super) fn next(
     let remove_now = grace_seconds == 0 && !has_finalizers && !namespace_must_wait;
     // Kinds with graceful deletion get a `deletionTimestamp` even when they are removed
     // immediately.
-    if (is_first_delete || left.is_some()) && (!remove_now || grace.is_some()) {
+    if (is_first_delete || current_grace.is_some()) && (!remove_now || grace.is_some()) {
         mark_deleted(resource, &mut object, grace_seconds, deadline);
     }
     if remove_now {
-        let guard = on_remove(resource, &object);
-        return Ok(Outcome::Remove(object, guard));
+        let key_claims = on_remove(resource, &object);
+        return Ok(Mutation::Remove(object, key_claims));
     }
-    let guard = if is_first_delete && resource.key == NAMESPACES {
+    let key_claims = if is_first_delete && resource.key == NAMESPACES {
         namespace::end(&object)
     } else {
-        Guard::default()
+        KeyClaims::default()
     };
-    Ok(Outcome::Store(object, guard))
+    Ok(Mutation::Store(object, key_claims))
 }
 
 fn is_non_empty(list: Option<&Value>) -> bool {
@@ -94,25 +98,30 @@ fn is_non_empty(list: Option<&Value>) -> bool {
 fn mark_deleted(resource: &Resource, object: &mut Value, seconds: i64, deadline: Timestamp) {
     // Kubernetes has separate delete logic for these two kinds, which sets neither the grace period
     // nor the generation.
-    let is_plain = ![NAMESPACES, CUSTOM_RESOURCE_DEFINITIONS].contains(&resource.key);
-    if is_plain && resource.strategy.has_generation() && !meta::is_deleting(object) {
+    let uses_generic_delete = ![NAMESPACES, CUSTOM_RESOURCE_DEFINITIONS].contains(&resource.key);
+    if uses_generic_delete && resource.strategy.has_generation() && !meta::is_deleting(object) {
         let generation = meta::generation(object) + 1;
         meta::set(object, "generation", generation);
     }
     meta::set(object, "deletionTimestamp", meta::time(deadline));
-    if is_plain {
+    if uses_generic_delete {
         meta::set(object, "deletionGracePeriodSeconds", seconds);
     }
 }
 
 /// Returns the shortened grace period and its deadline, both measured from the first delete
 /// request.
-fn shortened_grace(object: &Value, left: i64, seconds: i64, now: Timestamp) -> (i64, Timestamp) {
+fn shortened_grace(
+    object: &Value,
+    current_grace: i64,
+    seconds: i64,
+    now: Timestamp,
+) -> (i64, Timestamp) {
     let end = object["metadata"]["deletionTimestamp"]
         .as_str()
         .and_then(|end| end.parse::<Timestamp>().ok());
     let end = end.and_then(|end| {
-        end.checked_sub(SignedDuration::from_secs(left.saturating_sub(seconds))).ok()
+        end.checked_sub(SignedDuration::from_secs(current_grace.saturating_sub(seconds))).ok()
     });
     match end.filter(|end| *end >= now) {
         Some(end) => (seconds, end),
@@ -128,20 +137,23 @@ fn check_preconditions(
     options: &Options,
 ) -> Result<(), Status> {
     // Kubernetes puts the kind instead of the resource name in this error.
-    let conflict = |why: &str| {
-        Err(Status::conflict(resource.key.group, resource.key.kind, meta::name(object), why))
+    let conflict = |message: &str| {
+        Err(Status::conflict(resource.key.group, resource.key.kind, meta::name(object), message))
     };
-    if let Some(wanted) = options.uid.as_deref().filter(|wanted| *wanted != meta::uid(object)) {
+    if let Some(expected) = options.uid.as_deref().filter(|expected| *expected != meta::uid(object))
+    {
         return conflict(&format!(
-            "the UID in the precondition ({wanted}) does not match the UID in record ({}). The \
+            "the UID in the precondition ({expected}) does not match the UID in record ({}). The \
              object might have been deleted and then recreated",
             meta::uid(object)
         ));
     }
     let version = meta::resource_version(object);
-    if let Some(wanted) = options.resource_version.as_deref().filter(|wanted| *wanted != version) {
+    if let Some(expected) =
+        options.resource_version.as_deref().filter(|expected| *expected != version)
+    {
         return conflict(&format!(
-            "the ResourceVersion in the precondition ({wanted}) does not match the \
+            "the ResourceVersion in the precondition ({expected}) does not match the \
              ResourceVersion in record ({version}). The object might have been modified"
         ));
     }
@@ -166,26 +178,32 @@ fn set_propagation(resource: &Resource, object: &mut Value, options: &Options) {
     // The garbage collector ignores Events and would never remove these finalizers.
     let has_dependents = ![EVENTS, EVENTS_V1].contains(&resource.key);
     let current: Vec<String> = meta::finalizers(object).map(str::to_owned).collect();
-    let has = |name: &str| current.iter().any(|known| known == name);
+    let has = |name: &str| current.iter().any(|finalizer| finalizer == name);
     let orphan = match (options.orphan_dependents, options.propagation) {
         (Some(orphan), _) => orphan,
         (None, Some(policy)) => policy == Propagation::Orphan,
-        (None, None) if has(FOREGROUND) => false,
-        (None, None) => has(ORPHAN) || ORPHANING.contains(&(resource.key.group, resource.key.kind)),
+        (None, None) if has(FOREGROUND_FINALIZER) => false,
+        (None, None) => {
+            has(ORPHAN_FINALIZER)
+                || ORPHAN_BY_DEFAULT_KINDS.contains(&(resource.key.group, resource.key.kind))
+        }
     };
     let foreground = match (options.orphan_dependents, options.propagation) {
         (Some(_), _) => false,
         (None, Some(policy)) => policy == Propagation::Foreground,
-        (None, None) => has(FOREGROUND),
+        (None, None) => has(FOREGROUND_FINALIZER),
     };
-    let mut wanted: Vec<String> =
-        current.iter().filter(|name| *name != FOREGROUND && *name != ORPHAN).cloned().collect();
-    wanted.extend((orphan && has_dependents).then(|| ORPHAN.to_owned()));
-    wanted.extend((foreground && has_dependents).then(|| FOREGROUND.to_owned()));
-    if wanted.is_empty() {
+    let mut desired: Vec<String> = current
+        .iter()
+        .filter(|name| *name != FOREGROUND_FINALIZER && *name != ORPHAN_FINALIZER)
+        .cloned()
+        .collect();
+    desired.extend((orphan && has_dependents).then(|| ORPHAN_FINALIZER.to_owned()));
+    desired.extend((foreground && has_dependents).then(|| FOREGROUND_FINALIZER.to_owned()));
+    if desired.is_empty() {
         meta::remove(object, "finalizers");
-    } else if wanted != current {
-        meta::set(object, "finalizers", wanted);
+    } else if desired != current {
+        meta::set(object, "finalizers", desired);
     }
 }
 
@@ -195,9 +213,14 @@ mod tests {
     use super::*;
     use kontiki_api::registry;
 
-    fn outcome(plural: &str, group: &str, object: Value, options: &Options) -> Outcome {
-        next(registry::find(group, "v1", plural).unwrap(), object, options, Timestamp::UNIX_EPOCH)
-            .unwrap()
+    fn outcome(plural: &str, group: &str, object: Value, options: &Options) -> Mutation {
+        plan_delete(
+            registry::find(group, "v1", plural).unwrap(),
+            object,
+            options,
+            Timestamp::UNIX_EPOCH,
+        )
+        .unwrap()
     }
 
     #[test]
@@ -206,17 +229,17 @@ mod tests {
             "metadata": {"name": "a"},
             "spec": {"nodeName": "n", "terminationGracePeriodSeconds": 7},
         });
-        let Outcome::Store(object, _) = outcome("pods", "", running.clone(), &Options::default())
+        let Mutation::Store(object, _) = outcome("pods", "", running.clone(), &Options::default())
         else {
             panic!()
         };
         assert_eq!(object["metadata"]["deletionTimestamp"], "1970-01-01T00:00:07Z");
         assert_eq!(object["metadata"]["deletionGracePeriodSeconds"], 7);
         let force = Options { grace_period_seconds: Some(0), ..Options::default() };
-        let waiting = json!({"metadata": {"generation": 1}, "spec": {}});
-        for (pod, options) in [(running, &force), (waiting, &Options::default())] {
-            let Outcome::Remove(shown, _) = outcome("pods", "", pod, options) else { panic!() };
-            let metadata = &shown["metadata"];
+        let unscheduled = json!({"metadata": {"generation": 1}, "spec": {}});
+        for (pod, options) in [(running, &force), (unscheduled, &Options::default())] {
+            let Mutation::Remove(removed, _) = outcome("pods", "", pod, options) else { panic!() };
+            let metadata = &removed["metadata"];
             let end = (&metadata["deletionTimestamp"], &metadata["deletionGracePeriodSeconds"]);
             assert_eq!(
                 end,
@@ -238,7 +261,8 @@ mod tests {
             [(None, 60, "30"), (Some(90), 60, "30"), (Some(45), 45, "15"), (Some(20), 1, "00")]
         {
             let options = Options { grace_period_seconds: requested, ..Options::default() };
-            let Outcome::Store(object, _) = next(pods, pod.clone(), &options, now).unwrap() else {
+            let Mutation::Store(object, _) = plan_delete(pods, pod.clone(), &options, now).unwrap()
+            else {
                 panic!("{requested:?}")
             };
             let expected = json!({
@@ -248,21 +272,21 @@ mod tests {
             assert_eq!(object["metadata"], expected, "{requested:?}");
         }
         let force = Options { grace_period_seconds: Some(0), ..Options::default() };
-        assert!(matches!(next(pods, pod, &force, now).unwrap(), Outcome::Remove(..)));
+        assert!(matches!(plan_delete(pods, pod, &force, now).unwrap(), Mutation::Remove(..)));
     }
 
     #[test]
     fn foreground_delete_adds_finalizer_and_namespace_delete_sets_terminating() {
         let foreground =
             Options { propagation: Some(Propagation::Foreground), ..Options::default() };
-        let Outcome::Store(object, _) =
+        let Mutation::Store(object, _) =
             outcome("deployments", "apps", json!({"metadata": {}}), &foreground)
         else {
             panic!()
         };
         assert_eq!(object["metadata"]["finalizers"], json!(["foregroundDeletion"]));
         let namespace = json!({"metadata": {}, "spec": {"finalizers": ["kubernetes"]}});
-        let Outcome::Store(object, _) = outcome("namespaces", "", namespace, &Options::default())
+        let Mutation::Store(object, _) = outcome("namespaces", "", namespace, &Options::default())
         else {
             panic!()
         };
@@ -278,7 +302,7 @@ mod tests {
             json!({"metadata": {"finalizers": before}}),
             options,
         ) {
-            Outcome::Store(object, _) => object["metadata"]["finalizers"].clone(),
+            Mutation::Store(object, _) => object["metadata"]["finalizers"].clone(),
             _ => Value::Null,
         };
         let policy = |propagation| Options { propagation: Some(propagation), ..Options::default() };
@@ -340,12 +364,12 @@ mod tests {
     fn uid_precondition_mismatch_returns_409() {
         let options = Options { uid: Some("b".into()), ..Options::default() };
         let resource = registry::find("", "v1", "configmaps").unwrap();
-        let refused = next(
+        let rejected = plan_delete(
             resource,
             json!({"metadata": {"name": "x", "uid": "a"}}),
             &options,
             Timestamp::UNIX_EPOCH,
         );
-        assert_eq!(refused.err().unwrap().code, 409);
+        assert_eq!(rejected.err().unwrap().code, 409);
     }
 }

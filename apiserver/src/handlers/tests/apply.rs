@@ -27,13 +27,13 @@ fn deployment(replicas: Option<i64>) -> Value {
     object
 }
 
-async fn apply(handle: &Handle, path: &str, query: &str, config: &Value) -> Answer {
+async fn apply(handle: &Handle, path: &str, query: &str, config: &Value) -> BufferedResponse {
     let media = ("content-type", "application/apply-patch+yaml");
     testing::send(handle, Method::PATCH, &format!("{path}?{query}"), &[media], config.to_string())
         .await
 }
 
-async fn merge(handle: &Handle, path: &str, patch: &Value) -> Answer {
+async fn merge(handle: &Handle, path: &str, patch: &Value) -> BufferedResponse {
     let headers =
         [("content-type", "application/merge-patch+json"), ("user-agent", "tool/v1 (linux)")];
     testing::send(handle, Method::PATCH, path, &headers, patch.to_string()).await
@@ -57,15 +57,15 @@ async fn apply_creates_updates_and_detects_conflicts() {
     let created = apply(&handle, path, "fieldManager=one", &deployment(Some(1))).await;
     assert_eq!(created.code, StatusCode::CREATED, "{}", created.json());
     assert_eq!(managers(&created.json()), ["one Apply "]);
-    let again = apply(&handle, path, "fieldManager=one", &deployment(Some(1))).await;
-    assert_eq!((again.code, again.json()), (StatusCode::OK, created.json()));
-    let refused = apply(&handle, path, "fieldManager=two", &deployment(Some(2))).await;
-    assert_eq!(refused.code, StatusCode::CONFLICT);
+    let reapplied = apply(&handle, path, "fieldManager=one", &deployment(Some(1))).await;
+    assert_eq!((reapplied.code, reapplied.json()), (StatusCode::OK, created.json()));
+    let rejected = apply(&handle, path, "fieldManager=two", &deployment(Some(2))).await;
+    assert_eq!(rejected.code, StatusCode::CONFLICT);
     assert_eq!(
-        refused.json()["message"],
+        rejected.json()["message"],
         "Apply failed with 1 conflict: conflict with \"one\": .spec.replicas"
     );
-    assert_eq!(refused.json()["details"]["causes"][0]["reason"], "FieldManagerConflict");
+    assert_eq!(rejected.json()["details"]["causes"][0]["reason"], "FieldManagerConflict");
     let forced =
         apply(&handle, path, "fieldManager=two&force=true", &deployment(Some(2))).await.json();
     assert_eq!(
@@ -73,8 +73,8 @@ async fn apply_creates_updates_and_detects_conflicts() {
         (&json!(2), &json!(2))
     );
     // An omitted field with no other manager reverts to its default.
-    let less = apply(&handle, path, "fieldManager=two", &deployment(None)).await.json();
-    assert_eq!(less["spec"]["replicas"], 1);
+    let without_replicas = apply(&handle, path, "fieldManager=two", &deployment(None)).await.json();
+    assert_eq!(without_replicas["spec"]["replicas"], 1);
     let changed = merge(&handle, path, &json!({"spec": {"paused": true}})).await.json();
     assert!(managers(&changed).contains(&"tool Update ".to_owned()), "{changed}");
     let yaml = "apiVersion: apps/v1\n\
@@ -83,10 +83,10 @@ async fn apply_creates_updates_and_detects_conflicts() {
                 spec:\n  paused: false\n  paused: true\n";
     let media = [("content-type", "application/apply-patch+yaml")];
     let strict = format!("{path}?fieldManager=x&fieldValidation=Strict");
-    let refused = testing::send(&handle, Method::PATCH, &strict, &media, yaml).await;
-    assert_eq!(refused.code, StatusCode::BAD_REQUEST);
+    let rejected = testing::send(&handle, Method::PATCH, &strict, &media, yaml).await;
+    assert_eq!(rejected.code, StatusCode::BAD_REQUEST);
     assert!(
-        refused.json()["message"]
+        rejected.json()["message"]
             .as_str()
             .unwrap()
             .contains("line 7: key \"paused\" already set in map")
@@ -109,18 +109,18 @@ async fn subresources_have_separate_managed_fields_entries() {
         "metadata": {"name": "web"},
         "status": {"replicas": 1},
     });
-    let answer =
+    let response =
         apply(&handle, &format!("{path}/status"), "fieldManager=controller", &status).await;
-    assert_eq!(answer.json()["status"]["replicas"], 1, "{}", answer.json());
-    assert_eq!(managers(&answer.json()), ["controller Apply status", "maker Update "]);
+    assert_eq!(response.json()["status"]["replicas"], 1, "{}", response.json());
+    assert_eq!(managers(&response.json()), ["controller Apply status", "maker Update "]);
     let scale = json!({
         "apiVersion": "autoscaling/v1",
         "kind": "Scale",
         "metadata": {"name": "web"},
         "spec": {"replicas": 4},
     });
-    let refused = apply(&handle, &format!("{path}/scale"), "fieldManager=hpa", &scale).await;
-    assert_eq!(refused.code, StatusCode::CONFLICT, "{}", refused.json());
+    let rejected = apply(&handle, &format!("{path}/scale"), "fieldManager=hpa", &scale).await;
+    assert_eq!(rejected.code, StatusCode::CONFLICT, "{}", rejected.json());
     let scaled =
         apply(&handle, &format!("{path}/scale"), "fieldManager=hpa&force=true", &scale).await;
     assert_eq!(scaled.json()["spec"]["replicas"], 4, "{}", scaled.json());
@@ -128,13 +128,13 @@ async fn subresources_have_separate_managed_fields_entries() {
     assert_eq!((object["spec"]["replicas"].as_i64(), managers(&object).len()), (Some(4), 3));
     assert!(managers(&object).contains(&"hpa Apply scale".to_owned()), "{:?}", managers(&object));
     // An empty list clears all field ownership.
-    let freed = merge(&handle, path, &json!({"metadata": {"managedFields": []}})).await.json();
-    assert_eq!(managers(&freed), Vec::<String>::new());
+    let cleared = merge(&handle, path, &json!({"metadata": {"managedFields": []}})).await.json();
+    assert_eq!(managers(&cleared), Vec::<String>::new());
 }
 
 #[tokio::test]
 async fn invalid_apply_requests_are_rejected() {
-    let handle = with_maps(&["a"]).await;
+    let handle = with_config_maps(&["a"]).await;
     let config = config_map("a");
     for (query, code, message) in [
         (
@@ -150,17 +150,20 @@ async fn invalid_apply_requests_are_rejected() {
              supported values: \"All\"",
         ),
     ] {
-        let refused = apply(&handle, &format!("{MAPS}/a"), query, &config).await.json();
+        let rejected =
+            apply(&handle, &format!("{CONFIG_MAPS_PATH}/a"), query, &config).await.json();
         assert_eq!(
-            (refused["code"].as_i64().unwrap(), refused["message"].as_str().unwrap()),
+            (rejected["code"].as_i64().unwrap(), rejected["message"].as_str().unwrap()),
             (code, message)
         );
     }
-    let forced = merge(&handle, &format!("{MAPS}/a?force=true"), &json!({})).await;
+    let forced = merge(&handle, &format!("{CONFIG_MAPS_PATH}/a?force=true"), &json!({})).await;
     assert_eq!(forced.code, StatusCode::UNPROCESSABLE_ENTITY);
-    let created = post(&handle, &format!("{MAPS}?force=true"), &config_map("forced")).await;
+    let created =
+        post(&handle, &format!("{CONFIG_MAPS_PATH}?force=true"), &config_map("forced")).await;
     assert_eq!(created.code, StatusCode::CREATED, "a create ignores the force parameter");
-    let other = apply(&handle, &format!("{MAPS}/b"), "fieldManager=x", &config).await.json();
+    let other =
+        apply(&handle, &format!("{CONFIG_MAPS_PATH}/b"), "fieldManager=x", &config).await.json();
     assert_eq!(
         other["message"],
         "the name of the object (a) does not match the name on the URL (b)"
@@ -168,7 +171,7 @@ async fn invalid_apply_requests_are_rejected() {
     let cbor = testing::send(
         &handle,
         Method::PATCH,
-        &format!("{MAPS}/a"),
+        &format!("{CONFIG_MAPS_PATH}/a"),
         &[("content-type", "application/apply-patch+cbor")],
         "",
     )
@@ -184,14 +187,14 @@ async fn field_ownership_is_tracked_across_api_versions() {
     let path = |version: &str| {
         format!("/apis/autoscaling/{version}/namespaces/default/horizontalpodautoscalers/a")
     };
-    let scaler = |version: &str, spec: Value| {
+    let hpa = |version: &str, spec: Value| {
         json!({
             "apiVersion": format!("autoscaling/{version}"), "kind": "HorizontalPodAutoscaler",
             "metadata": { "name": "a" }, "spec": spec,
         })
     };
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
-    let first = scaler(
+    let first = hpa(
         "v1",
         json!({"maxReplicas": 3, "scaleTargetRef": target, "targetCPUUtilizationPercentage": 50}),
     );
@@ -206,9 +209,9 @@ async fn field_ownership_is_tracked_across_api_versions() {
         let target = json!({"type": "Utilization", "averageUtilization": utilization});
         json!([{"type": "Resource", "resource": {"name": "cpu", "target": target}}])
     };
-    let other = scaler("v2", json!({"metrics": metric(60)}));
-    let refused = apply(&handle, &path("v2"), "fieldManager=two", &other).await;
-    let message = refused.json()["message"].as_str().unwrap().to_owned();
+    let other = hpa("v2", json!({"metrics": metric(60)}));
+    let rejected = apply(&handle, &path("v2"), "fieldManager=two", &other).await;
+    let message = rejected.json()["message"].as_str().unwrap().to_owned();
     assert_eq!(
         message,
         "Apply failed with 1 conflict: conflict with \"one\": .spec.targetCPUUtilizationPercentage"
@@ -232,9 +235,9 @@ async fn first_status_apply_assigns_no_manager_to_existing_spec() {
     post(&handle, DEPLOYMENTS, &deployment(Some(1))).await;
     merge(&handle, path, &json!({"metadata": {"managedFields": [{}]}})).await;
     let status = json!({"apiVersion": "apps/v1", "kind": "Deployment", "status": {"replicas": 1}});
-    let answer =
+    let response =
         apply(&handle, &format!("{path}/status"), "fieldManager=controller", &status).await.json();
-    assert_eq!(managers(&answer), ["controller Apply status"]);
+    assert_eq!(managers(&response), ["controller Apply status"]);
     let applied = apply(&handle, path, "fieldManager=one", &deployment(Some(2))).await;
     assert_eq!(applied.code, StatusCode::OK, "no manager owns the replicas: {}", applied.json());
 }
@@ -268,27 +271,29 @@ async fn oversized_last_applied_annotation_is_dropped() {
     let mut before = config_map("a");
     let mut config = config_map("a");
     before["metadata"]["annotations"] = json!({ ANNOTATION: config.to_string(), "other": "stays" });
-    assert_eq!(post(&handle, MAPS, &before).await.code, StatusCode::CREATED);
+    assert_eq!(post(&handle, CONFIG_MAPS_PATH, &before).await.code, StatusCode::CREATED);
     config["data"]["large"] = json!("x".repeat(300_000));
-    let answer = apply(&handle, &format!("{MAPS}/a"), "fieldManager=kubectl", &config).await;
-    assert_eq!(answer.code, StatusCode::OK, "{}", answer.json()["message"]);
-    assert_eq!(answer.json()["metadata"]["annotations"], json!({"other": "stays"}));
+    let response =
+        apply(&handle, &format!("{CONFIG_MAPS_PATH}/a"), "fieldManager=kubectl", &config).await;
+    assert_eq!(response.code, StatusCode::OK, "{}", response.json()["message"]);
+    assert_eq!(response.json()["metadata"]["annotations"], json!({"other": "stays"}));
 }
 
 #[tokio::test]
 async fn an_apply_cannot_change_the_uid() {
-    let handle = with_maps(&["a"]).await;
+    let handle = with_config_maps(&["a"]).await;
     let mut config = config_map("a");
     config["metadata"]["uid"] = json!("another");
-    let refused = apply(&handle, &format!("{MAPS}/a"), "fieldManager=x", &config).await.json();
+    let rejected =
+        apply(&handle, &format!("{CONFIG_MAPS_PATH}/a"), "fieldManager=x", &config).await.json();
     assert_eq!(
-        refused["message"],
+        rejected["message"],
         "ConfigMap \"a\" is invalid: metadata.uid: Invalid value: \"another\": field is immutable"
     );
 }
 
 /// A webhook that denies requests with the same codes as storage errors.
-async fn like_the_store(request: http::Request<Bytes>) -> http::Response<Full<Bytes>> {
+async fn deny_with_storage_codes(request: http::Request<Bytes>) -> http::Response<Full<Bytes>> {
     let review: Value = serde_json::from_slice(request.body()).unwrap();
     let (code, reason) = if review["request"]["operation"] == "CREATE" {
         (409, "AlreadyExists")
@@ -312,8 +317,8 @@ async fn like_the_store(request: http::Request<Bytes>) -> http::Response<Full<By
 
 #[tokio::test]
 async fn apply_returns_webhook_denials_with_404_or_409() {
-    let handle = with_maps(&["a"]).await;
-    let webhook = Extension::start(&["localhost"], None, like_the_store).await;
+    let handle = with_config_maps(&["a"]).await;
+    let webhook = Extension::start(&["localhost"], None, deny_with_storage_codes).await;
     let hook = json!({
         "name": "a.example.com",
         "clientConfig": webhook.client_config("/a"),
@@ -327,17 +332,21 @@ async fn apply_returns_webhook_denials_with_404_or_409() {
         }],
     });
     let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
-    let made = post(&handle, path, &json!({"metadata": {"name": "hooks"}, "webhooks": [hook]}))
+    let created = post(&handle, path, &json!({"metadata": {"name": "hooks"}, "webhooks": [hook]}))
         .await
         .json();
-    handle.server().storage.wait_for(version(&made)).await.unwrap();
+    handle.server().storage.wait_for(version(&created)).await.unwrap();
     for (name, reason) in [("a", "NotFound"), ("b", "AlreadyExists")] {
-        let refused =
-            apply(&handle, &format!("{MAPS}/{name}"), "fieldManager=x", &config_map(name))
-                .await
-                .json();
+        let rejected = apply(
+            &handle,
+            &format!("{CONFIG_MAPS_PATH}/{name}"),
+            "fieldManager=x",
+            &config_map(name),
+        )
+        .await
+        .json();
         assert_eq!(
-            refused["message"],
+            rejected["message"],
             format!("admission webhook \"a.example.com\" denied the request: {reason}")
         );
     }

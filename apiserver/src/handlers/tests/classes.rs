@@ -6,10 +6,10 @@ use super::*;
 /// `field` set to its name, unless they specify another class.
 async fn check_default(classes: &str, class: &Value, objects: &str, spec: &Value, field: &str) {
     let handle = testing::server().await;
-    let class_of = async |name: &str, own: Option<&str>| {
+    let class_of = async |name: &str, explicit_class: Option<&str>| {
         let mut object = json!({"metadata": {"name": name}, "spec": spec});
-        if let Some(own) = own {
-            object["spec"][field] = json!(own);
+        if let Some(explicit_class) = explicit_class {
+            object["spec"][field] = json!(explicit_class);
         }
         let created = post(&handle, objects, &object).await;
         assert_eq!(created.code, StatusCode::CREATED, "{}", created.json());

@@ -16,13 +16,13 @@ async fn exec_requires_create_permission_even_over_get() {
         let binding =
             json!({ "metadata": { "name": user }, "roleRef": reference, "subjects": [subject] });
         for (plural, object) in [("clusterroles", role), ("clusterrolebindings", binding)] {
-            let answer =
+            let response =
                 post(&handle, &format!("/apis/rbac.authorization.k8s.io/v1/{plural}"), &object)
                     .await;
-            assert_eq!(answer.code, StatusCode::CREATED, "{}", answer.json());
+            assert_eq!(response.code, StatusCode::CREATED, "{}", response.json());
         }
     }
-    let ask = async |name: &str| {
+    let request_with = async |name: &str| {
         // A WebSocket begins with a GET.
         let (code, status) = testing::call(
             &handle,
@@ -34,10 +34,10 @@ async fn exec_requires_create_permission_even_over_get() {
         .await;
         (code.as_u16(), status["message"].as_str().unwrap_or_default().to_owned())
     };
-    let (code, message) = ask("reader").await;
+    let (code, message) = request_with("reader").await;
     assert_eq!(code, 403);
     assert!(message.contains("cannot create resource \"pods/exec\""), "{message}");
-    assert_eq!(ask("operator").await, (404, "pods \"a\" not found".to_owned()));
+    assert_eq!(request_with("operator").await, (404, "pods \"a\" not found".to_owned()));
 }
 
 #[tokio::test]
@@ -47,12 +47,12 @@ async fn post_to_watch_path_is_rejected() {
         [("pods/a/proxy/x", StatusCode::NOT_FOUND), ("pods", StatusCode::METHOD_NOT_ALLOWED)]
     {
         let path = format!("/api/v1/watch/namespaces/default/{path}");
-        let refused = testing::send(&handle, Method::POST, &path, &[], "").await;
-        let message = refused.json()["message"].as_str().unwrap_or_default().to_owned();
+        let rejected = testing::send(&handle, Method::POST, &path, &[], "").await;
+        let message = rejected.json()["message"].as_str().unwrap_or_default().to_owned();
         assert!(
-            refused.code == code && message.starts_with("the server "),
+            rejected.code == code && message.starts_with("the server "),
             "{path}: {} {message}",
-            refused.code
+            rejected.code
         );
     }
 }

@@ -2,55 +2,55 @@
 
 use super::*;
 
-async fn delete(handle: &Handle, path: &str) -> Answer {
+async fn delete(handle: &Handle, path: &str) -> BufferedResponse {
     testing::send(handle, Method::DELETE, path, &[], "").await
 }
 
-async fn patch(handle: &Handle, path: &str, body: &Value) -> Answer {
+async fn patch(handle: &Handle, path: &str, body: &Value) -> BufferedResponse {
     let headers = [("content-type", "application/merge-patch+json")];
     testing::send(handle, Method::PATCH, path, &headers, body.to_string()).await
 }
 
 /// Starts a server with a terminating ConfigMap that a finalizer blocks.
-async fn with_waiting_map() -> Handle {
+async fn with_terminating_config_map() -> Handle {
     let handle = testing::server().await;
     let map = json!({"metadata": {"name": "a", "finalizers": ["example.com/wait"]}});
-    assert_eq!(post(&handle, MAPS, &map).await.code, StatusCode::CREATED);
-    assert_eq!(delete(&handle, &format!("{MAPS}/a")).await.code, StatusCode::OK);
+    assert_eq!(post(&handle, CONFIG_MAPS_PATH, &map).await.code, StatusCode::CREATED);
+    assert_eq!(delete(&handle, &format!("{CONFIG_MAPS_PATH}/a")).await.code, StatusCode::OK);
     handle
 }
 
 #[tokio::test]
 async fn delete_checks_preconditions_from_query() {
-    let handle = with_maps(&["a"]).await;
-    for (query, words) in [
+    let handle = with_config_maps(&["a"]).await;
+    for (query, expected_message) in [
         ("uid=another", "the UID in the precondition (another)"),
         ("resourceVersion=1", "the ResourceVersion"),
     ] {
-        let refused = delete(&handle, &format!("{MAPS}/a?{query}")).await;
-        assert_eq!(refused.code, StatusCode::CONFLICT, "{query}");
-        assert!(refused.json()["message"].as_str().unwrap().contains(words), "{query}");
+        let rejected = delete(&handle, &format!("{CONFIG_MAPS_PATH}/a?{query}")).await;
+        assert_eq!(rejected.code, StatusCode::CONFLICT, "{query}");
+        assert!(rejected.json()["message"].as_str().unwrap().contains(expected_message), "{query}");
     }
-    let map = get(&handle, &format!("{MAPS}/a")).await.json();
-    let this_one = format!(
-        "{MAPS}/a?uid={}&resourceVersion={}",
+    let map = get(&handle, &format!("{CONFIG_MAPS_PATH}/a")).await.json();
+    let matching_path = format!(
+        "{CONFIG_MAPS_PATH}/a?uid={}&resourceVersion={}",
         map["metadata"]["uid"].as_str().unwrap(),
         version(&map)
     );
-    let gone = delete(&handle, &this_one).await;
-    assert_eq!((gone.code, &gone.json()["code"]), (StatusCode::OK, &Value::Null));
+    let deleted = delete(&handle, &matching_path).await;
+    assert_eq!((deleted.code, &deleted.json()["code"]), (StatusCode::OK, &Value::Null));
 }
 
 #[tokio::test]
 async fn removing_last_finalizer_deletes_and_returns_updated_object() {
-    let handle = with_waiting_map().await;
-    let path = format!("{MAPS}/a");
+    let handle = with_terminating_config_map().await;
+    let path = format!("{CONFIG_MAPS_PATH}/a");
     let change = json!({"metadata": {"finalizers": null}, "data": {"k": "new"}});
     for (query, left) in [("?dryRun=All", StatusCode::OK), ("", StatusCode::NOT_FOUND)] {
-        let answer = patch(&handle, &format!("{path}{query}"), &change).await;
-        assert_eq!(answer.code, StatusCode::OK, "{query}");
+        let response = patch(&handle, &format!("{path}{query}"), &change).await;
+        assert_eq!(response.code, StatusCode::OK, "{query}");
         assert_eq!(
-            (&answer.json()["metadata"]["finalizers"], &answer.json()["data"]["k"]),
+            (&response.json()["metadata"]["finalizers"], &response.json()["data"]["k"]),
             (&Value::Null, &json!("new")),
             "{query}"
         );
@@ -60,31 +60,34 @@ async fn removing_last_finalizer_deletes_and_returns_updated_object() {
 
 #[tokio::test]
 async fn create_conflicts_with_terminating_or_existing_object() {
-    let handle = with_waiting_map().await;
+    let handle = with_terminating_config_map().await;
     for query in ["", "?dryRun=All"] {
-        let refused = post(&handle, &format!("{MAPS}{query}"), &config_map("a")).await;
+        let rejected = post(&handle, &format!("{CONFIG_MAPS_PATH}{query}"), &config_map("a")).await;
         assert_eq!(
-            refused.json()["message"],
+            rejected.json()["message"],
             "object is being deleted: configmaps \"a\" already exists",
             "{query}"
         );
     }
     let mut generated = config_map("b");
     generated["metadata"]["generateName"] = json!("b-");
-    assert_eq!(post(&handle, MAPS, &generated).await.code, StatusCode::CREATED);
-    let words = "configmaps \"b\" already exists, the server was not able to generate a unique \
-                 name for the object";
-    assert_eq!(post(&handle, MAPS, &generated).await.json()["message"], words);
+    assert_eq!(post(&handle, CONFIG_MAPS_PATH, &generated).await.code, StatusCode::CREATED);
+    let expected_message = "configmaps \"b\" already exists, the server was not able to generate \
+                            a unique name for the object";
+    assert_eq!(
+        post(&handle, CONFIG_MAPS_PATH, &generated).await.json()["message"],
+        expected_message
+    );
 }
 
 #[tokio::test]
 async fn update_cannot_set_deletion_timestamp() {
-    let handle = with_maps(&["a"]).await;
+    let handle = with_config_maps(&["a"]).await;
     let change = json!({"metadata": {"deletionTimestamp": "2020-01-01T00:00:00Z"}});
-    let refused = patch(&handle, &format!("{MAPS}/a"), &change).await;
-    let words = "ConfigMap \"a\" is invalid: metadata.deletionTimestamp: Invalid value: \
+    let rejected = patch(&handle, &format!("{CONFIG_MAPS_PATH}/a"), &change).await;
+    let expected_message = "ConfigMap \"a\" is invalid: metadata.deletionTimestamp: Invalid value: \
                  \"2020-01-01T00:00:00Z\": field is immutable";
-    assert_eq!(refused.json()["message"], words);
+    assert_eq!(rejected.json()["message"], expected_message);
 }
 
 #[tokio::test]
@@ -168,7 +171,7 @@ async fn namespace_without_finalizers_is_removed_by_second_delete() {
 }
 
 /// Starts a server with a pod `a` that has a finalizer. Also returns the pod's path.
-async fn with_lasting_pod() -> (Handle, &'static str) {
+async fn with_finalizer_pod() -> (Handle, &'static str) {
     let handle = testing::server().await;
     post(
         &handle,
@@ -187,7 +190,7 @@ async fn with_lasting_pod() -> (Handle, &'static str) {
 
 #[tokio::test]
 async fn repeated_eviction_keeps_disruption_target_transition_time() {
-    let (handle, path) = with_lasting_pod().await;
+    let (handle, path) = with_finalizer_pod().await;
     let since = "2020-01-01T00:00:00Z";
     let target = json!({"type": "DisruptionTarget", "status": "True", "lastTransitionTime": since});
     let marked =
@@ -208,13 +211,14 @@ async fn repeated_eviction_keeps_disruption_target_transition_time() {
 
 #[tokio::test]
 async fn eviction_rejects_unsafe_delete_option() {
-    let (handle, path) = with_lasting_pod().await;
+    let (handle, path) = with_finalizer_pod().await;
     let option = "ignoreStoreReadErrorWithClusterBreakingPotential";
     let eviction = json!({"metadata": {"name": "a"}, "deleteOptions": {option: true}});
-    let refused = post(&handle, &format!("{path}/eviction"), &eviction).await.json();
-    let why = "Invalid value: true: can not be set for pod eviction, try after removing the option";
+    let rejected = post(&handle, &format!("{path}/eviction"), &eviction).await.json();
+    let message =
+        "Invalid value: true: can not be set for pod eviction, try after removing the option";
     assert_eq!(
-        refused["message"],
-        format!("Eviction.policy \"a\" is invalid: deleteOptions.{option}: {why}")
+        rejected["message"],
+        format!("Eviction.policy \"a\" is invalid: deleteOptions.{option}: {message}")
     );
 }

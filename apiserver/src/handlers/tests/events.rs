@@ -6,13 +6,13 @@ use super::*;
 use crate::{service::Options, settings::Settings};
 
 const EVENTS: &str = "/api/v1/namespaces/default/events";
-const LIFE: Duration = Duration::from_secs(1);
+const EVENT_TTL: Duration = Duration::from_secs(1);
 
 async fn create(handle: &Handle, name: &str) {
-    let about = json!({"kind": "Pod", "namespace": "default", "name": "p"});
+    let involved_object = json!({"kind": "Pod", "namespace": "default", "name": "p"});
     let object = json!({
         "metadata": {"name": name},
-        "involvedObject": about,
+        "involvedObject": involved_object,
         "reason": "r",
         "type": "Normal",
     });
@@ -21,16 +21,16 @@ async fn create(handle: &Handle, name: &str) {
 
 #[tokio::test]
 async fn event_ttl_restarts_on_each_update() {
-    let settings = Settings { event_ttl: LIFE, ..Settings::default() };
-    let handle = testing::server_of(Options { settings, ..testing::options() }).await;
+    let settings = Settings { event_ttl: EVENT_TTL, ..Settings::default() };
+    let handle = testing::server_with(Options { settings, ..testing::options() }).await;
     create(&handle, "again").await;
     let newer = "/apis/events.k8s.io/v1/namespaces/default/events/again";
-    let mut times = tokio::time::interval(LIFE / 10);
+    let mut ticker = tokio::time::interval(EVENT_TTL / 10);
     for (name, path) in [("first", format!("{EVENTS}/again")), ("second", newer.to_owned())] {
         create(&handle, name).await;
         let recurring = async {
             while get(&handle, &format!("{EVENTS}/{name}")).await.code == StatusCode::OK {
-                times.tick().await;
+                ticker.tick().await;
                 let labels =
                     json!({"metadata": {"labels": {"l": rand::random::<u32>().to_string()}}})
                         .to_string();
@@ -39,7 +39,7 @@ async fn event_ttl_restarts_on_each_update() {
                 assert_eq!(patched.code, StatusCode::OK, "{}", patched.json());
             }
         };
-        tokio::time::timeout(LIFE * 10, recurring).await.unwrap();
+        tokio::time::timeout(EVENT_TTL * 10, recurring).await.unwrap();
     }
     // Without further updates, the Event expires.
     testing::eventually(async || {

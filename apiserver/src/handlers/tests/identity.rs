@@ -5,15 +5,19 @@ use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use super::*;
 use crate::auth::UserInfo;
 
-const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
+const SERVICE_ACCOUNTS_PATH: &str = "/api/v1/namespaces/default/serviceaccounts";
 
 /// Creates the ServiceAccount `a` and returns a token for the audience `vault`.
 async fn token(handle: &Handle) -> String {
-    let account = post(handle, ACCOUNTS, &json!({"metadata": {"name": "a"}})).await.json();
-    handle.server().storage.wait_for(version(&account)).await.unwrap();
-    let issued =
-        post(handle, &format!("{ACCOUNTS}/a/token"), &json!({"spec": {"audiences": ["vault"]}}))
-            .await;
+    let service_account =
+        post(handle, SERVICE_ACCOUNTS_PATH, &json!({"metadata": {"name": "a"}})).await.json();
+    handle.server().storage.wait_for(version(&service_account)).await.unwrap();
+    let issued = post(
+        handle,
+        &format!("{SERVICE_ACCOUNTS_PATH}/a/token"),
+        &json!({"spec": {"audiences": ["vault"]}}),
+    )
+    .await;
     assert_eq!(issued.code, StatusCode::CREATED, "{}", issued.json());
     issued.json()["status"]["token"].as_str().unwrap().to_owned()
 }
@@ -25,14 +29,14 @@ async fn self_subject_review_returns_caller_and_ignores_submitted_status() {
     let mut ann = UserInfo::authenticated("ann", ["system:masters"]);
     ann.extra.insert("scopes".to_owned(), vec!["all".to_owned()]);
     let review = json!({"metadata": {}, "status": {"userInfo": {"username": "bob", "uid": "0"}}});
-    let (code, answer) = testing::call(&handle, &ann, Method::POST, path, &review).await;
-    assert_eq!(code, StatusCode::CREATED, "{answer}");
-    let known = json!({
+    let (code, response) = testing::call(&handle, &ann, Method::POST, path, &review).await;
+    assert_eq!(code, StatusCode::CREATED, "{response}");
+    let expected = json!({
         "username": "ann",
         "groups": ["system:masters", "system:authenticated"],
         "extra": {"scopes": ["all"]},
     });
-    assert_eq!(answer["status"]["userInfo"], known);
+    assert_eq!(response["status"]["userInfo"], expected);
 }
 
 #[tokio::test]
@@ -43,9 +47,9 @@ async fn token_review_accepts_only_the_requested_audience() {
         [("vault", json!("system:serviceaccount:default:a")), ("other", Value::Null)]
     {
         let review = json!({"spec": {"token": token, "audiences": [audience]}});
-        let answer = post(&handle, "/apis/authentication.k8s.io/v1/tokenreviews", &review).await;
-        let status = answer.json()["status"].take();
-        assert_eq!(answer.code, StatusCode::CREATED, "{}", answer.json());
+        let response = post(&handle, "/apis/authentication.k8s.io/v1/tokenreviews", &review).await;
+        let status = response.json()["status"].take();
+        assert_eq!(response.code, StatusCode::CREATED, "{}", response.json());
         assert_eq!(
             (status["authenticated"] == true, &status["user"]["username"]),
             (user.is_string(), &user),

@@ -1,39 +1,39 @@
 //! Tests of the metrics endpoints.
 use super::*;
 
-async fn page(handle: &Handle, path: &str) -> String {
-    let answer = get(handle, path).await;
+async fn scrape(handle: &Handle, path: &str) -> String {
+    let response = get(handle, path).await;
     assert_eq!(
-        answer.headers["content-type"], "text/plain; version=0.0.4; charset=utf-8",
+        response.headers["content-type"], "text/plain; version=0.0.4; charset=utf-8",
         "{path}"
     );
-    String::from_utf8(answer.body.to_vec()).unwrap()
+    String::from_utf8(response.body.to_vec()).unwrap()
 }
 
 #[track_caller]
-fn has(page: &str, line: &str) {
-    assert!(page.lines().any(|known| known == line), "{line} is missing in:\n{page}");
+fn assert_has_line(page: &str, line: &str) {
+    assert!(page.lines().any(|sample| sample == line), "{line} is missing in:\n{page}");
 }
 
 #[tokio::test]
 async fn request_metrics_match_kube_apiserver() {
-    let handle = with_maps(&["a"]).await;
-    get(&handle, MAPS).await;
-    get(&handle, &format!("{MAPS}/a/nothing")).await;
+    let handle = with_config_maps(&["a"]).await;
+    get(&handle, CONFIG_MAPS_PATH).await;
+    get(&handle, &format!("{CONFIG_MAPS_PATH}/a/nothing")).await;
     get(&handle, "/api/v1/endpoints").await;
     let apply = [("content-type", "application/apply-patch+yaml")];
-    let own =
+    let manifest =
         json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "b" } }).to_string();
-    let answer = testing::send(
+    let response = testing::send(
         &handle,
         Method::PATCH,
-        &format!("{MAPS}/b?fieldManager=m&dryRun=All"),
+        &format!("{CONFIG_MAPS_PATH}/b?fieldManager=m&dryRun=All"),
         &apply,
-        own,
+        manifest,
     )
     .await;
-    assert_eq!(answer.code, StatusCode::CREATED);
-    let page = page(&handle, "/metrics").await;
+    assert_eq!(response.code, StatusCode::CREATED);
+    let page = scrape(&handle, "/metrics").await;
     let line =
         |code: u16, dry_run: &str, resource: &str, scope: &str, verb: &str, version: &str| {
             format!(
@@ -42,19 +42,19 @@ async fn request_metrics_match_kube_apiserver() {
                  subresource=\"\",verb=\"{verb}\",version=\"{version}\"}} 1"
             )
         };
-    has(&page, &line(201, "", "configmaps", "resource", "POST", "v1"));
-    has(&page, &line(200, "", "configmaps", "namespace", "LIST", "v1"));
-    has(&page, &line(201, "All", "configmaps", "resource", "APPLY", "v1"));
+    assert_has_line(&page, &line(201, "", "configmaps", "resource", "POST", "v1"));
+    assert_has_line(&page, &line(200, "", "configmaps", "namespace", "LIST", "v1"));
+    assert_has_line(&page, &line(201, "All", "configmaps", "resource", "APPLY", "v1"));
     // The SLI histogram excludes dry runs, and its first bucket is 50 ms.
     let bounds = |metric: &str, verb: &str| -> Vec<&str> {
-        let about = |line: &&str| {
+        let is_matching = |line: &&str| {
             line.contains("resource=\"configmaps\"") && line.contains(&format!("verb=\"{verb}\""))
         };
         let buckets = page
             .lines()
             .filter(|line| line.starts_with(&format!("apiserver_request_{metric}_seconds_bucket")));
         buckets
-            .filter(about)
+            .filter(is_matching)
             .filter_map(|line| line.split("le=\"").nth(1)?.split('"').next())
             .collect()
     };
@@ -62,21 +62,24 @@ async fn request_metrics_match_kube_apiserver() {
     assert_eq!(bounds("sli_duration", "POST")[..2], ["0.05", "0.1"]);
     assert_eq!((bounds("duration", "APPLY").len(), bounds("sli_duration", "APPLY").len()), (24, 0));
     // Unknown names from clients do not become label values.
-    has(&page, &line(404, "", "", "resource", "GET", ""));
-    has(&page, "apiserver_storage_objects{resource=\"configmaps\"} 1");
-    has(&page, "apiserver_current_inflight_requests{request_kind=\"mutating\"} 0");
-    has(
+    assert_has_line(&page, &line(404, "", "", "resource", "GET", ""));
+    assert_has_line(&page, "apiserver_storage_objects{resource=\"configmaps\"} 1");
+    assert_has_line(&page, "apiserver_current_inflight_requests{request_kind=\"mutating\"} 0");
+    assert_has_line(
         &page,
         "kubernetes_feature_enabled{name=\"RestartAllContainersOnContainerExits\",stage=\"BETA\"} \
          1",
     );
-    has(&page, "kubernetes_feature_enabled{name=\"ContainerStopSignals\",stage=\"ALPHA\"} 0");
+    assert_has_line(
+        &page,
+        "kubernetes_feature_enabled{name=\"ContainerStopSignals\",stage=\"ALPHA\"} 0",
+    );
     let deprecated =
         "group=\"\",removed_release=\"\",resource=\"endpoints\",subresource=\"\",version=\"v1\"";
-    has(&page, &format!("apiserver_requested_deprecated_apis{{{deprecated}}} 1"));
-    let took = "apiserver_admission_controller_admission_duration_seconds_count{name=\"NamespaceLifecycle\",\
-                operation=\"CREATE\"";
-    assert!(page.contains(took), "{page}");
+    assert_has_line(&page, &format!("apiserver_requested_deprecated_apis{{{deprecated}}} 1"));
+    let admission_series = "apiserver_admission_controller_admission_duration_seconds_count{name=\"NamespaceLifecycle\",\
+                            operation=\"CREATE\"";
+    assert!(page.contains(admission_series), "{page}");
     // Other tests share these metrics, so check only that the series exist.
     for (metric, operation) in [
         ("requests_total", "create"),
@@ -96,13 +99,13 @@ async fn resource_metrics_report_pod_requests_and_limits() {
     let resources =
         json!({ "requests": { "cpu": "250m" }, "limits": { "cpu": "1", "memory": "1Ki" } });
     let spec = json!({ "containers": [{ "name": "c", "image": "i", "resources": resources }] });
-    let account = json!({ "metadata": { "name": "default" } });
-    post(&handle, "/api/v1/namespaces/default/serviceaccounts", &account).await;
+    let service_account = json!({ "metadata": { "name": "default" } });
+    post(&handle, "/api/v1/namespaces/default/serviceaccounts", &service_account).await;
     let pod = json!({ "metadata": { "name": "p" }, "spec": spec });
-    let answer = post(&handle, "/api/v1/namespaces/default/pods", &pod).await;
-    assert_eq!(answer.code, StatusCode::CREATED, "{}", answer.json());
+    let response = post(&handle, "/api/v1/namespaces/default/pods", &pod).await;
+    assert_eq!(response.code, StatusCode::CREATED, "{}", response.json());
     let page = testing::eventually(async || {
-        Some(page(&handle, "/metrics/resources").await).filter(|page| page.contains("\"p\""))
+        Some(scrape(&handle, "/metrics/resources").await).filter(|page| page.contains("\"p\""))
     })
     .await;
     let labels = |resource: &str, unit: &str| {
@@ -111,6 +114,6 @@ async fn resource_metrics_report_pod_requests_and_limits() {
              scheduler=\"default-scheduler\",unit=\"{unit}\"}}"
         )
     };
-    has(&page, &format!("kube_pod_resource_request{} 0.25", labels("cpu", "cores")));
-    has(&page, &format!("kube_pod_resource_limit{} 1024.0", labels("memory", "bytes")));
+    assert_has_line(&page, &format!("kube_pod_resource_request{} 0.25", labels("cpu", "cores")));
+    assert_has_line(&page, &format!("kube_pod_resource_limit{} 1024.0", labels("memory", "bytes")));
 }

@@ -22,10 +22,10 @@ use serde_json::{Value, json};
 
 use crate::{
     service::Handle,
-    testing::{self, Answer},
+    testing::{self, BufferedResponse},
 };
 
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";
 
 fn config_map(name: &str) -> Value {
     json!({
@@ -36,20 +36,23 @@ fn config_map(name: &str) -> Value {
     })
 }
 
-async fn post(handle: &Handle, path: &str, body: &Value) -> Answer {
+async fn post(handle: &Handle, path: &str, body: &Value) -> BufferedResponse {
     testing::send(handle, Method::POST, path, &[], body.to_string()).await
 }
 
 /// Starts a server with the named ConfigMaps.
-async fn with_maps(names: &[&str]) -> Handle {
+async fn with_config_maps(names: &[&str]) -> Handle {
     let handle = testing::server().await;
     for name in names {
-        assert_eq!(post(&handle, MAPS, &config_map(name)).await.code, StatusCode::CREATED);
+        assert_eq!(
+            post(&handle, CONFIG_MAPS_PATH, &config_map(name)).await.code,
+            StatusCode::CREATED
+        );
     }
     handle
 }
 
-async fn get(handle: &Handle, path: &str) -> Answer {
+async fn get(handle: &Handle, path: &str) -> BufferedResponse {
     testing::send(handle, Method::GET, path, &[], "").await
 }
 

@@ -21,7 +21,7 @@ use crate::{
 
 const STATUS: &str = "/api/v1/namespaces/default/pods/p/status";
 const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
-const THEN: &str = "2020-01-01T00:00:00Z";
+const PAST_TIME: &str = "2020-01-01T00:00:00Z";
 
 fn pod(node: &str, is_deleting: bool) -> Value {
     let fields = json!({
@@ -37,14 +37,14 @@ fn pod(node: &str, is_deleting: bool) -> Value {
             "namespace": "default",
             "uid": "u",
             "generation": 1,
-            "creationTimestamp": THEN,
+            "creationTimestamp": PAST_TIME,
             "labels": {"app": "a"},
             "finalizers": ["example.com/a"],
             "managedFields": [{
                 "manager": "m",
                 "operation": "Update",
                 "apiVersion": "v1",
-                "time": THEN,
+                "time": PAST_TIME,
                 "fieldsType": "FieldsV1",
                 "fieldsV1": fields,
             }],
@@ -58,7 +58,7 @@ fn pod(node: &str, is_deleting: bool) -> Value {
         "status": {"phase": "Pending", "qosClass": "BestEffort"},
     });
     if is_deleting {
-        pod["metadata"]["deletionTimestamp"] = THEN.into();
+        pod["metadata"]["deletionTimestamp"] = PAST_TIME.into();
         pod["metadata"]["deletionGracePeriodSeconds"] = 0.into();
     }
     pod
@@ -66,7 +66,8 @@ fn pod(node: &str, is_deleting: bool) -> Value {
 
 /// Merges of a few valid and invalid changes.
 fn patches() -> impl Strategy<Value = Value> {
-    let running = json!({"name": "main", "ready": true, "state": {"running": {"startedAt": THEN}}});
+    let running =
+        json!({"name": "main", "ready": true, "state": {"running": {"startedAt": PAST_TIME}}});
     let changes = vec![
         ("status", "phase", json!("Running")),
         ("status", "phase", json!(7)),
@@ -75,7 +76,7 @@ fn patches() -> impl Strategy<Value = Value> {
         (
             "status",
             "conditions",
-            json!([{"type": "Ready", "status": "True", "lastTransitionTime": THEN}]),
+            json!([{"type": "Ready", "status": "True", "lastTransitionTime": PAST_TIME}]),
         ),
         ("status", "conditions", json!([{"type": "Ready", "$patch": "delete"}])),
         ("status", "containerStatuses", json!([running])),
@@ -126,7 +127,7 @@ fn node() -> UserInfo {
     UserInfo::authenticated("system:node:n", ["system:nodes"])
 }
 
-async fn reduces(handle: &Handle) -> bool {
+async fn uses_reduced_pod(handle: &Handle) -> bool {
     handle.server().storage.catch_up().await.unwrap();
     let user = node();
     let mut request =
@@ -178,7 +179,7 @@ fn normalized(json: &[u8]) -> String {
         LazyLock::new(|| Regex::new(r#"(resourceVersion[\\":]+)[0-9]+"#).unwrap());
     static TIME: LazyLock<Regex> = LazyLock::new(|| Regex::new(r#""time":"[^"]+"#).unwrap());
     let json = VERSION.replace_all(str::from_utf8(json).unwrap(), "$1");
-    TIME.replace_all(&json, format!(r#""time":"{THEN}"#)).into_owned()
+    TIME.replace_all(&json, format!(r#""time":"{PAST_TIME}"#)).into_owned()
 }
 
 #[derive(Debug, PartialEq)]
@@ -199,10 +200,10 @@ async fn write(
     patch: &Value,
 ) -> Observed {
     store(handle, pod).await;
-    let mut whole = pod.clone();
-    json_patch::merge(&mut whole, patch);
+    let mut merged = pod.clone();
+    json_patch::merge(&mut merged, patch);
     let (method, body) =
-        if media_type == "json" { (Method::PUT, &whole) } else { (Method::PATCH, patch) };
+        if media_type == "json" { (Method::PUT, &merged) } else { (Method::PATCH, patch) };
     let request = http::Request::builder()
         .method(method)
         .uri(STATUS)
@@ -245,8 +246,8 @@ async fn webhooks_and_policies_for_pod_status_select_the_general_path() {
         for plural in
             ["webhookconfigurations", "admissionpolicies"].map(|kind| format!("{phase}{kind}"))
         {
-            assert!(reduces(&with_rule(&plural, "pods").await).await, "{plural}");
-            assert!(!reduces(&with_rule(&plural, "pods/status").await).await, "{plural}");
+            assert!(uses_reduced_pod(&with_rule(&plural, "pods").await).await, "{plural}");
+            assert!(!uses_reduced_pod(&with_rule(&plural, "pods/status").await).await, "{plural}");
         }
     }
 }

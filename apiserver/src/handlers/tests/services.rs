@@ -22,29 +22,35 @@ async fn allocated_port_or_ip_is_rejected_if_requested_and_otherwise_skipped() {
     let handle = testing::server().await;
     let first = post(&handle, SERVICES, &service("a", node_port(Some(30_080)))).await.json();
     assert_eq!(first["spec"]["ports"][0]["nodePort"], 30_080);
-    let refused = post(&handle, SERVICES, &service("b", node_port(Some(30_080)))).await;
-    let wanted = "Service \"b\" is invalid: spec.ports[0].nodePort: Invalid value: 30080: \
+    let rejected = post(&handle, SERVICES, &service("b", node_port(Some(30_080)))).await;
+    let expected = "Service \"b\" is invalid: spec.ports[0].nodePort: Invalid value: 30080: \
                   provided port is already allocated";
-    assert_eq!((refused.code.as_u16(), refused.json()["message"].as_str()), (422, Some(wanted)));
+    assert_eq!(
+        (rejected.code.as_u16(), rejected.json()["message"].as_str()),
+        (422, Some(expected))
+    );
     let other = post(&handle, SERVICES, &service("b", node_port(None))).await.json();
     assert_ne!(other["spec"]["ports"][0]["nodePort"], 30_080);
     // An update that requests the port is rejected too.
     let mut moved = other.clone();
     moved["spec"]["ports"][0]["nodePort"] = json!(30_080);
     let media = [("content-type", "application/json")];
-    let refused =
+    let rejected =
         testing::send(&handle, Method::PUT, &format!("{SERVICES}/b"), &media, moved.to_string())
             .await;
-    assert_eq!((refused.code.as_u16(), refused.json()["message"].as_str()), (422, Some(wanted)));
+    assert_eq!(
+        (rejected.code.as_u16(), rejected.json()["message"].as_str()),
+        (422, Some(expected))
+    );
     let address = first["spec"]["clusterIP"].as_str().unwrap();
     let mut same = service("c", node_port(None));
     same["spec"]["clusterIP"] = json!(address);
-    let refused = post(&handle, SERVICES, &same).await.json();
-    let wanted = format!(
+    let rejected = post(&handle, SERVICES, &same).await.json();
+    let expected = format!(
         "Service \"c\" is invalid: spec.clusterIPs: Invalid value: [\"{address}\"]: failed to \
          allocate IP {address}: provided IP is already allocated"
     );
-    assert_eq!(refused["message"], wanted);
+    assert_eq!(rejected["message"], expected);
     // A released port can be allocated again.
     testing::send(&handle, Method::DELETE, &format!("{SERVICES}/a"), &[], "").await;
     assert_eq!(
@@ -69,8 +75,8 @@ async fn health_check_node_port_is_kept_while_traffic_policy_is_local() {
         testing::send(&handle, Method::PATCH, &format!("{SERVICES}/a"), &media, patch.to_string())
             .await
     };
-    let kept = patch(json!({"spec": {"healthCheckNodePort": null}})).await.json();
-    assert_eq!(kept["spec"]["healthCheckNodePort"], port);
+    let retained = patch(json!({"spec": {"healthCheckNodePort": null}})).await.json();
+    assert_eq!(retained["spec"]["healthCheckNodePort"], port);
     let changed = patch(json!({"spec": {"healthCheckNodePort": 30_001}})).await.json();
     assert_eq!(
         changed["message"],
@@ -92,7 +98,7 @@ async fn health_check_node_port_is_kept_while_traffic_policy_is_local() {
 async fn dual_stack_service_allocates_and_releases_one_ip_per_family() {
     let service_networks =
         ServiceNetworks::parse("10.96.0.0/16,fd00::/112", [10, 0, 0, 1].into()).unwrap();
-    let handle = testing::server_of(Options { service_networks, ..testing::options() }).await;
+    let handle = testing::server_with(Options { service_networks, ..testing::options() }).await;
     let media = [("content-type", "application/merge-patch+json")];
     let patch = async |patch: Value| {
         testing::send(&handle, Method::PATCH, &format!("{SERVICES}/a"), &media, patch.to_string())
@@ -103,13 +109,13 @@ async fn dual_stack_service_allocates_and_releases_one_ip_per_family() {
         testing::send(&handle, Method::GET, &path, &[], "").await
     };
     let spec = json!({ "ipFamilyPolicy": "PreferDualStack", "ports": [{ "port": 80 }] });
-    let both = post(&handle, SERVICES, &service("a", spec)).await.json();
-    assert_eq!(both["spec"]["ipFamilies"], json!(["IPv4", "IPv6"]), "{both}");
-    let four = &both["spec"]["clusterIPs"][0];
-    let six = &both["spec"]["clusterIPs"][1];
-    assert_eq!(four, &both["spec"]["clusterIP"]);
-    for (given, family) in [(four, "IPv4"), (six, "IPv6")] {
-        let object = address(given).await.json();
+    let dual_stack = post(&handle, SERVICES, &service("a", spec)).await.json();
+    assert_eq!(dual_stack["spec"]["ipFamilies"], json!(["IPv4", "IPv6"]), "{dual_stack}");
+    let ipv4 = &dual_stack["spec"]["clusterIPs"][0];
+    let ipv6 = &dual_stack["spec"]["clusterIPs"][1];
+    assert_eq!(ipv4, &dual_stack["spec"]["clusterIP"]);
+    for (ip, family) in [(ipv4, "IPv4"), (ipv6, "IPv6")] {
+        let object = address(ip).await.json();
         assert_eq!(
             object["metadata"]["labels"]["ipaddress.kubernetes.io/ip-family"], family,
             "{object}"
@@ -117,23 +123,23 @@ async fn dual_stack_service_allocates_and_releases_one_ip_per_family() {
         assert_eq!(object["spec"]["parentRef"]["name"], "a");
     }
     // Another Service cannot claim the IPv6 address.
-    let same = json!({ "clusterIP": six, "ports": [{ "port": 80 }] });
-    let refused = post(&handle, SERVICES, &service("b", same.clone())).await.json();
+    let same = json!({ "clusterIP": ipv6, "ports": [{ "port": 80 }] });
+    let rejected = post(&handle, SERVICES, &service("b", same.clone())).await.json();
     assert!(
-        refused["message"].as_str().unwrap().ends_with("provided IP is already allocated"),
-        "{refused}"
+        rejected["message"].as_str().unwrap().ends_with("provided IP is already allocated"),
+        "{rejected}"
     );
-    let refused =
-        patch(json!({"spec": {"ipFamilies": ["IPv4"], "clusterIPs": [four]}})).await.json();
-    let wanted = "must be 'SingleStack' to release the secondary cluster IP";
-    assert!(refused["message"].as_str().unwrap().contains(wanted), "{refused}");
-    let one = patch(json!({"spec": {"ipFamilyPolicy": "SingleStack"}})).await.json();
+    let rejected =
+        patch(json!({"spec": {"ipFamilies": ["IPv4"], "clusterIPs": [ipv4]}})).await.json();
+    let expected = "must be 'SingleStack' to release the secondary cluster IP";
+    assert!(rejected["message"].as_str().unwrap().contains(expected), "{rejected}");
+    let single_stack = patch(json!({"spec": {"ipFamilyPolicy": "SingleStack"}})).await.json();
     assert_eq!(
-        (&one["spec"]["clusterIPs"], &one["spec"]["ipFamilies"]),
-        (&json!([four]), &json!(["IPv4"]))
+        (&single_stack["spec"]["clusterIPs"], &single_stack["spec"]["ipFamilies"]),
+        (&json!([ipv4]), &json!(["IPv4"]))
     );
     assert_eq!(
-        (address(four).await.code, address(six).await.code),
+        (address(ipv4).await.code, address(ipv6).await.code),
         (StatusCode::OK, StatusCode::NOT_FOUND)
     );
     assert_eq!(
@@ -141,12 +147,12 @@ async fn dual_stack_service_allocates_and_releases_one_ip_per_family() {
         StatusCode::CREATED,
         "the IPv6 address was released"
     );
-    let again = patch(json!({"spec": {"ipFamilyPolicy": "RequireDualStack"}})).await.json();
-    assert_eq!(again["spec"]["clusterIPs"][0], *four);
-    let six = again["spec"]["clusterIPs"][1].clone();
+    let restored = patch(json!({"spec": {"ipFamilyPolicy": "RequireDualStack"}})).await.json();
+    assert_eq!(restored["spec"]["clusterIPs"][0], *ipv4);
+    let ipv6 = restored["spec"]["clusterIPs"][1].clone();
     testing::send(&handle, Method::DELETE, &format!("{SERVICES}/a"), &[], "").await;
     assert_eq!(
-        (address(four).await.code, address(&six).await.code),
+        (address(ipv4).await.code, address(&ipv6).await.code),
         (StatusCode::NOT_FOUND, StatusCode::NOT_FOUND)
     );
 }
@@ -194,10 +200,10 @@ async fn service_with_hundreds_of_node_ports_is_created_updated_and_deleted() {
     )
     .await;
     assert_eq!(grown.code, StatusCode::OK, "{}", grown.json());
-    let refused = post(&handle, SERVICES, &with_ports("b", 200, Some(30_399))).await.json();
-    let wanted = "Service \"b\" is invalid: spec.ports[0].nodePort: Invalid value: 30399: \
+    let rejected = post(&handle, SERVICES, &with_ports("b", 200, Some(30_399))).await.json();
+    let expected = "Service \"b\" is invalid: spec.ports[0].nodePort: Invalid value: 30399: \
                   provided port is already allocated";
-    assert_eq!(refused["message"], wanted);
+    assert_eq!(rejected["message"], expected);
     let rest = post(&handle, SERVICES, &with_ports("b", 2368, None)).await.json();
     let ports = rest["spec"]["ports"]
         .as_array()
@@ -220,7 +226,7 @@ async fn dry_run_reports_port_conflicts_and_allocates_nothing() {
     let new_service = |name| service(name, node_port(Some(30_080)));
     assert_eq!(post(&handle, &dry, &new_service("a")).await.code, StatusCode::CREATED);
     assert_eq!(post(&handle, SERVICES, &new_service("a")).await.code, StatusCode::CREATED);
-    let wanted = "Service \"b\" is invalid: spec.ports[0].nodePort: Invalid value: 30080: \
+    let expected = "Service \"b\" is invalid: spec.ports[0].nodePort: Invalid value: 30080: \
                   provided port is already allocated";
-    assert_eq!(post(&handle, &dry, &new_service("b")).await.json()["message"], wanted);
+    assert_eq!(post(&handle, &dry, &new_service("b")).await.json()["message"], expected);
 }

@@ -20,8 +20,8 @@ fn start(kv: &Arc<FaultyStore>) -> Handle {
 async fn requests_wait_for_initial_cache_sync() {
     let kv = Arc::<FaultyStore>::default();
     let before =
-        testing::server_of(Options { kv: Arc::clone(&kv) as _, ..testing::options() }).await;
-    assert_eq!(post(&before, MAPS, &config_map("a")).await.code, StatusCode::CREATED);
+        testing::server_with(Options { kv: Arc::clone(&kv) as _, ..testing::options() }).await;
+    assert_eq!(post(&before, CONFIG_MAPS_PATH, &config_map("a")).await.code, StatusCode::CREATED);
     let limit = json!({"type": "PersistentVolumeClaim", "max": {"storage": "1Gi"}});
     let range = json!({
         "apiVersion": "v1",
@@ -34,8 +34,14 @@ async fn requests_wait_for_initial_cache_sync() {
         StatusCode::CREATED
     );
 
-    assert_eq!(get(&start(&kv), &format!("{MAPS}/a?resourceVersion=0")).await.code, StatusCode::OK);
-    assert_eq!(names(&get(&start(&kv), &format!("{MAPS}?resourceVersion=0")).await.json()), ["a"]);
+    assert_eq!(
+        get(&start(&kv), &format!("{CONFIG_MAPS_PATH}/a?resourceVersion=0")).await.code,
+        StatusCode::OK
+    );
+    assert_eq!(
+        names(&get(&start(&kv), &format!("{CONFIG_MAPS_PATH}?resourceVersion=0")).await.json()),
+        ["a"]
+    );
     let spec =
         json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "2Gi"}}});
     let claim = json!({
@@ -44,19 +50,24 @@ async fn requests_wait_for_initial_cache_sync() {
         "metadata": {"name": "a"},
         "spec": spec,
     });
-    let refused =
+    let rejected =
         post(&start(&kv), "/api/v1/namespaces/default/persistentvolumeclaims", &claim).await;
-    assert_eq!(refused.code, StatusCode::FORBIDDEN, "what bounds it is known: {}", refused.json());
+    assert_eq!(
+        rejected.code,
+        StatusCode::FORBIDDEN,
+        "what bounds it is known: {}",
+        rejected.json()
+    );
 }
 
 #[tokio::test]
 async fn unsynced_cache_returns_429() {
     let kv = Arc::<FaultyStore>::default();
-    kv.is_silent.store(true, Ordering::Relaxed);
-    let refused = get(&start(&kv), &format!("{MAPS}/a?resourceVersion=0")).await;
+    kv.hangs_reads.store(true, Ordering::Relaxed);
+    let rejected = get(&start(&kv), &format!("{CONFIG_MAPS_PATH}/a?resourceVersion=0")).await;
     assert_eq!(
-        (refused.code, &refused.json()["message"]),
+        (rejected.code, &rejected.json()["message"]),
         (StatusCode::TOO_MANY_REQUESTS, &json!("storage is (re)initializing"))
     );
-    assert_eq!(refused.headers["retry-after"], "1");
+    assert_eq!(rejected.headers["retry-after"], "1");
 }

@@ -10,35 +10,35 @@ use kontiki_store::memory::MemoryStore;
 
 use super::*;
 use crate::{
-    addresses::ServiceNetworks, auth::UserInfo, cache::Interest, response::Body, service::Options,
+    addresses::ServiceNetworks, auth::UserInfo, cache::WatchScope, response::Body, service::Options,
 };
 
 struct Watcher {
     body: Body,
-    rest: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 async fn watch(handle: &Handle, query: &str, accept: &str) -> Watcher {
-    watch_all(handle, &format!("{MAPS}?watch=true&{query}"), accept).await
+    watch_all(handle, &format!("{CONFIG_MAPS_PATH}?watch=true&{query}"), accept).await
 }
 
 async fn watch_all(handle: &Handle, path: &str, accept: &str) -> Watcher {
     let request = Request::builder().uri(path).header("accept", accept).body(Bytes::new()).unwrap();
     let response = handle.call(UserInfo::apiserver(), request).await;
     assert_eq!(response.status(), StatusCode::OK);
-    Watcher { body: response.into_body(), rest: Vec::new() }
+    Watcher { body: response.into_body(), buffer: Vec::new() }
 }
 
 impl Watcher {
     /// Parses the next event line; `None` at the end of the stream.
     async fn next(&mut self) -> Option<Value> {
         loop {
-            if let Some(end) = self.rest.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.rest.drain(..=end).collect();
+            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=end).collect();
                 return Some(serde_json::from_slice(&line).unwrap());
             }
             let frame = self.body.frame().await?.unwrap();
-            self.rest.extend_from_slice(&frame.into_data().unwrap());
+            self.buffer.extend_from_slice(&frame.into_data().unwrap());
         }
     }
 
@@ -58,51 +58,57 @@ async fn label(handle: &Handle, name: &str, value: Value) -> i64 {
     let media = ("content-type", "application/merge-patch+json");
     let patch = json!({"metadata": {"labels": {"l": value}}}).to_string();
     version(
-        &testing::send(handle, Method::PATCH, &format!("{MAPS}/{name}"), &[media], patch)
-            .await
-            .json(),
+        &testing::send(
+            handle,
+            Method::PATCH,
+            &format!("{CONFIG_MAPS_PATH}/{name}"),
+            &[media],
+            patch,
+        )
+        .await
+        .json(),
     )
 }
 
 #[tokio::test]
 async fn initial_events_end_with_an_annotated_bookmark() {
-    let handle = with_maps(&["a", "b"]).await;
+    let handle = with_config_maps(&["a", "b"]).await;
     let query = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true";
     let mut watcher = watch(&handle, query, "application/json").await;
     assert_eq!(
         (watcher.event().await, watcher.event().await),
         (event("ADDED", "a"), event("ADDED", "b"))
     );
-    let mark = watcher.next().await.unwrap();
-    assert_eq!(mark["type"], "BOOKMARK");
-    assert_eq!(mark["object"]["metadata"]["annotations"]["k8s.io/initial-events-end"], "true");
-    post(&handle, MAPS, &config_map("c")).await;
+    let bookmark = watcher.next().await.unwrap();
+    assert_eq!(bookmark["type"], "BOOKMARK");
+    assert_eq!(bookmark["object"]["metadata"]["annotations"]["k8s.io/initial-events-end"], "true");
+    post(&handle, CONFIG_MAPS_PATH, &config_map("c")).await;
     assert_eq!(watcher.event().await, event("ADDED", "c"));
     // With `sendInitialEvents=false`, only later changes are sent.
-    let mut silent = watch(
+    let mut changes_only = watch(
         &handle,
         "sendInitialEvents=false&resourceVersionMatch=NotOlderThan",
         "application/json",
     )
     .await;
-    post(&handle, MAPS, &config_map("d")).await;
-    assert_eq!(silent.event().await, event("ADDED", "d"));
+    post(&handle, CONFIG_MAPS_PATH, &config_map("d")).await;
+    assert_eq!(changes_only.event().await, event("ADDED", "d"));
 }
 
 #[tokio::test]
 async fn entering_and_leaving_a_selector_produce_added_and_deleted() {
-    let handle = with_maps(&["a"]).await;
+    let handle = with_config_maps(&["a"]).await;
     let mut watcher = watch(&handle, "labelSelector=l%3D1", "application/json").await;
     label(&handle, "a", json!("1")).await;
     assert_eq!(watcher.event().await, event("ADDED", "a"));
     let left = label(&handle, "a", json!("2")).await;
-    let gone = watcher.next().await.unwrap();
-    assert_eq!((&gone["type"], version(&gone["object"])), (&json!("DELETED"), left));
-    assert_eq!(gone["object"]["metadata"]["labels"]["l"], "1");
+    let deleted = watcher.next().await.unwrap();
+    assert_eq!((&deleted["type"], version(&deleted["object"])), (&json!("DELETED"), left));
+    assert_eq!(deleted["object"]["metadata"]["labels"]["l"], "1");
     let mut named = watch(&handle, "fieldSelector=metadata.name%3Db", "application/json").await;
-    post(&handle, MAPS, &config_map("c")).await;
-    post(&handle, MAPS, &config_map("b")).await;
-    testing::send(&handle, Method::DELETE, &format!("{MAPS}/b"), &[], "").await;
+    post(&handle, CONFIG_MAPS_PATH, &config_map("c")).await;
+    post(&handle, CONFIG_MAPS_PATH, &config_map("b")).await;
+    testing::send(&handle, Method::DELETE, &format!("{CONFIG_MAPS_PATH}/b"), &[], "").await;
     assert_eq!(
         (named.event().await, named.event().await),
         (event("ADDED", "b"), event("DELETED", "b"))
@@ -116,13 +122,13 @@ const CHANGES: usize = 50;
 async fn watch_receives_all_objects_of_one_revision() {
     let service_networks =
         ServiceNetworks::parse("10.96.0.0/16,fd00::/112", [10, 0, 0, 1].into()).unwrap();
-    let handle = testing::server_of(Options { service_networks, ..testing::options() }).await;
+    let handle = testing::server_with(Options { service_networks, ..testing::options() }).await;
     let path = "/apis/networking.k8s.io/v1/ipaddresses?watch=true";
     let mut watcher = watch_all(&handle, path, "application/json").await;
     let spec = json!({ "ipFamilyPolicy": "RequireDualStack", "ports": [{ "port": 80 }] });
     let service =
         json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": "a" }, "spec": spec });
-    let made = testing::call(
+    let created = testing::call(
         &handle,
         &UserInfo::apiserver(),
         Method::POST,
@@ -131,13 +137,13 @@ async fn watch_receives_all_objects_of_one_revision() {
     )
     .await
     .1;
-    let wanted: std::collections::BTreeSet<_> = made["spec"]["clusterIPs"]
+    let expected: std::collections::BTreeSet<_> = created["spec"]["clusterIPs"]
         .as_array()
         .unwrap()
         .iter()
         .map(|address| event("ADDED", address.as_str().unwrap()))
         .collect();
-    let mut missing = wanted.clone();
+    let mut missing = expected.clone();
     // IPAddresses of the server's own Services may arrive first.
     while !missing.is_empty() {
         let next = tokio::time::timeout(std::time::Duration::from_secs(10), watcher.event())
@@ -145,7 +151,7 @@ async fn watch_receives_all_objects_of_one_revision() {
             .unwrap();
         missing.remove(&next);
     }
-    assert_eq!(wanted.len(), 2);
+    assert_eq!(expected.len(), 2);
 }
 
 #[tokio::test]
@@ -153,15 +159,16 @@ async fn old_events_come_from_store_history_until_compacted() {
     let handle = testing::server().await;
     let mut large = config_map("a");
     large["data"]["k"] = "x".repeat(400_000).into();
-    let then = version(&post(&handle, MAPS, &large).await.json());
-    post(&handle, MAPS, &config_map("b")).await;
+    let old_revision = version(&post(&handle, CONFIG_MAPS_PATH, &large).await.json());
+    post(&handle, CONFIG_MAPS_PATH, &config_map("b")).await;
     // Produce more events than the cache's window holds.
-    for number in 0..CHANGES {
-        label(&handle, "a", json!(number.to_string())).await;
+    for index in 0..CHANGES {
+        label(&handle, "a", json!(index.to_string())).await;
     }
-    let mut watcher = watch(&handle, &format!("resourceVersion={then}"), "application/json").await;
+    let mut watcher =
+        watch(&handle, &format!("resourceVersion={old_revision}"), "application/json").await;
     assert_eq!(watcher.event().await, event("ADDED", "b"));
-    let mut last = then;
+    let mut last = old_revision;
     let mut first = None;
     for _ in 0..CHANGES {
         let next = watcher.next().await.unwrap();
@@ -169,12 +176,12 @@ async fn old_events_come_from_store_history_until_compacted() {
         last = version(&next["object"]);
         first.get_or_insert(last);
     }
-    post(&handle, MAPS, &config_map("c")).await;
+    post(&handle, CONFIG_MAPS_PATH, &config_map("c")).await;
     assert_eq!(watcher.event().await, event("ADDED", "c"));
     // The first case resumes just before the compacted revision, whose event remains but has lost
     // its previous value.
     let first = first.unwrap();
-    for (compacted, from) in [(first, first - 1), (last, then)] {
+    for (compacted, from) in [(first, first - 1), (last, old_revision)] {
         let request = kontiki_proto::etcdserverpb::CompactionRequest {
             revision: compacted,
             ..Default::default()
@@ -226,22 +233,22 @@ async fn node_watch_resumes_before_cache_window_despite_other_nodes_compacted_ev
             kontiki_proto::etcdserverpb::CompactionRequest { revision, ..Default::default() };
         handle.server().options.kv.compact(request).await.unwrap();
     };
-    let then = create("old", "quiet").await;
+    let old_revision = create("old", "quiet").await;
     create("busy", "other").await;
     let before_changes = annotate("busy", "first".into()).await;
     let added = create("new", "quiet").await;
     let modified = annotate("new", "changed".into()).await;
     testing::send(&handle, Method::DELETE, &format!("{PODS}/old?gracePeriodSeconds=0"), &[], "")
         .await;
-    for number in 0..CHANGES {
-        annotate("busy", format!("{number}{}", "x".repeat(200_000))).await;
+    for index in 0..CHANGES {
+        annotate("busy", format!("{index}{}", "x".repeat(200_000))).await;
     }
     handle.server().storage.catch_up().await.unwrap();
     // Compact the other node's early changes, so that replaying the history of all pods would fail.
     compact(before_changes).await;
 
     let path = format!(
-        "/api/v1/pods?watch=true&fieldSelector=spec.nodeName%3Dquiet&resourceVersion={then}"
+        "/api/v1/pods?watch=true&fieldSelector=spec.nodeName%3Dquiet&resourceVersion={old_revision}"
     );
     let mut watcher = watch_all(&handle, &path, "application/json").await;
     let last = create("last", "quiet").await;
@@ -262,7 +269,7 @@ async fn node_watch_resumes_before_cache_window_despite_other_nodes_compacted_ev
         versions.push(version(&event["object"]));
     }
     assert_eq!([versions[0], versions[1], versions[4]], [added, modified, last]);
-    assert!(versions.is_sorted_by(|one, next| one < next), "{versions:?}");
+    assert!(versions.is_sorted_by(|previous, next| previous < next), "{versions:?}");
 
     compact(modified).await;
     let error = watch_all(&handle, &path, "application/json").await.next().await.unwrap();
@@ -275,7 +282,7 @@ async fn node_watch_resumes_before_cache_window_despite_other_nodes_compacted_ev
 
 #[tokio::test]
 async fn watch_from_revision_ahead_of_store_ends_with_expired() {
-    let handle = with_maps(&["a"]).await;
+    let handle = with_config_maps(&["a"]).await;
     let mut watcher =
         watch(&handle, "resourceVersion=1000000&timeoutSeconds=5", "application/json").await;
     let error = watcher.next().await.expect("it waits for what never comes");
@@ -287,45 +294,50 @@ async fn watch_from_revision_ahead_of_store_ends_with_expired() {
 async fn idle_watch_resumed_on_new_server_switches_to_the_cache() {
     let store = MemoryStore::new();
     let options = || Options { kv: Arc::new(store.clone()), ..testing::options() };
-    let before = testing::server_of(options()).await;
-    let then = version(&post(&before, MAPS, &config_map("a")).await.json());
-    let elsewhere = MAPS.replace("default", "kube-public");
-    post(&before, &elsewhere, &config_map("b")).await;
+    let before = testing::server_with(options()).await;
+    let old_revision = version(&post(&before, CONFIG_MAPS_PATH, &config_map("a")).await.json());
+    let other_namespace = CONFIG_MAPS_PATH.replace("default", "kube-public");
+    post(&before, &other_namespace, &config_map("b")).await;
 
-    let after = testing::another(options()).await;
-    let mut watcher = watch(&after, &format!("resourceVersion={then}"), "application/json").await;
+    let after = testing::additional_server(options()).await;
+    let mut watcher =
+        watch(&after, &format!("resourceVersion={old_revision}"), "application/json").await;
     let cache = after.server().storage.caches.of(registry::of(&CONFIG_MAPS).unwrap()).unwrap();
-    let beside = cache
-        .subscribe(Interest::Namespace("/registry/configmaps/default/".to_owned()), i64::MAX)
+    let subscription = cache
+        .subscribe(WatchScope::Namespace("/registry/configmaps/default/".to_owned()), i64::MAX)
         .unwrap();
     tokio::select! {
         event = watcher.event() => panic!("nothing has happened: {event:?}"),
-        () = testing::eventually(async || (beside.watcher_count() == 2).then_some(())) => {}
+        () = testing::eventually(async || (subscription.watcher_count() == 2).then_some(())) => {}
     }
-    post(&after, MAPS, &config_map("c")).await;
+    post(&after, CONFIG_MAPS_PATH, &config_map("c")).await;
     assert_eq!(watcher.event().await, event("ADDED", "c"));
 }
 
 #[tokio::test]
 async fn lagging_cache_does_not_resend_events_up_to_start_revision() {
     let handle = testing::server().await;
-    let known = version(&post(&handle, MAPS, &config_map("a")).await.json());
-    assert!(handle.server().storage.caches.current_revision() < known, "the cache lags behind");
-    let mut watcher = watch(&handle, &format!("resourceVersion={known}"), "application/json").await;
+    let start_revision = version(&post(&handle, CONFIG_MAPS_PATH, &config_map("a")).await.json());
+    assert!(
+        handle.server().storage.caches.current_revision() < start_revision,
+        "the cache lags behind"
+    );
+    let mut watcher =
+        watch(&handle, &format!("resourceVersion={start_revision}"), "application/json").await;
     let mut next = pin!(watcher.event());
     assert!(futures::poll!(next.as_mut()).is_pending());
-    post(&handle, MAPS, &config_map("b")).await;
+    post(&handle, CONFIG_MAPS_PATH, &config_map("b")).await;
     assert_eq!(next.await, event("ADDED", "b"));
 }
 
 #[tokio::test]
 async fn watch_events_use_the_negotiated_representation() {
-    let handle = with_maps(&["a"]).await;
+    let handle = with_config_maps(&["a"]).await;
     let mut tables = watch(&handle, "", "application/json;as=Table;v=v1;g=meta.k8s.io").await;
     let first = tables.next().await.unwrap();
     assert!(first["object"]["columnDefinitions"].is_array());
     assert_eq!(first["object"]["rows"][0]["cells"][0], "a");
-    post(&handle, MAPS, &config_map("b")).await;
+    post(&handle, CONFIG_MAPS_PATH, &config_map("b")).await;
     assert_eq!(tables.next().await.unwrap()["object"]["columnDefinitions"], Value::Null);
     let mut metadata =
         watch(&handle, "", "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io").await;
@@ -334,8 +346,8 @@ async fn watch_events_use_the_negotiated_representation() {
     // Pending events share one chunk, each with a length prefix.
     let frames = protobuf.body.frame().await.unwrap().unwrap().into_data().unwrap();
     let mut rest = &frames[..];
-    while let Some((length, behind)) = rest.split_first_chunk::<4>() {
-        let (event, next) = behind.split_at(u32::from_be_bytes(*length) as usize);
+    while let Some((length, payload)) = rest.split_first_chunk::<4>() {
+        let (event, next) = payload.split_at(u32::from_be_bytes(*length) as usize);
         assert!(event.starts_with(b"\x0a\x05ADDED"));
         rest = next;
     }
@@ -344,17 +356,17 @@ async fn watch_events_use_the_negotiated_representation() {
 
 #[tokio::test]
 async fn watch_sends_bookmarks_and_ends_at_timeout() {
-    let handle = with_maps(&["a"]).await;
+    let handle = with_config_maps(&["a"]).await;
     let mut watcher =
         watch(&handle, "allowWatchBookmarks=true&timeoutSeconds=3", "application/json").await;
-    let began = tokio::time::Instant::now();
+    let started_at = tokio::time::Instant::now();
     assert_eq!(watcher.event().await, event("ADDED", "a"));
     assert_eq!(watcher.next().await.unwrap()["type"], "BOOKMARK");
     let last = watcher.next().await.unwrap();
     assert_eq!((&last["type"], &last["object"]["kind"]), (&json!("BOOKMARK"), &json!("ConfigMap")));
     assert!(watcher.next().await.is_none());
-    let lasted = began.elapsed().as_secs();
-    assert!((2..=4_u64).contains(&lasted), "{lasted}");
+    let elapsed_seconds = started_at.elapsed().as_secs();
+    assert!((2..=4_u64).contains(&elapsed_seconds), "{elapsed_seconds}");
 }
 
 #[tokio::test]
@@ -371,15 +383,15 @@ async fn force_deleted_pod_produces_modified_then_deleted() {
         "metadata": {"name": "a"},
         "spec": {"nodeName": "n", "containers": [{"name": "a", "image": "b"}]},
     });
-    let made = post(&handle, pods, &pod).await;
-    assert_eq!(made.code, StatusCode::CREATED);
-    let path = format!("{pods}?watch=true&resourceVersion={}", version(&made.json()));
+    let created = post(&handle, pods, &pod).await;
+    assert_eq!(created.code, StatusCode::CREATED);
+    let path = format!("{pods}?watch=true&resourceVersion={}", version(&created.json()));
     let mut watcher = watch_all(&handle, &path, "application/json").await;
-    let gone =
+    let deleted =
         testing::send(&handle, Method::DELETE, &format!("{pods}/a?gracePeriodSeconds=0"), &[], "")
             .await;
     assert_eq!(
-        (gone.code, &gone.json()["metadata"]["deletionGracePeriodSeconds"]),
+        (deleted.code, &deleted.json()["metadata"]["deletionGracePeriodSeconds"]),
         (StatusCode::OK, &json!(0))
     );
     for expected in ["MODIFIED", "DELETED"] {
@@ -398,7 +410,7 @@ async fn cache_applies_multi_object_revision_atomically() {
     let handle = testing::server().await;
     let storage = &handle.server().storage;
     let prefix = "/registry/configmaps/many/";
-    for name in (0..COUNT).map(|number| number.to_string()) {
+    for name in (0..COUNT).map(|index| index.to_string()) {
         let key = format!("{prefix}{name}").into();
         let value = config_map(&name).to_string().into();
         storage.kv.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
@@ -423,60 +435,64 @@ async fn cache_applies_multi_object_revision_atomically() {
 #[tokio::test]
 async fn watch_ends_at_timeout_despite_pending_events() {
     let handle = testing::server().await;
-    let then = version(&get(&handle, MAPS).await.json());
-    for number in 0..=crate::limits::WATCH_BATCH {
-        post(&handle, MAPS, &config_map(&number.to_string())).await;
+    let old_revision = version(&get(&handle, CONFIG_MAPS_PATH).await.json());
+    for index in 0..=crate::limits::WATCH_BATCH_SIZE {
+        post(&handle, CONFIG_MAPS_PATH, &config_map(&index.to_string())).await;
     }
     handle.server().storage.catch_up().await.unwrap();
-    let mut watcher =
-        watch(&handle, &format!("resourceVersion={then}&timeoutSeconds=1"), "application/json")
-            .await;
+    let mut watcher = watch(
+        &handle,
+        &format!("resourceVersion={old_revision}&timeoutSeconds=1"),
+        "application/json",
+    )
+    .await;
     tokio::time::pause();
     tokio::time::advance(std::time::Duration::from_secs(2)).await;
     let mut count = 0;
     while watcher.next().await.is_some() {
         count += 1;
     }
-    assert!(count <= crate::limits::WATCH_BATCH, "{count}");
+    assert!(count <= crate::limits::WATCH_BATCH_SIZE, "{count}");
 }
 
 #[tokio::test]
 async fn corrupted_object_fails_reads_and_watches_with_500() {
-    let handle = with_maps(&["a", "b"]).await;
-    let then = version(&get(&handle, MAPS).await.json());
+    let handle = with_config_maps(&["a", "b"]).await;
+    let old_revision = version(&get(&handle, CONFIG_MAPS_PATH).await.json());
     let key = "/registry/configmaps/default/a".into();
     let value = "[]".into();
     let broken = kontiki_proto::etcdserverpb::PutRequest { key, value, ..Default::default() };
     handle.server().storage.kv.put(broken).await.unwrap();
     for (path, code) in [("/a", 500), ("", 500), ("/b", 200)] {
-        assert_eq!(get(&handle, &format!("{MAPS}{path}")).await.code, code, "{path}");
+        assert_eq!(get(&handle, &format!("{CONFIG_MAPS_PATH}{path}")).await.code, code, "{path}");
     }
-    let mut watcher = watch(&handle, &format!("resourceVersion={then}"), "application/json").await;
+    let mut watcher =
+        watch(&handle, &format!("resourceVersion={old_revision}"), "application/json").await;
     let error = watcher.next().await.unwrap();
     assert_eq!((&error["type"], &error["object"]["code"]), (&json!("ERROR"), &json!(500)));
 }
 
 #[tokio::test]
 async fn per_user_watch_limit_returns_429_without_affecting_other_users() {
-    let handle = with_maps(&["a"]).await;
+    let handle = with_config_maps(&["a"]).await;
     let greedy = UserInfo::authenticated("greedy", ["system:masters"]);
     let mut open = Vec::new();
-    for number in 0..10_000 {
+    for index in 0..10_000 {
         let request = Request::get("/api/v1/namespaces/kube-public/pods?watch=true")
             .body(Bytes::new())
             .unwrap();
         let response = handle.call(greedy.clone(), request).await;
-        let expected = if number < crate::limits::WATCHES_OF_USER_MAX {
+        let expected = if index < crate::limits::WATCHES_PER_USER_MAX {
             StatusCode::OK
         } else {
             StatusCode::TOO_MANY_REQUESTS
         };
-        assert_eq!(response.status(), expected, "{number}");
+        assert_eq!(response.status(), expected, "{index}");
         open.push(response);
     }
     let mut other = watch(&handle, "allowWatchBookmarks=false", "application/json").await;
     assert_eq!(other.event().await, event("ADDED", "a"));
-    assert_eq!(post(&handle, MAPS, &config_map("b")).await.code, StatusCode::CREATED);
+    assert_eq!(post(&handle, CONFIG_MAPS_PATH, &config_map("b")).await.code, StatusCode::CREATED);
     assert_eq!(other.event().await, event("ADDED", "b"));
     drop(open);
 }
@@ -499,7 +515,7 @@ async fn routing_view_reports_only_changes_that_affect_routes() {
         })
     };
     let mut expected = Vec::new();
-    for (part, patch, is_reported) in [
+    for (subresource, patch, is_reported) in [
         ("/status", ready("2026-01-01T00:00:00Z"), true),
         ("/status", ready("2026-01-01T00:05:00Z"), false),
         ("", json!({"metadata": {"labels": {"l": "2"}, "annotations": {"other": "1"}}}), false),
@@ -515,7 +531,7 @@ async fn routing_view_reports_only_changes_that_affect_routes() {
         let node = testing::send(
             &handle,
             Method::PATCH,
-            &format!("/api/v1/nodes/a{part}"),
+            &format!("/api/v1/nodes/a{subresource}"),
             &[media],
             patch.to_string(),
         )
@@ -538,15 +554,15 @@ async fn routing_view_reports_only_changes_that_affect_routes() {
 
 #[tokio::test]
 async fn informer_in_the_process_receives_cached_objects_if_authorized() {
-    let handle = with_maps(&["a"]).await;
+    let handle = with_config_maps(&["a"]).await;
     let handoff = kontiki_api::object::Handoff::default();
     let request = |path: &str| {
         Request::builder().uri(path).extension(handoff.clone()).body(Bytes::new()).unwrap()
     };
-    let denied = handle.call(UserInfo::anonymous(), request(MAPS)).await;
+    let denied = handle.call(UserInfo::anonymous(), request(CONFIG_MAPS_PATH)).await;
     assert!(denied.status() == StatusCode::FORBIDDEN && handoff.pop().is_none());
     let list = handle
-        .call(UserInfo::apiserver(), request(MAPS))
+        .call(UserInfo::apiserver(), request(CONFIG_MAPS_PATH))
         .await
         .into_body()
         .collect()
@@ -556,12 +572,12 @@ async fn informer_in_the_process_receives_cached_objects_if_authorized() {
     let list: Value = serde_json::from_slice(&list).unwrap();
     assert!(names(&list).is_empty());
     assert_eq!(handoff.pop().unwrap().name, "a");
-    let path = format!("{MAPS}?watch=true&resourceVersion={}", version(&list));
+    let path = format!("{CONFIG_MAPS_PATH}?watch=true&resourceVersion={}", version(&list));
     let mut watcher = Watcher {
         body: handle.call(UserInfo::apiserver(), request(&path)).await.into_body(),
-        rest: Vec::new(),
+        buffer: Vec::new(),
     };
-    let created = post(&handle, MAPS, &config_map("b")).await.json();
+    let created = post(&handle, CONFIG_MAPS_PATH, &config_map("b")).await.json();
     assert_eq!(watcher.next().await.unwrap(), json!({"type": "ADDED", "object": null}));
     assert_eq!(handoff.pop().unwrap().encoded.value(), created);
 }

@@ -5,27 +5,27 @@ use std::sync::Arc;
 use super::*;
 use crate::testing::faulty::FaultyStore;
 
-async fn put(handle: &Handle, path: &str, body: &Value) -> Answer {
+async fn put(handle: &Handle, path: &str, body: &Value) -> BufferedResponse {
     testing::send(handle, Method::PUT, path, &[], body.to_string()).await
 }
 
 #[tokio::test]
 async fn resource_version_and_create_on_update_rules_depend_on_kind() {
-    let handle = with_maps(&["a"]).await;
+    let handle = with_config_maps(&["a"]).await;
     let mut map = config_map("a");
     map["data"]["k"] = json!("w");
     // Without a resourceVersion, the update is unconditional.
-    assert_eq!(put(&handle, &format!("{MAPS}/a"), &map).await.json()["data"]["k"], "w");
+    assert_eq!(put(&handle, &format!("{CONFIG_MAPS_PATH}/a"), &map).await.json()["data"]["k"], "w");
     map["metadata"]["resourceVersion"] = json!("1");
-    let stale = put(&handle, &format!("{MAPS}/a"), &map).await.json();
+    let stale = put(&handle, &format!("{CONFIG_MAPS_PATH}/a"), &map).await.json();
     assert_eq!(stale["reason"], "Conflict");
     map["metadata"] = json!({"name": "a", "uid": "another"});
-    let another = put(&handle, &format!("{MAPS}/a"), &map).await.json();
-    let words = "Operation cannot be fulfilled on configmaps \"a\": StorageError: invalid object, \
-                 Code: 4, Key: /configmaps/default/a,";
-    assert!(another["message"].as_str().unwrap().starts_with(words), "{another}");
+    let another = put(&handle, &format!("{CONFIG_MAPS_PATH}/a"), &map).await.json();
+    let expected_message = "Operation cannot be fulfilled on configmaps \"a\": StorageError: \
+                            invalid object, Code: 4, Key: /configmaps/default/a,";
+    assert!(another["message"].as_str().unwrap().starts_with(expected_message), "{another}");
     assert_eq!(
-        put(&handle, &format!("{MAPS}/b"), &config_map("b")).await.code,
+        put(&handle, &format!("{CONFIG_MAPS_PATH}/b"), &config_map("b")).await.code,
         StatusCode::NOT_FOUND
     );
     let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
@@ -36,20 +36,20 @@ async fn resource_version_and_create_on_update_rules_depend_on_kind() {
         "spec": {},
     });
     assert_eq!(put(&handle, &format!("{leases}/l"), &lease).await.code, StatusCode::CREATED);
-    let refused = put(&handle, &format!("{leases}/l"), &lease).await.json();
+    let rejected = put(&handle, &format!("{leases}/l"), &lease).await.json();
     assert_eq!(
-        refused["message"],
+        rejected["message"],
         "leases.coordination.k8s.io \"l\" is invalid: metadata.resourceVersion: Invalid value: 0: \
          must be specified for an update"
     );
     map["metadata"] = json!({"name": "x", "resourceVersion": "5"});
     assert_eq!(
-        post(&handle, MAPS, &map).await.json()["message"],
+        post(&handle, CONFIG_MAPS_PATH, &map).await.json()["message"],
         "resourceVersion should not be set on objects to be created"
     );
     map["data"] = json!({"no key": "v"});
     assert_eq!(
-        post(&handle, MAPS, &map).await.code,
+        post(&handle, CONFIG_MAPS_PATH, &map).await.code,
         StatusCode::UNPROCESSABLE_ENTITY,
         "validation errors take precedence over the resourceVersion error"
     );
@@ -58,54 +58,75 @@ async fn resource_version_and_create_on_update_rules_depend_on_kind() {
         "kind": "ConfigMap",
         "metadata": {"name": "x", "resourceVersion": "none"},
     });
-    let created = post(&handle, MAPS, &text).await;
+    let created = post(&handle, CONFIG_MAPS_PATH, &text).await;
     assert_eq!((created.code, &created.json()["apiVersion"]), (StatusCode::CREATED, &json!("v1")));
 }
 
 #[tokio::test]
 async fn a_dry_run_stores_nothing() {
-    let handle = with_maps(&["a"]).await;
-    let before = get(&handle, MAPS).await.json();
-    let created = post(&handle, &format!("{MAPS}?dryRun=All"), &config_map("b")).await;
+    let handle = with_config_maps(&["a"]).await;
+    let before = get(&handle, CONFIG_MAPS_PATH).await.json();
+    let created = post(&handle, &format!("{CONFIG_MAPS_PATH}?dryRun=All"), &config_map("b")).await;
     assert_eq!(
         (created.code, &created.json()["metadata"]["resourceVersion"]),
         (StatusCode::CREATED, &Value::Null)
     );
-    let unclear = post(&handle, &format!("{MAPS}?dryRun="), &config_map("b")).await;
-    let words = "CreateOptions.meta.k8s.io \"\" is invalid: dryRun: Unsupported value: [\"\"]: \
-                 supported values: \"All\"";
-    assert_eq!(unclear.json()["message"], words, "an empty dryRun value must be rejected");
-    let taken = post(&handle, &format!("{MAPS}?dryRun=All"), &config_map("a")).await;
+    let empty_dry_run =
+        post(&handle, &format!("{CONFIG_MAPS_PATH}?dryRun="), &config_map("b")).await;
+    let expected_message = "CreateOptions.meta.k8s.io \"\" is invalid: dryRun: Unsupported value: \
+                            [\"\"]: supported values: \"All\"";
     assert_eq!(
-        (taken.code, &taken.json()["reason"]),
+        empty_dry_run.json()["message"],
+        expected_message,
+        "an empty dryRun value must be rejected"
+    );
+    let conflict = post(&handle, &format!("{CONFIG_MAPS_PATH}?dryRun=All"), &config_map("a")).await;
+    assert_eq!(
+        (conflict.code, &conflict.json()["reason"]),
         (StatusCode::CONFLICT, &json!("AlreadyExists"))
     );
     assert_eq!(
-        put(&handle, &format!("{MAPS}/a?dryRun=All"), &config_map("a")).await.code,
+        put(&handle, &format!("{CONFIG_MAPS_PATH}/a?dryRun=All"), &config_map("a")).await.code,
         StatusCode::OK
     );
     assert_eq!(
-        testing::send(&handle, Method::DELETE, &format!("{MAPS}/a?dryRun=All"), &[], "").await.code,
+        testing::send(
+            &handle,
+            Method::DELETE,
+            &format!("{CONFIG_MAPS_PATH}/a?dryRun=All"),
+            &[],
+            ""
+        )
+        .await
+        .code,
         StatusCode::OK
     );
     assert_eq!(
-        testing::send(&handle, Method::DELETE, &format!("{MAPS}?dryRun=All"), &[], "").await.code,
-        StatusCode::OK
-    );
-    let options = json!({"kind": "DeleteOptions", "apiVersion": "v1", "dryRun": ["All"]});
-    assert_eq!(
-        testing::send(&handle, Method::DELETE, &format!("{MAPS}/a"), &[], options.to_string())
+        testing::send(&handle, Method::DELETE, &format!("{CONFIG_MAPS_PATH}?dryRun=All"), &[], "")
             .await
             .code,
         StatusCode::OK
     );
-    assert_eq!(get(&handle, MAPS).await.json()["items"], before["items"]);
+    let options = json!({"kind": "DeleteOptions", "apiVersion": "v1", "dryRun": ["All"]});
+    assert_eq!(
+        testing::send(
+            &handle,
+            Method::DELETE,
+            &format!("{CONFIG_MAPS_PATH}/a"),
+            &[],
+            options.to_string()
+        )
+        .await
+        .code,
+        StatusCode::OK
+    );
+    assert_eq!(get(&handle, CONFIG_MAPS_PATH).await.json()["items"], before["items"]);
 }
 
 #[tokio::test]
 async fn dry_run_patch_returns_result_without_storing_it() {
-    let handle = with_maps(&["a"]).await;
-    let before = get(&handle, MAPS).await.json();
+    let handle = with_config_maps(&["a"]).await;
+    let before = get(&handle, CONFIG_MAPS_PATH).await.json();
     let applied = |name: &str| {
         json!({
             "apiVersion": "v1",
@@ -127,9 +148,9 @@ async fn dry_run_patch_returns_result_without_storing_it() {
         ("apply-patch+yaml", "a", "&fieldManager=m&force=true", applied("a"), 200),
         ("apply-patch+yaml", "b", "&fieldManager=m", applied("b"), 201),
     ] {
-        let path = format!("{MAPS}/{name}?dryRun=All{more}");
+        let path = format!("{CONFIG_MAPS_PATH}/{name}?dryRun=All{more}");
         let media = format!("application/{media}");
-        let answer = testing::send(
+        let response = testing::send(
             &handle,
             Method::PATCH,
             &path,
@@ -138,11 +159,15 @@ async fn dry_run_patch_returns_result_without_storing_it() {
         )
         .await;
         assert!(
-            answer.code.as_u16() == code && answer.json()["data"]["k"] == "w",
+            response.code.as_u16() == code && response.json()["data"]["k"] == "w",
             "{media}: {}",
-            answer.json()
+            response.json()
         );
-        assert_eq!(get(&handle, MAPS).await.json()["items"], before["items"], "{media}");
+        assert_eq!(
+            get(&handle, CONFIG_MAPS_PATH).await.json()["items"],
+            before["items"],
+            "{media}"
+        );
     }
 }
 
@@ -150,39 +175,39 @@ async fn dry_run_patch_returns_result_without_storing_it() {
 async fn generated_name_conflicts_are_retried_up_to_eight_attempts() {
     let store = Arc::new(FaultyStore::default());
     let handle =
-        testing::server_of(crate::service::Options { kv: store.clone(), ..testing::options() })
+        testing::server_with(crate::service::Options { kv: store.clone(), ..testing::options() })
             .await;
     let unnamed = json!({"metadata": {"generateName": "web-"}});
-    store.forestall("/configmaps/default/web-", 7);
-    let created = post(&handle, MAPS, &unnamed).await;
+    store.inject_conflicts("/configmaps/default/web-", 7);
+    let created = post(&handle, CONFIG_MAPS_PATH, &unnamed).await;
     assert_eq!(created.code, StatusCode::CREATED, "{}", created.json());
     assert_eq!(
-        names(&get(&handle, MAPS).await.json()).len(),
+        names(&get(&handle, CONFIG_MAPS_PATH).await.json()).len(),
         8,
         "seven conflicting objects plus the created object"
     );
-    store.forestall("/configmaps/default/web-", 8);
-    let refused = post(&handle, MAPS, &unnamed).await.json();
+    store.inject_conflicts("/configmaps/default/web-", 8);
+    let rejected = post(&handle, CONFIG_MAPS_PATH, &unnamed).await.json();
     assert_eq!(
-        (&refused["reason"], &refused["details"]["retryAfterSeconds"]),
+        (&rejected["reason"], &rejected["details"]["retryAfterSeconds"]),
         (&json!("AlreadyExists"), &json!(1))
     );
     assert!(
-        refused["message"]
+        rejected["message"]
             .as_str()
             .unwrap()
             .ends_with("not able to generate a unique name for the object"),
-        "{refused}"
+        "{rejected}"
     );
 }
 
 #[tokio::test]
 async fn delete_options_are_validated_and_applied() {
-    let handle = with_maps(&["a", "b"]).await;
+    let handle = with_config_maps(&["a", "b"]).await;
     let delete = async |path: &str, options: Value| {
         testing::send(&handle, Method::DELETE, path, &[], options.to_string()).await.json()
     };
-    let one = format!("{MAPS}/a");
+    let path_a = format!("{CONFIG_MAPS_PATH}/a");
     for (options, message) in [
         (
             json!({"propagationPolicy": "Some"}),
@@ -196,90 +221,102 @@ async fn delete_options_are_validated_and_applied() {
         ),
         (json!({"dryRun": ["x"]}), "dryRun: Unsupported value: [\"x\"]: supported values: \"All\""),
     ] {
-        let refused = delete(&one, options).await;
+        let rejected = delete(&path_a, options).await;
         assert_eq!(
-            refused["message"],
+            rejected["message"],
             format!("DeleteOptions.meta.k8s.io \"\" is invalid: {message}")
         );
     }
-    let conflict = delete(&one, json!({"preconditions": {"resourceVersion": "1"}})).await;
+    let conflict = delete(&path_a, json!({"preconditions": {"resourceVersion": "1"}})).await;
     assert_eq!(conflict["reason"], "Conflict");
-    let kept = delete(&one, json!({"propagationPolicy": "Foreground"})).await;
-    assert_eq!(kept["metadata"]["finalizers"], json!(["foregroundDeletion"]));
-    let gone = delete(&format!("{MAPS}?fieldSelector=metadata.name%3Db"), json!({})).await;
-    assert_eq!(names(&gone), ["b"]);
+    let retained = delete(&path_a, json!({"propagationPolicy": "Foreground"})).await;
+    assert_eq!(retained["metadata"]["finalizers"], json!(["foregroundDeletion"]));
+    let deleted =
+        delete(&format!("{CONFIG_MAPS_PATH}?fieldSelector=metadata.name%3Db"), json!({})).await;
+    assert_eq!(names(&deleted), ["b"]);
 }
 
 #[tokio::test]
 async fn malformed_bodies_are_rejected_with_kubernetes_errors() {
-    let handle = with_maps(&["a"]).await;
+    let handle = with_config_maps(&["a"]).await;
     let text = [("content-type", "text/plain")];
-    let refused = testing::send(&handle, Method::POST, MAPS, &text, "x").await;
-    assert_eq!(refused.code, StatusCode::UNSUPPORTED_MEDIA_TYPE);
+    let rejected = testing::send(&handle, Method::POST, CONFIG_MAPS_PATH, &text, "x").await;
+    assert_eq!(rejected.code, StatusCode::UNSUPPORTED_MEDIA_TYPE);
     assert_eq!(
-        refused.json()["message"],
+        rejected.json()["message"],
         "the body of the request was in an unknown format - accepted media types include: \
          application/json, application/yaml, application/vnd.kubernetes.protobuf"
     );
     let deep = format!("{}1{}", r#"{"data":"#.repeat(10_000), "}".repeat(10_000));
     assert_eq!(
-        testing::send(&handle, Method::POST, MAPS, &[], deep).await.code,
+        testing::send(&handle, Method::POST, CONFIG_MAPS_PATH, &[], deep).await.code,
         StatusCode::BAD_REQUEST
     );
     let merge = [("content-type", "application/merge-patch+json")];
     assert_eq!(
-        testing::send(&handle, Method::PATCH, &format!("{MAPS}/a"), &merge, "{").await.code,
+        testing::send(&handle, Method::PATCH, &format!("{CONFIG_MAPS_PATH}/a"), &merge, "{")
+            .await
+            .code,
         StatusCode::BAD_REQUEST
     );
     assert_eq!(
-        testing::send(&handle, Method::POST, &format!("{MAPS}/a"), &[], "{}").await.code,
+        testing::send(&handle, Method::POST, &format!("{CONFIG_MAPS_PATH}/a"), &[], "{}")
+            .await
+            .code,
         StatusCode::METHOD_NOT_ALLOWED
     );
 }
 
 #[tokio::test]
 async fn duplicate_fields_produce_warnings_or_strict_errors() {
-    let handle = with_maps(&["a"]).await;
+    let handle = with_config_maps(&["a"]).await;
     let yaml = [("content-type", "application/yaml")];
     let body = "metadata:\n  name: b\n  name: c\ndata:\n  k: v\nmore: 1\ndata:\n  k: w\n";
-    let refused = testing::send(
+    let rejected = testing::send(
         &handle,
         Method::POST,
-        &format!("{MAPS}?fieldValidation=Strict"),
+        &format!("{CONFIG_MAPS_PATH}?fieldValidation=Strict"),
         &yaml,
         body,
     )
     .await
     .json();
-    let twice =
+    let duplicates =
         ["line 3: key \"name\" already set in map", "line 7: key \"data\" already set in map"];
-    let words = format!(
+    let expected_message = format!(
         "strict decoding error: yaml: unmarshal errors:\n  {}\n  {}, unknown field \"more\"",
-        twice[0], twice[1]
+        duplicates[0], duplicates[1]
     );
     assert_eq!(
-        refused["message"],
-        format!("ConfigMap in version \"v1\" cannot be handled as a ConfigMap: {words}")
+        rejected["message"],
+        format!("ConfigMap in version \"v1\" cannot be handled as a ConfigMap: {expected_message}")
     );
-    let warnings = |answer: &Answer| {
-        answer.headers.get_all("warning").iter().map(|text| format!("{text:?}")).collect::<Vec<_>>()
+    let warnings = |response: &BufferedResponse| {
+        response
+            .headers
+            .get_all("warning")
+            .iter()
+            .map(|text| format!("{text:?}"))
+            .collect::<Vec<_>>()
     };
-    let created = testing::send(&handle, Method::POST, MAPS, &yaml, body).await;
+    let created = testing::send(&handle, Method::POST, CONFIG_MAPS_PATH, &yaml, body).await;
     assert_eq!((created.code, warnings(&created).len()), (StatusCode::CREATED, 3));
     let merge = [("content-type", "application/merge-patch+json")];
     let patched = testing::send(
         &handle,
         Method::PATCH,
-        &format!("{MAPS}/a"),
+        &format!("{CONFIG_MAPS_PATH}/a"),
         &merge,
         r#"{"data": {"k": "x", "k": "y"}}"#,
     )
     .await;
     assert!(warnings(&patched)[0].contains("duplicate field"), "{:?}", warnings(&patched));
     let wrong = r#"{"data": {"no key": "x"}, "more": 1}"#;
-    let refused = testing::send(&handle, Method::PATCH, &format!("{MAPS}/a"), &merge, wrong).await;
+    let rejected =
+        testing::send(&handle, Method::PATCH, &format!("{CONFIG_MAPS_PATH}/a"), &merge, wrong)
+            .await;
     assert_eq!(
-        (refused.code, warnings(&refused).len()),
+        (rejected.code, warnings(&rejected).len()),
         (StatusCode::UNPROCESSABLE_ENTITY, 1),
         "a rejected request also returns warnings"
     );
@@ -288,14 +325,17 @@ async fn duplicate_fields_produce_warnings_or_strict_errors() {
 #[tokio::test]
 async fn token_request_and_binding_must_match_their_path() {
     let handle = testing::server().await;
-    let accounts = "/api/v1/namespaces/default/serviceaccounts";
-    let account = post(&handle, accounts, &json!({"metadata": {"name": "a"}})).await.json();
+    let service_accounts = "/api/v1/namespaces/default/serviceaccounts";
+    let service_account =
+        post(&handle, service_accounts, &json!({"metadata": {"name": "a"}})).await.json();
     let token = async |metadata: Value| {
-        post(&handle, &format!("{accounts}/a/token"), &json!({ "metadata": metadata })).await.json()
+        post(&handle, &format!("{service_accounts}/a/token"), &json!({ "metadata": metadata }))
+            .await
+            .json()
     };
     assert_eq!(
-        token(json!({"uid": account["metadata"]["uid"]})).await["metadata"]["uid"],
-        account["metadata"]["uid"]
+        token(json!({"uid": service_account["metadata"]["uid"]})).await["metadata"]["uid"],
+        service_account["metadata"]["uid"]
     );
     for (metadata, message) in [
         (
@@ -311,12 +351,13 @@ async fn token_request_and_binding_must_match_their_path() {
             "the namespace of the provided object does not match the namespace sent on the request",
         ),
     ] {
-        let refused = token(metadata).await;
-        assert!(refused["message"].as_str().unwrap().contains(message), "{refused}");
+        let rejected = token(metadata).await;
+        assert!(rejected["message"].as_str().unwrap().contains(message), "{rejected}");
     }
     let binding = json!({"metadata": {"name": "b"}, "target": {"name": "n"}});
-    let refused = post(&handle, "/api/v1/namespaces/default/pods/a/binding", &binding).await.json();
-    assert_eq!(refused["message"], "name in URL does not match name in Binding object");
+    let rejected =
+        post(&handle, "/api/v1/namespaces/default/pods/a/binding", &binding).await.json();
+    assert_eq!(rejected["message"], "name in URL does not match name in Binding object");
     let command = "/api/v1/namespaces/default/pods/a/exec?command=true&dryRun=All";
     assert_eq!(
         post(&handle, command, &Value::Null).await.json()["message"],
@@ -327,8 +368,8 @@ async fn token_request_and_binding_must_match_their_path() {
 #[tokio::test]
 async fn eviction_validates_delete_options_and_uid_precondition() {
     let handle = testing::server().await;
-    let account = json!({"metadata": {"name": "default"}});
-    post(&handle, "/api/v1/namespaces/default/serviceaccounts", &account).await;
+    let service_account = json!({"metadata": {"name": "default"}});
+    post(&handle, "/api/v1/namespaces/default/serviceaccounts", &service_account).await;
     let pod =
         json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
     assert_eq!(
@@ -341,8 +382,8 @@ async fn eviction_validates_delete_options_and_uid_precondition() {
         (json!({"gracePeriodSeconds": 0}), StatusCode::CREATED),
     ] {
         let eviction = json!({ "metadata": {"name": "a"}, "deleteOptions": options });
-        let answer = post(&handle, "/api/v1/namespaces/default/pods/a/eviction", &eviction).await;
-        assert_eq!(answer.code, code, "{eviction}: {}", answer.json());
+        let response = post(&handle, "/api/v1/namespaces/default/pods/a/eviction", &eviction).await;
+        assert_eq!(response.code, code, "{eviction}: {}", response.json());
     }
 }
 
@@ -360,7 +401,7 @@ async fn concurrent_evictions_within_budget_all_succeed() {
     let budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
     let report = async |path: String, status: Value| {
         let merge = [("content-type", "application/merge-patch+json")];
-        let answer = testing::send(
+        let response = testing::send(
             &handle,
             Method::PATCH,
             &path,
@@ -368,16 +409,16 @@ async fn concurrent_evictions_within_budget_all_succeed() {
             json!({ "status": status }).to_string(),
         )
         .await;
-        assert_eq!(answer.code, StatusCode::OK, "{}", answer.json());
+        assert_eq!(response.code, StatusCode::OK, "{}", response.json());
     };
-    for number in 0..PODS {
-        let metadata = json!({"name": format!("p{number}"), "labels": {"app": "web"}});
+    for index in 0..PODS {
+        let metadata = json!({"name": format!("p{index}"), "labels": {"app": "web"}});
         let pod =
             json!({"metadata": metadata, "spec": {"containers": [{"name": "c", "image": "i"}]}});
         assert_eq!(post(&handle, pods, &pod).await.code, StatusCode::CREATED);
         let status =
             json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
-        report(format!("{pods}/p{number}/status"), status).await;
+        report(format!("{pods}/p{index}/status"), status).await;
     }
     let budget = json!({
         "metadata": {"name": "b"},
@@ -394,9 +435,9 @@ async fn concurrent_evictions_within_budget_all_succeed() {
     report(format!("{budgets}/b/status"), counts).await;
     // A consistent list waits until the cache contains the budget.
     get(&handle, budgets).await;
-    let evictions = (0..PODS).map(async |number| {
-        let eviction = json!({"metadata": {"name": format!("p{number}")}});
-        post(&handle, &format!("{pods}/p{number}/eviction"), &eviction).await.code
+    let evictions = (0..PODS).map(async |index| {
+        let eviction = json!({"metadata": {"name": format!("p{index}")}});
+        post(&handle, &format!("{pods}/p{index}/eviction"), &eviction).await.code
     });
     assert!(
         futures::future::join_all(evictions).await.iter().all(|code| *code == StatusCode::CREATED)
@@ -419,21 +460,21 @@ async fn pod_subresource_patch_with_wrong_uid_is_rejected() {
     let pod =
         json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
     let pod = post(&handle, "/api/v1/namespaces/default/pods", &pod).await.json();
-    let patch = async |part: &str, uid: &Value| {
+    let patch = async |subresource: &str, uid: &Value| {
         let patch = json!({"metadata": {"uid": uid}, "status": {"phase": "Failed"}}).to_string();
         let media = ("content-type", "application/strategic-merge-patch+json");
         let path = "/api/v1/namespaces/default/pods/a";
-        testing::send(&handle, Method::PATCH, &format!("{path}/{part}"), &[media], patch)
+        testing::send(&handle, Method::PATCH, &format!("{path}/{subresource}"), &[media], patch)
             .await
             .json()
     };
-    for part in ["status", "ephemeralcontainers", "resize"] {
-        let refused = patch(part, &json!("another")).await;
-        let words =
+    for subresource in ["status", "ephemeralcontainers", "resize"] {
+        let rejected = patch(subresource, &json!("another")).await;
+        let expected_message =
             "Pod \"a\" is invalid: metadata.uid: Invalid value: \"another\": field is immutable";
         assert_eq!(
-            refused["message"], words,
-            "{part}: a kubelet may send a patch for an earlier pod with the same name"
+            rejected["message"], expected_message,
+            "{subresource}: a kubelet may send a patch for an earlier pod with the same name"
         );
     }
     assert_eq!(patch("status", &pod["metadata"]["uid"]).await["status"]["phase"], "Failed");
@@ -447,58 +488,58 @@ async fn update_creates_missing_lease_unless_uid_is_set() {
         testing::send(&handle, Method::PUT, path, &[], json!({ "metadata": metadata }).to_string())
             .await
     };
-    let refused = put(json!({"name": "a", "resourceVersion": "1", "uid": "gone"})).await;
-    assert_eq!(refused.code, StatusCode::CONFLICT);
+    let rejected = put(json!({"name": "a", "resourceVersion": "1", "uid": "gone"})).await;
+    assert_eq!(rejected.code, StatusCode::CONFLICT);
     assert!(
-        refused.json()["message"]
+        rejected.json()["message"]
             .as_str()
             .unwrap()
             .ends_with("UID in precondition: gone, UID in object meta: ")
     );
-    let made = put(json!({"name": "a", "resourceVersion": "1"})).await;
-    assert_eq!(made.code, StatusCode::CREATED);
-    assert!(version(&made.json()) > 1);
+    let created = put(json!({"name": "a", "resourceVersion": "1"})).await;
+    assert_eq!(created.code, StatusCode::CREATED);
+    assert!(version(&created.json()) > 1);
 }
 
 /// A ConfigMap with one `managedFields` entry whose `field` is set to `value`.
-fn with_owner(name: &str, field: &str, value: &str) -> Value {
-    let mut owner = json!({
+fn with_managed_fields(name: &str, field: &str, value: &str) -> Value {
+    let mut entry = json!({
         "manager": "other",
         "operation": "Apply",
         "apiVersion": "v1",
         "fieldsType": "FieldsV1",
         "fieldsV1": {"f:data": {"f:other": {}}},
     });
-    owner[field] = json!(value);
+    entry[field] = json!(value);
     let mut map = config_map(name);
-    map["metadata"]["managedFields"] = json!([owner]);
+    map["metadata"]["managedFields"] = json!([entry]);
     map
 }
 
 #[tokio::test]
 async fn update_rejects_long_or_unprintable_managed_fields_names() {
-    let handle = with_maps(&["a"]).await;
-    let path = format!("{MAPS}/a");
-    for (field, value, words) in [
+    let handle = with_config_maps(&["a"]).await;
+    let path = format!("{CONFIG_MAPS_PATH}/a");
+    for (field, value, expected_message) in [
         ("manager", "x".repeat(129), "Too long: may not be more than 128 bytes"),
         ("manager", "a\nb".to_owned(), "invalid character U+000A (at position 1)"),
         ("subresource", "x".repeat(257), "Too long: may not be more than 256 bytes"),
     ] {
-        let refused = put(&handle, &path, &with_owner("a", field, &value)).await.json();
-        assert_eq!(refused["code"], 422, "{refused}");
+        let rejected = put(&handle, &path, &with_managed_fields("a", field, &value)).await.json();
+        assert_eq!(rejected["code"], 422, "{rejected}");
         assert_eq!(
-            refused["details"]["causes"][0]["field"],
+            rejected["details"]["causes"][0]["field"],
             format!("metadata.managedFields[0].{field}")
         );
-        assert!(refused["message"].as_str().unwrap().ends_with(words), "{refused}");
+        assert!(rejected["message"].as_str().unwrap().ends_with(expected_message), "{rejected}");
     }
     // Entries that cannot be parsed are ignored.
     for field in ["operation", "fieldsType"] {
-        let kept = put(&handle, &path, &with_owner("a", field, "None")).await.json();
-        assert_eq!(kept["metadata"]["managedFields"][0]["operation"], "Update", "{kept}");
+        let retained = put(&handle, &path, &with_managed_fields("a", field, "None")).await.json();
+        assert_eq!(retained["metadata"]["managedFields"][0]["operation"], "Update", "{retained}");
     }
     assert_eq!(
-        put(&handle, &path, &with_owner("a", "manager", &"x".repeat(128))).await.code,
+        put(&handle, &path, &with_managed_fields("a", "manager", &"x".repeat(128))).await.code,
         StatusCode::OK
     );
 }
@@ -506,13 +547,16 @@ async fn update_rejects_long_or_unprintable_managed_fields_names() {
 #[tokio::test]
 async fn create_rejects_overlong_field_manager_name() {
     let handle = testing::server().await;
-    let refused = post(&handle, MAPS, &with_owner("a", "manager", &"x".repeat(129))).await.json();
+    let rejected =
+        post(&handle, CONFIG_MAPS_PATH, &with_managed_fields("a", "manager", &"x".repeat(129)))
+            .await
+            .json();
     assert_eq!(
-        refused["details"]["causes"][0]["field"], "metadata.managedFields[0].manager",
-        "{refused}"
+        rejected["details"]["causes"][0]["field"], "metadata.managedFields[0].manager",
+        "{rejected}"
     );
     assert_eq!(
-        post(&handle, MAPS, &with_owner("a", "manager", "short")).await.code,
+        post(&handle, CONFIG_MAPS_PATH, &with_managed_fields("a", "manager", "short")).await.code,
         StatusCode::CREATED
     );
 }

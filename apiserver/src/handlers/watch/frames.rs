@@ -18,11 +18,11 @@ use crate::{
     grpc::EventWriter,
     handlers::encode::{self, Source},
     limits::WATCH_CHUNK_BYTES,
-    negotiate::{Accepted, Encoding, Form},
+    negotiate::{Accepted, Encoding, Representation},
 };
 
 /// Estimated framing overhead per event, in bytes.
-const FRAME_BYTES: usize = 40;
+const FRAME_OVERHEAD_BYTES: usize = 40;
 
 /// Media type of a stream of events.
 pub(super) fn media_type(accepted: &Accepted) -> HeaderValue {
@@ -35,15 +35,15 @@ pub(super) fn media_type(accepted: &Accepted) -> HeaderValue {
 }
 
 /// Encodes and buffers one watcher's events.
-pub(super) struct Frames {
+pub(super) struct FrameEncoder {
     resource: &'static Resource,
     accepted: Accepted,
     include: IncludeObject,
     columns_sent: bool,
     /// Encoded frames that have not been sent yet.
-    written: Vec<u8>,
+    buffer: Vec<u8>,
     /// Number of upcoming frames, as a capacity hint.
-    expected: usize,
+    expected_frames: usize,
     /// Set if the frames are gRPC messages.
     grpc: Option<EventWriter>,
     handoff: Option<Handoff>,
@@ -51,7 +51,7 @@ pub(super) struct Frames {
     resource_version: i64,
 }
 
-impl Frames {
+impl FrameEncoder {
     pub(super) fn new(
         resource: &'static Resource,
         accepted: Accepted,
@@ -65,8 +65,8 @@ impl Frames {
             accepted: Accepted { pretty: false, ..accepted },
             include,
             columns_sent: false,
-            written: Vec::new(),
-            expected: 0,
+            buffer: Vec::new(),
+            expected_frames: 0,
             grpc,
             handoff,
             resource_version: 0,
@@ -74,31 +74,36 @@ impl Frames {
     }
 
     /// Sets an upper bound on the number of upcoming frames, so that the buffer is allocated once.
-    pub(super) fn expect(&mut self, frames: usize) {
-        self.expected = frames;
+    pub(super) fn reserve_frames(&mut self, frames: usize) {
+        self.expected_frames = frames;
     }
 
     /// Whether the buffer is large enough to send as a chunk.
     pub(super) fn is_full(&self) -> bool {
-        self.written.len() >= WATCH_CHUNK_BYTES
+        self.buffer.len() >= WATCH_CHUNK_BYTES
     }
 
     /// Drains the buffer; `None` if it is empty.
     pub(super) fn take(&mut self) -> Option<Bytes> {
-        (!self.written.is_empty()).then(|| std::mem::take(&mut self.written).into())
+        (!self.buffer.is_empty()).then(|| std::mem::take(&mut self.buffer).into())
     }
 
     /// Writes an `ADDED` or `MODIFIED` event.
-    pub(super) fn state(&mut self, event_type: &str, object: &CachedObject) {
+    pub(super) fn write_object(&mut self, event_type: &str, object: &CachedObject) {
         if let Some(handoff) = &self.handoff {
             handoff.push(object.namespace(), object.name(), &object.encoded);
             return self.write(event_type, Handoff::PLACEHOLDER, Encoding::Json);
         }
-        self.object(event_type, Source::Cached(object));
+        self.write_source(event_type, Source::Cached(object));
     }
 
-    /// Like [`Self::state`], for an event that many watchers receive.
-    pub(super) fn shared_state(&mut self, event_type: &str, event: &Event, object: &CachedObject) {
+    /// Like [`Self::write_object`], for an event that many watchers receive.
+    pub(super) fn write_shared_object(
+        &mut self,
+        event_type: &str,
+        event: &Event,
+        object: &CachedObject,
+    ) {
         if self.accepted.is_plain()
             && self.resource.conversion.is_none()
             && let Some(json) = event.json_of(object)
@@ -106,7 +111,7 @@ impl Frames {
             self.resource_version = object.revision;
             return self.write(event_type, json, Encoding::Json);
         }
-        self.state(event_type, object);
+        self.write_object(event_type, object);
     }
 
     /// The frame of an event, shared with its other watchers, if it is alone in its chunk and plain
@@ -119,7 +124,7 @@ impl Frames {
     ) -> Option<Bytes> {
         let is_plain =
             self.accepted.is_plain() && self.resource.conversion.is_none() && self.grpc.is_none();
-        if !is_plain || self.expected != 1 || !self.written.is_empty() {
+        if !is_plain || self.expected_frames != 1 || !self.buffer.is_empty() {
             return None;
         }
         let json = event.json_of(object)?;
@@ -129,49 +134,52 @@ impl Frames {
     }
 
     /// Writes a `DELETED` event: the object's last state, with the resourceVersion of the deletion.
-    pub(super) fn deletion(&mut self, event: &Event, object: &CachedObject) {
-        self.object("DELETED", Source::Own(&object.encoded.with_resource_version(event.revision)));
+    pub(super) fn write_deletion(&mut self, event: &Event, object: &CachedObject) {
+        self.write_source(
+            "DELETED",
+            Source::Uncached(&object.encoded.with_resource_version(event.revision)),
+        );
     }
 
     /// Writes a `BOOKMARK`: all events up to `revision` have been sent. `initial_end` marks the end
     /// of the initial events.
-    pub(super) fn bookmark(&mut self, revision: i64, initial_end: bool) {
+    pub(super) fn write_bookmark(&mut self, revision: i64, initial_end: bool) {
         self.resource_version = revision;
         let mut metadata = json!({ "resourceVersion": revision.to_string() });
         if initial_end {
             metadata["annotations"] = json!({ "k8s.io/initial-events-end": "true" });
         }
         let key = &self.resource.key;
-        self.value(
+        self.write_value(
             "BOOKMARK",
             json!({ "kind": key.kind, "apiVersion": key.api_version(), "metadata": metadata }),
         );
     }
 
     /// Writes the error that ends the watch.
-    pub(super) fn error(&mut self, status: &Status) {
+    pub(super) fn write_error(&mut self, status: &Status) {
         match &self.grpc {
             Some(writer) => writer.fail(status),
             None => self.encode("ERROR", &serde_json::to_value(status).unwrap_or_default()),
         }
     }
 
-    fn object(&mut self, event_type: &str, object: Source<'_>) {
+    fn write_source(&mut self, event_type: &str, object: Source<'_>) {
         self.resource_version = object.encoded().resource_version();
-        match object.without_decoding(self.resource, &self.accepted) {
+        match object.encode_without_decoding(self.resource, &self.accepted) {
             Some(bytes) => self.write(event_type, &bytes, self.accepted.encoding),
-            None => self.value(event_type, object.encoded().value()),
+            None => self.write_value(event_type, object.encoded().value()),
         }
     }
 
-    fn value(&mut self, event_type: &str, value: Value) {
-        let shown = match &self.accepted.form {
-            Form::Object if event_type == "BOOKMARK" => value,
-            Form::Object => self.resource.to_served(value),
-            Form::Partial(version) => {
+    fn write_value(&mut self, event_type: &str, value: Value) {
+        let representation = match &self.accepted.representation {
+            Representation::Object if event_type == "BOOKMARK" => value,
+            Representation::Object => self.resource.to_served(value),
+            Representation::Partial(version) => {
                 table::partial_object_metadata(&value, &encode::meta_version(version))
             }
-            Form::Table(version) => {
+            Representation::Table(version) => {
                 let version = encode::meta_version(version);
                 let row =
                     table::row(self.resource, &value, Timestamp::now(), self.include, &version);
@@ -191,7 +199,7 @@ impl Frames {
                 })
             }
         };
-        self.encode(event_type, &shown);
+        self.encode(event_type, &representation);
     }
 
     fn encode(&mut self, event_type: &str, value: &Value) {
@@ -205,20 +213,21 @@ impl Frames {
     }
 
     fn write(&mut self, event_type: &str, object: &[u8], encoding: Encoding) {
-        if self.written.is_empty() {
-            let frame = object.len() + FRAME_BYTES;
-            self.written
-                .reserve(frame + (self.expected.saturating_sub(1) * frame).min(WATCH_CHUNK_BYTES));
+        if self.buffer.is_empty() {
+            let frame = object.len() + FRAME_OVERHEAD_BYTES;
+            self.buffer.reserve(
+                frame + (self.expected_frames.saturating_sub(1) * frame).min(WATCH_CHUNK_BYTES),
+            );
         }
-        self.expected = self.expected.saturating_sub(1);
+        self.expected_frames = self.expected_frames.saturating_sub(1);
         if let Some(writer) = &self.grpc {
-            return writer.write(&mut self.written, event_type, object, self.resource_version);
+            return writer.write(&mut self.buffer, event_type, object, self.resource_version);
         }
         if encoding == Encoding::Protobuf {
-            return protobuf::put_watch_frame(&mut self.written, event_type, object);
+            return protobuf::put_watch_frame(&mut self.buffer, event_type, object);
         }
         for part in json_line(event_type, object) {
-            self.written.extend_from_slice(part);
+            self.buffer.extend_from_slice(part);
         }
     }
 }

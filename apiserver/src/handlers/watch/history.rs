@@ -7,9 +7,9 @@ use kontiki_api::status::Status;
 use kontiki_proto::{etcdserverpb as pb, mvccpb};
 use kontiki_store::{error::Error as StoreError, kv::Kv};
 
-use super::{Ended, Watch};
+use super::{Watch, WatchEnded};
 use crate::{
-    cache::{Change, ChangedKey, DecodeError, Event, Interest, Subscription, decode_object},
+    cache::{Change, ChangedKey, DecodeError, Event, Subscription, WatchScope, decode_object},
     storage::keys,
 };
 
@@ -34,21 +34,21 @@ async fn read_events(
     for change in changes {
         let key = Bytes::copy_from_slice(change.key.as_bytes());
         // The cache has received this revision, so the store has applied it.
-        let at = |revision| pb::RangeRequest {
+        let range_at = |revision| pb::RangeRequest {
             key: key.clone(),
             revision,
             serializable: true,
             ..pb::RangeRequest::default()
         };
-        let prev_kv = kv.range(at(change.revision - 1)).await?.kvs.pop();
-        let (r#type, pair) = match kv.range(at(change.revision)).await?.kvs.pop() {
-            Some(pair) => (mvccpb::event::EventType::Put, pair),
+        let prev_kv = kv.range(range_at(change.revision - 1)).await?.kvs.pop();
+        let (r#type, key_value) = match kv.range(range_at(change.revision)).await?.kvs.pop() {
+            Some(key_value) => (mvccpb::event::EventType::Put, key_value),
             None => (
                 mvccpb::event::EventType::Delete,
                 mvccpb::KeyValue { key, mod_revision: change.revision, ..Default::default() },
             ),
         };
-        events.push(mvccpb::Event { r#type: r#type as i32, kv: Some(pair), prev_kv });
+        events.push(mvccpb::Event { r#type: r#type as i32, kv: Some(key_value), prev_kv });
     }
     Ok(events)
 }
@@ -56,9 +56,9 @@ async fn read_events(
 impl Watch {
     /// Sends the events that are older than the cache's window, then subscribes to the cache for
     /// later events.
-    pub(super) async fn catch_up(&mut self) -> Result<Subscription, Ended> {
+    pub(super) async fn catch_up(&mut self) -> Result<Subscription, WatchEnded> {
         self.send_node_changes().await?;
-        match self.cache.subscribe(self.interest.clone(), self.reached) {
+        match self.cache.subscribe(self.scope.clone(), self.sent_revision) {
             Ok(subscription) => Ok(subscription),
             Err(_) => self.stream_from_history().await,
         }
@@ -66,40 +66,45 @@ impl Watch {
 
     /// Advances a watch of one node's objects by reading only those objects' changes from the
     /// store. Stops at the first unreadable revision.
-    async fn send_node_changes(&mut self) -> Result<(), Ended> {
-        let Some((changes, mut complete)) = self.cache.node_changes(&self.interest, self.reached)
+    async fn send_node_changes(&mut self) -> Result<(), WatchEnded> {
+        let Some((changes, mut synced_revision)) =
+            self.cache.node_changes(&self.scope, self.sent_revision)
         else {
             return Ok(());
         };
-        for of_revision in changes.chunk_by(|one, next| one.revision == next.revision) {
+        for revision_changes in
+            changes.chunk_by(|previous, next| previous.revision == next.revision)
+        {
             // Watches resume at revision boundaries, so send either all events of a revision or
             // none.
-            let read =
-                tokio::time::timeout_at(self.deadline, read_events(&*self.storage.kv, of_revision));
-            let Ok(events) = read.await.map_err(|_| Ended)? else {
-                complete = self.reached;
+            let read = tokio::time::timeout_at(
+                self.deadline,
+                read_events(&*self.storage.kv, revision_changes),
+            );
+            let Ok(events) = read.await.map_err(|_| WatchEnded)? else {
+                synced_revision = self.sent_revision;
                 break;
             };
             for event in &events {
                 self.write_stored(event).await?;
             }
         }
-        self.reached = self.reached.max(complete);
-        self.known = self.known.max(self.reached);
-        self.send().await;
+        self.sent_revision = self.sent_revision.max(synced_revision);
+        self.client_revision = self.client_revision.max(self.sent_revision);
+        self.flush().await;
         Ok(())
     }
 
     /// Streams events from the store's history until the next event is within the cache's window.
-    async fn stream_from_history(&mut self) -> Result<Subscription, Ended> {
-        let (key, range_end) = match &self.interest {
-            Interest::Object(key) => (key.as_str(), Bytes::new()),
+    async fn stream_from_history(&mut self) -> Result<Subscription, WatchEnded> {
+        let (key, range_end) = match &self.scope {
+            WatchScope::Object(key) => (key.as_str(), Bytes::new()),
             _ => (self.prefix.as_str(), keys::range_end(&self.prefix)),
         };
         let request = pb::WatchCreateRequest {
             key: Bytes::copy_from_slice(key.as_bytes()),
             range_end,
-            start_revision: self.reached + 1,
+            start_revision: self.sent_revision + 1,
             // Progress notifications let an idle watch advance and switch to the cache.
             progress_notify: true,
             prev_kv: true,
@@ -110,39 +115,41 @@ impl Watch {
         };
         loop {
             let response = tokio::select! {
-                response = events.recv() => response.ok_or(Ended)?,
-                () = tokio::time::sleep_until(self.deadline) => return Err(Ended),
+                response = events.recv() => response.ok_or(WatchEnded)?,
+                () = tokio::time::sleep_until(self.deadline) => return Err(WatchEnded),
             };
             if response.canceled {
-                return self.end_with(&too_old(self.reached, response.compact_revision)).await;
+                return self
+                    .end_with(&too_old(self.sent_revision, response.compact_revision))
+                    .await;
             }
             for event in &response.events {
                 if lacks_previous_value(event) {
                     return self
                         .end_with(&too_old(
-                            self.reached,
+                            self.sent_revision,
                             event.kv.as_ref().map_or(0, |kv| kv.mod_revision),
                         ))
                         .await;
                 }
                 self.write_stored(event).await?;
             }
-            self.send().await;
+            self.flush().await;
             if let Some(header) =
                 response.header.filter(|_| response.events.is_empty() && !response.created)
             {
-                self.reached = self.reached.max(header.revision);
+                self.sent_revision = self.sent_revision.max(header.revision);
             }
-            self.known = self.reached;
-            if let Ok(subscription) = self.cache.subscribe(self.interest.clone(), self.reached) {
+            self.client_revision = self.sent_revision;
+            if let Ok(subscription) = self.cache.subscribe(self.scope.clone(), self.sent_revision) {
                 return Ok(subscription);
             }
         }
     }
 
-    async fn write_stored(&mut self, event: &mvccpb::Event) -> Result<(), Ended> {
-        for pair in event.kv.iter().chain(&event.prev_kv) {
-            self.storage.encryption.unlock(&pair.value).await;
+    async fn write_stored(&mut self, event: &mvccpb::Event) -> Result<(), WatchEnded> {
+        for key_value in event.kv.iter().chain(&event.prev_kv) {
+            self.storage.encryption.unlock(&key_value.value).await;
         }
         match self.decode(event) {
             Ok(Some(event)) => self.write_event(&event, 1).await,
@@ -157,24 +164,24 @@ impl Watch {
     /// The object cannot be decrypted or decoded. The client must relist, which reports the error
     /// too.
     fn decode(&self, event: &mvccpb::Event) -> Result<Option<Event>, DecodeError> {
-        let Some(pair) = &event.kv else { return Ok(None) };
-        let Ok(key) = std::str::from_utf8(&pair.key) else { return Ok(None) };
-        let object = |pair: &mvccpb::KeyValue| {
+        let Some(key_value) = &event.kv else { return Ok(None) };
+        let Ok(key) = std::str::from_utf8(&key_value.key) else { return Ok(None) };
+        let object = |key_value: &mvccpb::KeyValue| {
             decode_object(
                 &self.storage.encryption,
                 self.resource.stored(),
                 key,
-                &pair.value,
-                pair.mod_revision,
+                &key_value.value,
+                key_value.mod_revision,
             )
             .map(Arc::new)
         };
         let before = event.prev_kv.as_ref().map(object).transpose()?;
         let change = if event.r#type == mvccpb::event::EventType::Put as i32 {
-            Some(Change::Put(object(pair)?, before))
+            Some(Change::Put(object(key_value)?, before))
         } else {
             before.map(Change::Delete)
         };
-        Ok(change.map(|change| Event::new(pair.mod_revision, change)))
+        Ok(change.map(|change| Event::new(key_value.mod_revision, change)))
     }
 }

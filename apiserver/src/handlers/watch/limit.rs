@@ -5,18 +5,18 @@ use std::{collections::HashMap, sync::Arc};
 use kontiki_api::status::Status;
 use parking_lot::Mutex;
 
-use crate::limits::{WATCHES_MAX, WATCHES_OF_USER_MAX};
+use crate::limits::{WATCHES_MAX, WATCHES_PER_USER_MAX};
 
 /// Open watches of each user.
 #[derive(Debug, Default)]
 pub struct Watches {
-    open: Mutex<Open>,
+    open: Mutex<OpenWatches>,
 }
 
 #[derive(Debug, Default)]
-struct Open {
-    all: usize,
-    of_user: HashMap<String, usize>,
+struct OpenWatches {
+    total: usize,
+    per_user: HashMap<String, usize>,
 }
 
 /// A slot for one open watch, released on drop.
@@ -29,14 +29,14 @@ pub struct WatchSlot {
 ///
 /// # Errors
 /// 429 if the per-user or total limit is reached.
-pub fn take(watches: &Arc<Watches>, user: &str) -> Result<WatchSlot, Status> {
+pub fn acquire(watches: &Arc<Watches>, user: &str) -> Result<WatchSlot, Status> {
     let mut open = watches.open.lock();
-    let count = open.of_user.get(user).copied().unwrap_or_default();
-    if open.all >= WATCHES_MAX || count >= WATCHES_OF_USER_MAX {
+    let count = open.per_user.get(user).copied().unwrap_or_default();
+    if open.total >= WATCHES_MAX || count >= WATCHES_PER_USER_MAX {
         return Err(Status::too_many_requests("Too many requests, please try again later.", 1));
     }
-    open.of_user.insert(user.to_owned(), count + 1);
-    open.all += 1;
+    open.per_user.insert(user.to_owned(), count + 1);
+    open.total += 1;
     drop(open);
     Ok(WatchSlot { watches: Arc::clone(watches), user: user.to_owned() })
 }
@@ -44,11 +44,11 @@ pub fn take(watches: &Arc<Watches>, user: &str) -> Result<WatchSlot, Status> {
 impl Drop for WatchSlot {
     fn drop(&mut self) {
         let mut open = self.watches.open.lock();
-        open.all -= 1;
-        if let Some(count) = open.of_user.get_mut(&self.user) {
+        open.total -= 1;
+        if let Some(count) = open.per_user.get_mut(&self.user) {
             *count -= 1;
             if *count == 0 {
-                open.of_user.remove(&self.user);
+                open.per_user.remove(&self.user);
             }
         }
     }
@@ -62,11 +62,11 @@ mod tests {
     #[test]
     fn watch_slots_are_limited_per_user() {
         let watches = Arc::new(Watches::default());
-        let mut places: Vec<WatchSlot> =
-            (0..WATCHES_OF_USER_MAX).map(|_| take(&watches, "greedy").unwrap()).collect();
-        assert_eq!(take(&watches, "greedy").err().unwrap().code, 429);
-        assert!(take(&watches, "other").is_ok());
-        places.pop();
-        assert!(take(&watches, "greedy").is_ok());
+        let mut slots: Vec<WatchSlot> =
+            (0..WATCHES_PER_USER_MAX).map(|_| acquire(&watches, "greedy").unwrap()).collect();
+        assert_eq!(acquire(&watches, "greedy").err().unwrap().code, 429);
+        assert!(acquire(&watches, "other").is_ok());
+        slots.pop();
+        assert!(acquire(&watches, "greedy").is_ok());
     }
 }

@@ -15,19 +15,19 @@ use crate::{handlers::read, request::RequestInfo};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Start {
     /// The store's latest revision.
-    Newest {
+    Latest {
         /// Whether to send initial events for existing objects.
-        state: bool,
+        send_initial_events: bool,
         /// Whether to send the `k8s.io/initial-events-end` bookmark.
-        end_mark: bool,
+        send_end_bookmark: bool,
     },
     /// The cache's current state, once it has reached `version`.
     NotOlderThan {
         version: i64,
         /// Whether to send initial events for existing objects.
-        state: bool,
+        send_initial_events: bool,
         /// Whether to send the `k8s.io/initial-events-end` bookmark.
-        end_mark: bool,
+        send_end_bookmark: bool,
     },
     /// The first change after this revision.
     After(i64),
@@ -39,57 +39,63 @@ pub(super) struct Options {
     pub labels: LabelSelector,
     pub fields: FieldSelector,
     pub start: Start,
-    pub bookmarks: bool,
+    pub allows_bookmarks: bool,
     pub timeout: Duration,
 }
 
 impl Options {
-    /// Parses the query. Without `timeoutSeconds`, the timeout is random between `life` and twice
-    /// `life`.
+    /// Parses the query. Without `timeoutSeconds`, the timeout is random between `min_timeout` and
+    /// twice `min_timeout`.
     ///
     /// # Errors
     /// 422 for conflicting options, 400 for malformed ones.
-    pub(super) fn of(
+    pub(super) fn parse(
         resource: &Resource,
         info: &RequestInfo,
-        life: Duration,
+        min_timeout: Duration,
     ) -> Result<Self, Status> {
-        let start = start(info)?;
-        let (labels, fields) = read::selectors(resource, info)?;
+        let start = parse_start(info)?;
+        let (labels, fields) = read::parse_selectors(resource, info)?;
         let seconds = match info.parameter("timeoutSeconds") {
             "" => 0,
             text => read::parse_integer(text)?,
         };
         let timeout = match u64::try_from(seconds) {
             Ok(seconds) if seconds > 0 => Duration::from_secs(seconds),
-            _ => life.mul_f64(rand::random_range(1.0..2.0)),
+            _ => min_timeout.mul_f64(rand::random_range(1.0..2.0)),
         };
         // Cap at one week so that the deadline cannot overflow.
         let timeout = timeout.min(Duration::from_secs(7 * 24 * 3600));
-        Ok(Self { labels, fields, start, bookmarks: info.flag("allowWatchBookmarks"), timeout })
+        Ok(Self {
+            labels,
+            fields,
+            start,
+            allows_bookmarks: info.flag("allowWatchBookmarks"),
+            timeout,
+        })
     }
 }
 
-fn start(info: &RequestInfo) -> Result<Start, Status> {
-    let given = info.parameter("resourceVersion");
-    let matched = info.parameter("resourceVersionMatch");
-    let sent = info.query.contains_key("sendInitialEvents");
+fn parse_start(info: &RequestInfo) -> Result<Start, Status> {
+    let resource_version = info.parameter("resourceVersion");
+    let match_mode = info.parameter("resourceVersionMatch");
+    let has_initial_events_parameter = info.query.contains_key("sendInitialEvents");
     let mut errors = Vec::new();
     let mut forbid =
         |detail: &str| errors.push(FieldError::forbidden("resourceVersionMatch", detail));
-    if sent && matched != "NotOlderThan" {
+    if has_initial_events_parameter && match_mode != "NotOlderThan" {
         forbid("sendInitialEvents requires setting resourceVersionMatch to NotOlderThan");
     }
-    if !matched.is_empty() {
-        if !sent {
+    if !match_mode.is_empty() {
+        if !has_initial_events_parameter {
             forbid(
                 "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
             );
         }
-        if matched != "NotOlderThan" {
+        if match_mode != "NotOlderThan" {
             errors.push(FieldError::not_supported(
                 "resourceVersionMatch",
-                &matched.into(),
+                &match_mode.into(),
                 &["NotOlderThan"],
             ));
         }
@@ -103,13 +109,16 @@ fn start(info: &RequestInfo) -> Result<Start, Status> {
     if !errors.is_empty() {
         return Err(Status::invalid("meta.k8s.io", "ListOptions", "", &errors));
     }
-    let version = read::parse_version(given)?;
+    let version = read::parse_version(resource_version)?;
     // By default, initial events are sent if resourceVersion is unset or 0.
-    let state = if sent { info.flag("sendInitialEvents") } else { version == 0 };
-    let end_mark = state && info.flag("allowWatchBookmarks");
-    Ok(match given {
-        "" => Start::Newest { state, end_mark },
-        _ if version == 0 || state => Start::NotOlderThan { version, state, end_mark },
+    let send_initial_events =
+        if has_initial_events_parameter { info.flag("sendInitialEvents") } else { version == 0 };
+    let send_end_bookmark = send_initial_events && info.flag("allowWatchBookmarks");
+    Ok(match resource_version {
+        "" => Start::Latest { send_initial_events, send_end_bookmark },
+        _ if version == 0 || send_initial_events => {
+            Start::NotOlderThan { version, send_initial_events, send_end_bookmark }
+        }
         _ => Start::After(version),
     })
 }
@@ -121,8 +130,8 @@ mod tests {
 
     use super::*;
 
-    fn asked(query: &str) -> Result<Start, Status> {
-        start(&RequestInfo::parse(
+    fn parse_query(query: &str) -> Result<Start, Status> {
+        parse_start(&RequestInfo::parse(
             &Method::GET,
             &format!("/api/v1/pods?watch=1&{query}").parse().unwrap(),
         ))
@@ -130,29 +139,34 @@ mod tests {
 
     #[test]
     fn query_parameters_determine_watch_start() {
-        let newest = |state, end_mark| Start::Newest { state, end_mark };
-        let at_least = |version, state, end_mark| Start::NotOlderThan { version, state, end_mark };
+        let latest = |send_initial_events, send_end_bookmark| Start::Latest {
+            send_initial_events,
+            send_end_bookmark,
+        };
+        let not_older_than = |version, send_initial_events, send_end_bookmark| {
+            Start::NotOlderThan { version, send_initial_events, send_end_bookmark }
+        };
         for (query, expected) in [
-            ("", newest(true, false)),
-            ("allowWatchBookmarks=true", newest(true, true)),
-            ("resourceVersion=0", at_least(0, true, false)),
+            ("", latest(true, false)),
+            ("allowWatchBookmarks=true", latest(true, true)),
+            ("resourceVersion=0", not_older_than(0, true, false)),
             ("resourceVersion=7", Start::After(7)),
-            ("sendInitialEvents=false&resourceVersionMatch=NotOlderThan", newest(false, false)),
+            ("sendInitialEvents=false&resourceVersionMatch=NotOlderThan", latest(false, false)),
             (
                 "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=1",
-                newest(true, true),
+                latest(true, true),
             ),
             (
                 "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=1&\
                  resourceVersion=9",
-                at_least(9, true, true),
+                not_older_than(9, true, true),
             ),
             (
                 "sendInitialEvents=false&resourceVersionMatch=NotOlderThan&resourceVersion=9",
                 Start::After(9),
             ),
         ] {
-            assert_eq!(asked(query).unwrap(), expected, "{query}");
+            assert_eq!(parse_query(query).unwrap(), expected, "{query}");
         }
     }
 
@@ -170,9 +184,9 @@ mod tests {
                  unless sendInitialEvents is provided",
             ),
         ] {
-            let refused = asked(query).unwrap_err();
+            let rejected = parse_query(query).unwrap_err();
             assert_eq!(
-                (refused.code, refused.message),
+                (rejected.code, rejected.message),
                 (422, format!("ListOptions.meta.k8s.io \"\" is invalid: {message}"))
             );
         }

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// A pending WebSocket upgrade.
-pub(super) struct Socket {
+pub(super) struct WebSocketUpgrade {
     upgrade: OnUpgrade,
     accept_key: HeaderValue,
     protocol: Option<HeaderValue>,
@@ -34,28 +34,29 @@ pub(super) struct Socket {
 ///
 /// # Errors
 /// 400 if the handshake is malformed.
-pub(super) fn offered(call: &Call) -> Result<Option<Socket>, Status> {
+pub(super) fn parse_upgrade(call: &Call) -> Result<Option<WebSocketUpgrade>, Status> {
     let text = |name: header::HeaderName| {
         call.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     };
     if !text(header::UPGRADE).eq_ignore_ascii_case("websocket") {
         return Ok(None);
     }
-    let refuse = |why: &str| Status::bad_request(why.to_owned());
-    let upgrade = call.upgrade.lock().take().ok_or_else(|| refuse("Upgrade request required"))?;
+    let bad_request = |message: &str| Status::bad_request(message.to_owned());
+    let upgrade =
+        call.upgrade.lock().take().ok_or_else(|| bad_request("Upgrade request required"))?;
     let key = call
         .headers
         .get(header::SEC_WEBSOCKET_KEY)
-        .ok_or_else(|| refuse("missing Sec-WebSocket-Key"))?;
+        .ok_or_else(|| bad_request("missing Sec-WebSocket-Key"))?;
     let accept_key = HeaderValue::from_str(&derive_accept_key(key.as_bytes()))
-        .map_err(|error| refuse(&error.to_string()))?;
+        .map_err(|error| bad_request(&error.to_string()))?;
     // Echo the subprotocol if the client offers exactly one. It does not affect the frames.
     let protocol = call.headers.get(header::SEC_WEBSOCKET_PROTOCOL).cloned();
     let protocol = protocol.filter(|value| !value.as_bytes().contains(&b','));
-    Ok(Some(Socket { upgrade, accept_key, protocol }))
+    Ok(Some(WebSocketUpgrade { upgrade, accept_key, protocol }))
 }
 
-impl Socket {
+impl WebSocketUpgrade {
     /// Returns the 101 response and spawns a task that sends frames until the watch ends or the
     /// client disconnects.
     pub(super) fn serve(self, call: &Call, frames: Body, accepted: &Accepted) -> Response<Body> {
@@ -70,16 +71,16 @@ impl Socket {
                 Err(error) => tracing::debug!(%error, "WebSocket upgrade failed"),
             }
         });
-        let mut answer = Response::new(response::full(Bytes::new()));
-        *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-        let headers = answer.headers_mut();
+        let mut response = Response::new(response::full(Bytes::new()));
+        *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+        let headers = response.headers_mut();
         headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
         headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
         headers.insert(header::SEC_WEBSOCKET_ACCEPT, self.accept_key);
         if let Some(protocol) = self.protocol {
             headers.insert(header::SEC_WEBSOCKET_PROTOCOL, protocol);
         }
-        answer
+        response
     }
 }
 
@@ -98,7 +99,7 @@ where
                 }
             }
             // Client messages are read only to detect a disconnect.
-            said = source.next() => if !matches!(said, Some(Ok(_))) {
+            incoming = source.next() => if !matches!(incoming, Some(Ok(_))) {
                 return;
             }
         }
@@ -138,11 +139,11 @@ mod tests {
 
     #[tokio::test]
     async fn frames_are_sent_as_messages_then_socket_closes_normally() {
-        let (near, far) = tokio::io::duplex(1024);
+        let (server_io, client_io) = tokio::io::duplex(1024);
         let (mut sender, frames) = futures::channel::mpsc::channel(4);
-        let server = response::socket::open(near).await;
+        let server = response::socket::open(server_io).await;
         tokio::spawn(send(server, response::stream(frames), Encoding::Json));
-        let mut client = WebSocketStream::from_raw_socket(far, Role::Client, None).await;
+        let mut client = WebSocketStream::from_raw_socket(client_io, Role::Client, None).await;
         assert!(sender.send(Bytes::from_static(b"{\"type\":\"ADDED\"}\n")).await.is_ok());
         let first = client.next().await;
         assert!(matches!(

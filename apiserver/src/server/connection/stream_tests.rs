@@ -23,9 +23,9 @@ use crate::{
     },
 };
 
-const DEADLINE: Duration = Duration::from_secs(30);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const WATCH: &str = "/api/v1/namespaces?watch=true";
-const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
+const SERVICE_ACCOUNTS_PATH: &str = "/api/v1/namespaces/default/serviceaccounts";
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 
 /// A server, and one HTTP/2 connection to it without a client certificate.
@@ -36,14 +36,14 @@ struct Fixture {
 
 impl Fixture {
     async fn start(options: Options) -> Self {
-        let handle = testing::server_of(options).await;
+        let handle = testing::server_with(options).await;
         let stream = TokioIo::new(connect_with(&handle, Peer::default(), IDLE_TIMEOUT));
         let (connection, driver) = http2::handshake(TokioExecutor::new(), stream).await.unwrap();
         tokio::spawn(driver);
         Self { handle, connection }
     }
 
-    async fn admin(&self, method: Method, path: &str, body: Value) -> Value {
+    async fn call_as_admin(&self, method: Method, path: &str, body: Value) -> Value {
         let (code, response) =
             testing::call(&self.handle, &UserInfo::apiserver(), method, path, &body).await;
         assert!(code.is_success(), "{path}: {response}");
@@ -51,8 +51,13 @@ impl Fixture {
     }
 
     /// Creates an authorized ServiceAccount and returns a token for it.
-    async fn account(&self, name: &str) -> String {
-        self.admin(Method::POST, ACCOUNTS, json!({ "metadata": { "name": name } })).await;
+    async fn create_service_account(&self, name: &str) -> String {
+        self.call_as_admin(
+            Method::POST,
+            SERVICE_ACCOUNTS_PATH,
+            json!({ "metadata": { "name": name } }),
+        )
+        .await;
         testing::grant_all_resources(
             &self.handle,
             &format!("system:serviceaccount:default:{name}"),
@@ -61,10 +66,15 @@ impl Fixture {
         self.token(name, Value::Null).await
     }
 
-    async fn token(&self, account: &str, bound_to: Value) -> String {
+    async fn token(&self, service_account: &str, bound_to: Value) -> String {
         let request = json!({ "spec": { "boundObjectRef": bound_to } });
-        let response =
-            self.admin(Method::POST, &format!("{ACCOUNTS}/{account}/token"), request).await;
+        let response = self
+            .call_as_admin(
+                Method::POST,
+                &format!("{SERVICE_ACCOUNTS_PATH}/{service_account}/token"),
+                request,
+            )
+            .await;
         response["status"]["token"].as_str().unwrap().to_owned()
     }
 
@@ -84,7 +94,7 @@ impl Fixture {
 
     /// Opens a watch, and waits for the token's first check, so that only a later trigger can end
     /// it.
-    async fn settled_watch(&self, token: &str) -> Incoming {
+    async fn watch_after_first_check(&self, token: &str) -> Incoming {
         let watch = self.watch(token).await;
         testing::eventually(async || {
             self.handle.server().token_streams.are_checked().then_some(())
@@ -95,11 +105,15 @@ impl Fixture {
 
     /// Asserts that a watch still delivers events.
     async fn assert_open(&self, watch: &mut Incoming, marker: &str) {
-        self.admin(Method::POST, "/api/v1/namespaces", json!({ "metadata": { "name": marker } }))
-            .await;
+        self.call_as_admin(
+            Method::POST,
+            "/api/v1/namespaces",
+            json!({ "metadata": { "name": marker } }),
+        )
+        .await;
         let mut received = String::new();
         while !received.contains(marker) {
-            let frame = tokio::time::timeout(DEADLINE, watch.frame())
+            let frame = tokio::time::timeout(STEP_TIMEOUT, watch.frame())
                 .await
                 .unwrap()
                 .expect("the watch has ended")
@@ -110,16 +124,23 @@ impl Fixture {
 }
 
 /// Asserts that a stream ends without an error, and returns its trailers.
-async fn assert_ends(stream: Incoming, what: &str) -> Option<http::HeaderMap> {
-    tokio::time::timeout(DEADLINE, stream.collect()).await.expect(what).unwrap().trailers().cloned()
+async fn assert_ends(stream: Incoming, description: &str) -> Option<http::HeaderMap> {
+    tokio::time::timeout(STEP_TIMEOUT, stream.collect())
+        .await
+        .expect(description)
+        .unwrap()
+        .trailers()
+        .cloned()
 }
 
 #[tokio::test]
 async fn watch_ends_when_a_bound_object_is_deleted() {
     let fixture = Fixture::start(testing::options()).await;
-    let mut bystander = fixture.watch(&fixture.account("app").await).await;
-    let mut watches =
-        vec![(format!("{ACCOUNTS}/other"), fixture.watch(&fixture.account("other").await).await)];
+    let mut unaffected = fixture.watch(&fixture.create_service_account("app").await).await;
+    let mut watches = vec![(
+        format!("{SERVICE_ACCOUNTS_PATH}/other"),
+        fixture.watch(&fixture.create_service_account("other").await).await,
+    )];
     let pod_spec =
         json!({ "serviceAccountName": "app", "containers": [{ "name": "a", "image": "a" }] });
     for (kind, collection, object) in [
@@ -135,18 +156,18 @@ async fn watch_ends_when_a_bound_object_is_deleted() {
             json!({ "metadata": { "name": "a", "finalizers": ["example.com/hold"] } }),
         ),
     ] {
-        fixture.admin(Method::POST, collection, object).await;
+        fixture.call_as_admin(Method::POST, collection, object).await;
         let token =
             fixture.token("app", json!({ "apiVersion": "v1", "kind": kind, "name": "a" })).await;
-        watches.push((format!("{collection}/a"), fixture.settled_watch(&token).await));
+        watches.push((format!("{collection}/a"), fixture.watch_after_first_check(&token).await));
     }
-    for (number, (path, mut watch)) in watches.into_iter().enumerate() {
-        fixture.assert_open(&mut watch, &format!("marker-{number}")).await;
-        fixture.admin(Method::DELETE, &path, Value::Null).await;
+    for (index, (path, mut watch)) in watches.into_iter().enumerate() {
+        fixture.assert_open(&mut watch, &format!("marker-{index}")).await;
+        fixture.call_as_admin(Method::DELETE, &path, Value::Null).await;
         assert_ends(watch, &path).await;
     }
-    fixture.assert_open(&mut bystander, "last").await;
-    drop(bystander);
+    fixture.assert_open(&mut unaffected, "last").await;
+    drop(unaffected);
     testing::eventually(async || fixture.handle.server().token_streams.is_empty().then_some(()))
         .await;
 }
@@ -154,7 +175,7 @@ async fn watch_ends_when_a_bound_object_is_deleted() {
 #[tokio::test]
 async fn pods_watch_ends_only_if_its_terminating_node_is_expelled() {
     let fixture = Fixture::start(testing::options()).await;
-    fixture.account("app").await;
+    fixture.create_service_account("app").await;
     let mut watches = Vec::new();
     for (name, annotations) in [
         ("joined", json!({ kontiki_api::records::JOINED_ANNOTATION: "true" })),
@@ -162,14 +183,14 @@ async fn pods_watch_ends_only_if_its_terminating_node_is_expelled() {
     ] {
         let metadata =
             json!({ "name": name, "annotations": annotations, "finalizers": ["example.com/hold"] });
-        fixture.admin(Method::POST, "/api/v1/nodes", json!({ "metadata": metadata })).await;
+        fixture.call_as_admin(Method::POST, "/api/v1/nodes", json!({ "metadata": metadata })).await;
         let spec = json!({
             "nodeName": name,
             "serviceAccountName": "app",
             "containers": [{ "name": "a", "image": "a" }],
         });
         fixture
-            .admin(
+            .call_as_admin(
                 Method::POST,
                 "/api/v1/namespaces/default/pods",
                 json!({ "metadata": { "name": name }, "spec": spec }),
@@ -177,10 +198,10 @@ async fn pods_watch_ends_only_if_its_terminating_node_is_expelled() {
             .await;
         let token =
             fixture.token("app", json!({ "apiVersion": "v1", "kind": "Pod", "name": name })).await;
-        watches.push(fixture.settled_watch(&token).await);
+        watches.push(fixture.watch_after_first_check(&token).await);
     }
     for name in ["other", "joined"] {
-        fixture.admin(Method::DELETE, &format!("/api/v1/nodes/{name}"), Value::Null).await;
+        fixture.call_as_admin(Method::DELETE, &format!("/api/v1/nodes/{name}"), Value::Null).await;
     }
     assert_ends(watches.remove(0), "the watch from the expelled node").await;
     fixture.assert_open(&mut watches[0], "marker").await;
@@ -189,20 +210,20 @@ async fn pods_watch_ends_only_if_its_terminating_node_is_expelled() {
 #[tokio::test]
 async fn watch_ends_when_the_deletion_has_left_the_caches_window() {
     let fixture = Fixture::start(testing::options()).await;
-    fixture.account("app").await;
-    fixture.admin(Method::POST, SECRETS, json!({ "metadata": { "name": "a" } })).await;
+    fixture.create_service_account("app").await;
+    fixture.call_as_admin(Method::POST, SECRETS, json!({ "metadata": { "name": "a" } })).await;
     let token =
         fixture.token("app", json!({ "apiVersion": "v1", "kind": "Secret", "name": "a" })).await;
-    let watch = fixture.settled_watch(&token).await;
+    let watch = fixture.watch_after_first_check(&token).await;
     // With the clock stopped, no trigger runs before the large Secrets have displaced the deletion.
     tokio::time::pause();
-    fixture.admin(Method::DELETE, &format!("{SECRETS}/a"), Value::Null).await;
-    for number in 0..10 {
+    fixture.call_as_admin(Method::DELETE, &format!("{SECRETS}/a"), Value::Null).await;
+    for index in 0..10 {
         let secret = json!({
-            "metadata": { "name": format!("large-{number}") },
+            "metadata": { "name": format!("large-{index}") },
             "data": { "a": "A".repeat(1 << 20) },
         });
-        fixture.admin(Method::POST, SECRETS, secret).await;
+        fixture.call_as_admin(Method::POST, SECRETS, secret).await;
     }
     assert_ends(watch, "the watch").await;
 }
@@ -210,11 +231,11 @@ async fn watch_ends_when_the_deletion_has_left_the_caches_window() {
 #[tokio::test]
 async fn grpc_and_websocket_watches_end_when_their_token_expires() {
     let fixture = Fixture::start(testing::options()).await;
-    let lasting = fixture.account("app").await;
+    let long_lived = fixture.create_service_account("app").await;
     let keys = fixture.handle.server().authenticator.keys();
     let claims = Claims {
         exp: Timestamp::now().as_second() + 5,
-        ..Claims::clone(&keys.verify(&lasting).unwrap())
+        ..Claims::clone(&keys.verify(&long_lived).unwrap())
     };
     let token = keys.sign(&claims).unwrap();
 
@@ -241,10 +262,10 @@ async fn grpc_and_websocket_watches_end_when_their_token_expires() {
          \r\n"
     );
     socket.write_all(request.as_bytes()).await.unwrap();
-    let mut renewed = fixture.watch(&lasting).await;
+    let mut renewed = fixture.watch(&long_lived).await;
 
     let mut received = Vec::new();
-    tokio::time::timeout(DEADLINE, socket.read_to_end(&mut received)).await.unwrap().unwrap();
+    tokio::time::timeout(STEP_TIMEOUT, socket.read_to_end(&mut received)).await.unwrap().unwrap();
     assert!(received.starts_with(b"HTTP/1.1 101"), "{}", String::from_utf8_lossy(&received));
     let trailers = assert_ends(grpc, "the gRPC watch").await.unwrap();
     assert_eq!(trailers["grpc-status"], "14", "clients resume a watch after UNAVAILABLE");
@@ -270,7 +291,7 @@ async fn watch_ends_when_its_signing_key_is_removed() {
         ..testing::options()
     })
     .await;
-    let watch = fixture.settled_watch(&fixture.account("app").await).await;
+    let watch = fixture.watch_after_first_check(&fixture.create_service_account("app").await).await;
     replace_key();
     assert_ends(watch, "the watch").await;
 }
@@ -293,7 +314,7 @@ async fn watch_ends_with_its_bootstrap_token_or_the_webhooks_verdict() {
     let mut options = testing::options();
     options.settings.bootstrap_tokens = true;
     options.settings.token_webhook = Some(token_webhook::Settings {
-        server: webhook.in_kubeconfig("/"),
+        server: webhook.kubeconfig_server("/"),
         version: "v1".into(),
         cache_ttl: Duration::ZERO,
     });
@@ -309,14 +330,16 @@ async fn watch_ends_with_its_bootstrap_token_or_the_webhooks_verdict() {
         "type": "bootstrap.kubernetes.io/token",
         "stringData": data,
     });
-    fixture.admin(Method::POST, secrets, secret).await;
+    fixture.call_as_admin(Method::POST, secrets, secret).await;
     for user in ["ann", "system:bootstrap:abcdef"] {
         testing::grant_all_resources(&fixture.handle, user).await;
     }
     let bootstrap = fixture.watch("abcdef.0123456789abcdef").await;
-    let mut opaque = fixture.settled_watch("opaque").await;
+    let mut opaque = fixture.watch_after_first_check("opaque").await;
 
-    fixture.admin(Method::DELETE, &format!("{secrets}/bootstrap-token-abcdef"), Value::Null).await;
+    fixture
+        .call_as_admin(Method::DELETE, &format!("{secrets}/bootstrap-token-abcdef"), Value::Null)
+        .await;
     assert_ends(bootstrap, "the bootstrap token's watch").await;
     fixture.assert_open(&mut opaque, "marker").await;
     verdict.store(false, Ordering::Relaxed);
@@ -342,15 +365,20 @@ async fn oidc_watch_ends_with_its_token_or_its_issuer() {
         "issuer": {
             "url": url,
             "audiences": ["kube"],
-            "certificateAuthority": issuer.authority.certificate,
+            "certificateAuthority": issuer.ca.certificate,
         },
         "claimMappings": { "username": { "claim": "sub", "prefix": "" } },
     }]));
     let mut options = testing::options();
-    let own = options.issuer.clone();
-    options.settings.issuers = openid::AuthenticationConfig::parse(&text, &own).unwrap().issuers;
-    options.settings.issuers_file =
-        Some(openid::ConfigurationFile { path: path.clone(), text, own, anonymous: None });
+    let service_account_issuer = options.issuer.clone();
+    options.settings.issuers =
+        openid::AuthenticationConfig::parse(&text, &service_account_issuer).unwrap().issuers;
+    options.settings.issuers_file = Some(openid::ConfigurationFile {
+        path: path.clone(),
+        text,
+        own: service_account_issuer,
+        anonymous: None,
+    });
     let fixture = Fixture::start(options).await;
     testing::grant_all_resources(&fixture.handle, "ann").await;
     let token = |seconds: i64| {
@@ -361,10 +389,10 @@ async fn oidc_watch_ends_with_its_token_or_its_issuer() {
             "exp": Timestamp::now().as_second() + seconds,
         }))
     };
-    let mut lasting = fixture.watch(&token(3600)).await;
+    let mut long_lived = fixture.watch(&token(3600)).await;
 
     assert_ends(fixture.watch(&token(4)).await, "the expired token's watch").await;
-    fixture.assert_open(&mut lasting, "marker").await;
+    fixture.assert_open(&mut long_lived, "marker").await;
     configure(json!([]));
-    assert_ends(lasting, "the removed issuer's watch").await;
+    assert_ends(long_lived, "the removed issuer's watch").await;
 }

@@ -17,7 +17,7 @@ fn admin() -> Peer {
 /// The idle timeout in these tests.
 const TEST_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Generous timeout for any test step.
-const DEADLINE: Duration = Duration::from_secs(10);
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the client side of a new in-memory connection.
 fn connect(handle: &Handle, client: Peer) -> DuplexStream {
@@ -27,40 +27,50 @@ fn connect(handle: &Handle, client: Peer) -> DuplexStream {
 pub(super) fn connect_with(handle: &Handle, client: Peer, timeout: Duration) -> DuplexStream {
     let server =
         Server { grpc: Grpc::new(handle.clone()), handle: handle.clone(), component: None };
-    let (near, far) = tokio::io::duplex(1 << 16);
-    let calls = RequestExecutor::default();
-    let leaving = CancellationToken::new();
+    let (server_io, client_io) = tokio::io::duplex(1 << 16);
+    let executor = RequestExecutor::default();
+    let graceful_shutdown = CancellationToken::new();
     tokio::spawn(serve_http(
-        near,
-        Session { server, client, address: None, calls, leaving, is_withdrawn: Arc::default() },
+        server_io,
+        Session {
+            server,
+            client,
+            address: None,
+            executor,
+            graceful_shutdown,
+            is_identity_invalid: Arc::default(),
+        },
         timeout,
     ));
-    far
+    client_io
 }
 
 /// Sends raw request text and returns everything received until the connection closes.
-async fn heard(client: Peer, says: &str) -> String {
-    let mut far = connect(&testing::server().await, client);
-    far.write_all(says.as_bytes()).await.unwrap();
+async fn exchange(client: Peer, request: &str) -> String {
+    let mut client_io = connect(&testing::server().await, client);
+    client_io.write_all(request.as_bytes()).await.unwrap();
     let mut received = String::new();
-    tokio::time::timeout(DEADLINE, far.read_to_string(&mut received)).await.unwrap().unwrap();
+    tokio::time::timeout(STEP_TIMEOUT, client_io.read_to_string(&mut received))
+        .await
+        .unwrap()
+        .unwrap();
     received
 }
 
 #[tokio::test]
 async fn forbidden_request_is_rejected_before_its_body_is_read() {
-    let begun =
+    let partial_request =
         "POST /api/v1/namespaces/default/pods HTTP/1.1\r\nhost: a\r\ncontent-length: 1000\r\n\r\n{";
-    let answer = heard(Peer::default(), begun).await;
-    assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
+    let response = exchange(Peer::default(), partial_request).await;
+    assert!(response.starts_with("HTTP/1.1 403"), "{response}");
 }
 
 #[tokio::test]
 async fn get_request_body_is_not_awaited() {
-    let begun =
+    let partial_request =
         "GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\ncontent-length: 1000\r\n\r\n{";
-    let answer = heard(admin(), begun).await;
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let response = exchange(admin(), partial_request).await;
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
 #[tokio::test]
@@ -73,10 +83,10 @@ async fn hundreds_of_group_headers_are_accepted() {
          impersonate-user: ann\r\n\
          {groups}\r\n"
     );
-    let answer = heard(admin(), &request).await;
+    let response = exchange(admin(), &request).await;
     assert!(
-        answer.starts_with("HTTP/1.1 403") && answer.contains("User \\\"ann\\\" cannot list"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 403") && response.contains("User \\\"ann\\\" cannot list"),
+        "{response}"
     );
 }
 
@@ -86,20 +96,20 @@ async fn header_floods_and_oversized_bodies_are_rejected_early() {
     let head = "POST /api/v1/namespaces/default/configmaps HTTP/1.1\r\nhost: a\r\n";
     let long = format!("x: {}\r\n", "y".repeat(10_000));
     let chunk = format!("2710\r\n{}\r\n", " ".repeat(0x2710));
-    for (then, endless, code) in [
+    for (extra_headers, endless, code) in [
         ("", "x: y\r\n", "431"),
         ("", &long, "431"),
         ("transfer-encoding: chunked\r\n\r\n", &chunk, "413"),
     ] {
-        let (mut hears, mut says) = tokio::io::split(connect(&handle, admin()));
+        let (mut reader, mut writer) = tokio::io::split(connect(&handle, admin()));
         let flood = async {
-            says.write_all(format!("{head}{then}").as_bytes()).await.unwrap();
-            while says.write_all(endless.as_bytes()).await.is_ok() {}
+            writer.write_all(format!("{head}{extra_headers}").as_bytes()).await.unwrap();
+            while writer.write_all(endless.as_bytes()).await.is_ok() {}
             std::future::pending::<()>().await;
         };
         let mut status = [0; 12];
         tokio::select! {
-            heard = tokio::time::timeout(DEADLINE, hears.read_exact(&mut status)) => drop(heard.unwrap().unwrap()),
+            read = tokio::time::timeout(STEP_TIMEOUT, reader.read_exact(&mut status)) => drop(read.unwrap().unwrap()),
             () = flood => {}
         }
         assert_eq!(String::from_utf8_lossy(&status), format!("HTTP/1.1 {code}"));
@@ -109,26 +119,26 @@ async fn header_floods_and_oversized_bodies_are_rejected_early() {
 #[tokio::test]
 async fn expired_client_certificate_is_rejected_and_connection_closed() {
     let client = Peer { ends: Some(Timestamp::UNIX_EPOCH), ..admin() };
-    let answer = heard(client, "GET /api/v1/pods HTTP/1.1\r\nhost: a\r\n\r\n").await;
-    assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
+    let response = exchange(client, "GET /api/v1/pods HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    assert!(response.starts_with("HTTP/1.1 401"), "{response}");
 }
 
 #[tokio::test]
 async fn idle_connections_are_closed_but_watches_stay_open() {
     let handle = testing::server().await;
     let mut silent = connect(&handle, Peer::default());
-    let mut halting = connect(&handle, Peer::default());
-    halting.write_all(b"PRI * HT").await.unwrap();
+    let mut stalled = connect(&handle, Peer::default());
+    stalled.write_all(b"PRI * HT").await.unwrap();
     let stream = TokioIo::new(connect(&handle, admin()));
-    let (mut asks, connection) = http2::handshake(TokioExecutor::new(), stream).await.unwrap();
+    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.unwrap();
     let mut connection = tokio::spawn(connection);
     let watch =
         Request::get("https://a/api/v1/namespaces?watch=true").body(Empty::<Bytes>::new()).unwrap();
-    let mut events = asks.send_request(watch).await.unwrap().into_body();
+    let mut events = sender.send_request(watch).await.unwrap().into_body();
     assert!(events.frame().await.unwrap().unwrap().is_data());
 
-    for stream in [&mut silent, &mut halting] {
-        let end = tokio::time::timeout(DEADLINE, stream.read(&mut [0])).await;
+    for stream in [&mut silent, &mut stalled] {
+        let end = tokio::time::timeout(STEP_TIMEOUT, stream.read(&mut [0])).await;
         assert_eq!(end.unwrap().unwrap(), 0);
     }
     assert!(
@@ -137,21 +147,27 @@ async fn idle_connections_are_closed_but_watches_stay_open() {
     );
     drop(events);
     assert!(
-        tokio::time::timeout(DEADLINE, &mut connection).await.is_ok(),
+        tokio::time::timeout(STEP_TIMEOUT, &mut connection).await.is_ok(),
         "the idle connection must be closed"
     );
-    drop(asks);
+    drop(sender);
 }
 
 #[tokio::test]
 async fn hsts_header_is_sent_if_configured() {
     let mut options = testing::options();
     options.settings.transport_security = Some(http::HeaderValue::from_static("max-age=5"));
-    let mut far = connect(&testing::server_of(options).await, Peer::default());
-    far.write_all(b"GET /livez HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    tokio::time::timeout(DEADLINE, far.read_to_string(&mut answer)).await.unwrap().unwrap();
-    assert!(answer.contains("strict-transport-security: max-age=5\r\n"), "{answer}");
+    let mut client_io = connect(&testing::server_with(options).await, Peer::default());
+    client_io
+        .write_all(b"GET /livez HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
+        .await
+        .unwrap();
+    let mut response = String::new();
+    tokio::time::timeout(STEP_TIMEOUT, client_io.read_to_string(&mut response))
+        .await
+        .unwrap()
+        .unwrap();
+    assert!(response.contains("strict-transport-security: max-age=5\r\n"), "{response}");
 }
 
 #[tokio::test]
@@ -159,10 +175,10 @@ async fn cors_allows_configured_origins_without_authenticating_them() {
     let mut options = testing::options();
     options.settings.origins =
         cors::Origins::matching(&[r"//shop\.example(:|$)".to_owned()]).unwrap();
-    let server = testing::server_of(options).await;
-    let ask = async |method: &str, origin: &str| {
-        let mut far = connect(&server, Peer::default());
-        let mut answer = String::new();
+    let server = testing::server_with(options).await;
+    let request_from = async |method: &str, origin: &str| {
+        let mut client_io = connect(&server, Peer::default());
+        let mut response = String::new();
         let request = format!(
             "{method} /api/v1/secrets HTTP/1.1\r\n\
              host: a\r\n\
@@ -170,41 +186,47 @@ async fn cors_allows_configured_origins_without_authenticating_them() {
              connection: close\r\n\
              \r\n"
         );
-        far.write_all(request.as_bytes()).await.unwrap();
-        tokio::time::timeout(DEADLINE, far.read_to_string(&mut answer)).await.unwrap().unwrap();
+        client_io.write_all(request.as_bytes()).await.unwrap();
+        tokio::time::timeout(STEP_TIMEOUT, client_io.read_to_string(&mut response))
+            .await
+            .unwrap()
+            .unwrap();
         let expected = [
             format!("access-control-allow-origin: {origin}\r\n"),
             "access-control-allow-credentials: true\r\n".to_owned(),
         ];
-        (answer[9..12].parse::<u16>().unwrap(), expected.map(|header| answer.contains(&header)))
+        (response[9..12].parse::<u16>().unwrap(), expected.map(|header| response.contains(&header)))
     };
-    assert_eq!(ask("OPTIONS", "https://shop.example:8443").await, (204, [true; 2]));
-    assert_eq!(ask("GET", "https://shop.example").await, (403, [true; 2]));
-    assert_eq!(ask("OPTIONS", "https://shop.example.org").await, (403, [false; 2]));
+    assert_eq!(request_from("OPTIONS", "https://shop.example:8443").await, (204, [true; 2]));
+    assert_eq!(request_from("GET", "https://shop.example").await, (403, [true; 2]));
+    assert_eq!(request_from("OPTIONS", "https://shop.example.org").await, (403, [false; 2]));
 }
 
 /// The unterminated headers of a ConfigMap create request.
 const POST: &str = "POST /api/v1/namespaces/default/configmaps HTTP/1.1\r\nhost: a\r\n";
 
 /// Opens a connection and sends `POST` followed by `more`.
-async fn begun(handle: &Handle, more: &str) -> DuplexStream {
-    let mut far = connect_with(handle, admin(), IDLE_TIMEOUT);
-    far.write_all(format!("{POST}{more}").as_bytes()).await.unwrap();
-    far
+async fn start_post(handle: &Handle, more: &str) -> DuplexStream {
+    let mut client_io = connect_with(handle, admin(), IDLE_TIMEOUT);
+    client_io.write_all(format!("{POST}{more}").as_bytes()).await.unwrap();
+    client_io
 }
 
-async fn code(hears: &mut (impl AsyncRead + Unpin)) -> u16 {
+async fn read_status_code(reader: &mut (impl AsyncRead + Unpin)) -> u16 {
     let mut line = [0_u8; 12];
-    tokio::time::timeout(IDLE_TIMEOUT, hears.read_exact(&mut line)).await.unwrap().unwrap();
+    tokio::time::timeout(IDLE_TIMEOUT, reader.read_exact(&mut line)).await.unwrap().unwrap();
     String::from_utf8_lossy(&line[9..]).parse().unwrap()
 }
 
 /// Creates a ConfigMap over a separate connection and returns the status code.
-async fn code_of_another(handle: &Handle, name: &str) -> u16 {
+async fn create_on_new_connection(handle: &Handle, name: &str) -> u16 {
     let body =
         serde_json::json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}})
             .to_string();
-    code(&mut begun(handle, &format!("content-length: {}\r\n\r\n{body}", body.len())).await).await
+    read_status_code(
+        &mut start_post(handle, &format!("content-length: {}\r\n\r\n{body}", body.len())).await,
+    )
+    .await
 }
 
 #[tokio::test]
@@ -221,19 +243,23 @@ async fn abusive_requests_are_rejected_while_other_clients_are_served() {
         "[".repeat(10_000),
         "]".repeat(10_000)
     );
-    for (name, first, rest, refusal) in [
+    for (name, first, rest, expected_code) in [
         ("bomb", head("yaml", bomb.len()), bomb, 400),
         ("deep", head("json", deep.len()), deep, 400),
         ("huge", head("json", 100 << 20), " ".repeat(4 << 20), 413),
         ("flood", "x: y\r\n".repeat(HEADERS_MAX / 2), "x: y\r\n".repeat(HEADERS_MAX) + "\r\n", 431),
     ] {
-        let (mut hears, mut says) = tokio::io::split(begun(&handle, &first).await);
-        assert_eq!(code_of_another(&handle, name).await, 201, "{name}");
+        let (mut reader, mut writer) = tokio::io::split(start_post(&handle, &first).await);
+        assert_eq!(create_on_new_connection(&handle, name).await, 201, "{name}");
         // The server may stop reading before the end.
-        let saying = tokio::spawn(async move { says.write_all(rest.as_bytes()).await });
-        assert_eq!(code(&mut hears).await, refusal, "{name}");
-        assert_eq!(code_of_another(&handle, &format!("after-{name}")).await, 201, "{name}");
-        saying.abort();
+        let sending = tokio::spawn(async move { writer.write_all(rest.as_bytes()).await });
+        assert_eq!(read_status_code(&mut reader).await, expected_code, "{name}");
+        assert_eq!(
+            create_on_new_connection(&handle, &format!("after-{name}")).await,
+            201,
+            "{name}"
+        );
+        sending.abort();
     }
 }
 
@@ -242,11 +268,11 @@ async fn slow_senders_time_out_without_blocking_other_clients() {
     let handle = testing::server().await;
     let mut slow = Vec::new();
     for _ in 0..20 {
-        slow.push(begun(&handle, "content-length: 1000\r\n\r\n{").await);
+        slow.push(start_post(&handle, "content-length: 1000\r\n\r\n{").await);
     }
-    assert_eq!(code_of_another(&handle, "meanwhile").await, 201);
+    assert_eq!(create_on_new_connection(&handle, "meanwhile").await, 201);
     tokio::time::pause();
-    for far in &mut slow {
-        assert_eq!(code(far).await, 504);
+    for client_io in &mut slow {
+        assert_eq!(read_status_code(client_io).await, 504);
     }
 }

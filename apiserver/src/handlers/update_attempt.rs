@@ -14,54 +14,54 @@ use serde_json::{Value, json};
 
 use super::{
     hooks::{Hooks, on_remove},
-    ownership,
-    write::{FieldManagement, Part, Stage, dedup_owner_references, refuse},
+    managed_fields,
+    write::{FieldManagement, Stage, WriteTarget, dedup_owner_references, reject_if_invalid},
 };
 use crate::{
     admission::Request,
     metrics::cel,
     service::ApiServer,
-    storage::{Guard, keys},
+    storage::{KeyClaims, keys},
 };
 
 /// The inputs of an update that stay the same across commit attempts.
-pub(super) struct Change<'a> {
+pub(super) struct UpdateAttempt<'a> {
     pub server: &'a ApiServer,
     pub resource: &'static Resource,
-    pub part: Part,
-    pub owners: FieldManagement<'a>,
+    pub target: WriteTarget,
+    pub field_management: FieldManagement<'a>,
     pub request: &'a Request<'a>,
 }
 
 /// An admitted and validated update, ready to commit.
-pub(super) struct Decided {
+pub(super) struct AdmittedUpdate {
     pub object: Value,
     /// Additional keys that the update claims or releases.
-    pub guard: Guard,
+    pub key_claims: KeyClaims,
     /// Whether the update deletes the object: it is terminating and has no finalizers or grace
     /// period left.
     pub should_delete: bool,
 }
 
-impl Change<'_> {
+impl UpdateAttempt<'_> {
     /// Runs mutating admission, the strategy's preparation, validation and validating admission on
     /// an update from `old` to `new`.
-    pub async fn decide(
+    pub async fn admit_and_validate(
         &self,
         mut new: Value,
         old: &Value,
         hooks: &Hooks<'_>,
-    ) -> Result<Decided, Status> {
+    ) -> Result<AdmittedUpdate, Status> {
         self.check_preconditions(&new, old)?;
         if matches!(meta::resource_version(&new), "" | "0") {
             meta::copy(&mut new, old, "resourceVersion");
         }
         object::before_update(&mut new, old);
         // Update `managedFields` first, so that fields set by admission have no manager.
-        let mut errors = match self.owners {
-            FieldManagement::Update { manager } => ownership::updated(
+        let mut errors = match self.field_management {
+            FieldManagement::Update { manager } => managed_fields::record_update(
                 self.resource,
-                self.part,
+                self.target,
                 old,
                 &mut new,
                 manager,
@@ -74,7 +74,7 @@ impl Change<'_> {
         dedup_owner_references(&mut new, Stage::AfterAdmission)
             .into_iter()
             .for_each(|warning| self.request.warn(warning));
-        hooks.complete(&mut new, Some(old))?;
+        hooks.set_defaults(&mut new, Some(old))?;
         let managed_fields = meta::remove(&mut new, "managedFields");
         errors.extend(self.prepare(&mut new, old));
         match managed_fields {
@@ -82,27 +82,27 @@ impl Change<'_> {
             None => drop(meta::remove(&mut new, "managedFields")),
         }
         errors.extend(self.resource.strategy.validate_version(&new, Some(old)));
-        refuse(self.resource, &new, &errors)?;
+        reject_if_invalid(self.resource, &new, &errors)?;
         let strategy = self.resource.stored().strategy;
         // Built-in kinds warn about the spec, so skip their warnings if the generation is
         // unchanged. Custom resources warn about metadata, so always check them.
         let has_changed =
             !strategy.has_generation() || meta::generation(&new) != meta::generation(old);
-        if self.part == Part::Main && (has_changed || strategy.custom().is_some()) {
+        if self.target == WriteTarget::Main && (has_changed || strategy.custom().is_some()) {
             strategy
                 .warnings(&new, Some(old))
                 .into_iter()
                 .for_each(|warning| self.request.warn(warning));
         }
         managed::keep_times(old, &mut new);
-        let is_last = meta::is_deleting(&new) && is_finished(self.resource, &new);
-        let guard = if is_last {
+        let should_delete = meta::is_deleting(&new) && is_ready_for_removal(self.resource, &new);
+        let key_claims = if should_delete {
             on_remove(self.resource, old)
         } else {
             hooks.begin_update(&mut new, old).await?
         };
         admission.validate(self.request, &new, old).await?;
-        Ok(Decided { object: new, guard, should_delete: is_last })
+        Ok(AdmittedUpdate { object: new, key_claims, should_delete })
     }
 
     fn check_preconditions(&self, new: &Value, old: &Value) -> Result<(), Status> {
@@ -133,8 +133,8 @@ impl Change<'_> {
     /// Resets the fields that this endpoint may not change, and returns the validation errors.
     fn prepare(&self, new: &mut Value, old: &Value) -> Vec<FieldError> {
         let strategy = self.resource.stored().strategy;
-        match self.part {
-            Part::Main => {
+        match self.target {
+            WriteTarget::Main => {
                 strategy.prepare_for_update(new, old);
                 strategy.complete_update("", new, old, Timestamp::now());
                 if strategy.has_generation() {
@@ -146,7 +146,7 @@ impl Change<'_> {
                     .extend(cel::evaluate(strategy, |strategy| strategy.validate_change(new, old)));
                 errors
             }
-            Part::Status => {
+            WriteTarget::Status => {
                 strategy.prepare_for_status_update(new, old);
                 strategy.complete_status(new, old, Timestamp::now());
                 let mut errors = object::validate_object_meta_update(new, old, strategy);
@@ -155,15 +155,15 @@ impl Change<'_> {
                 }));
                 errors
             }
-            Part::Finalize => {
+            WriteTarget::Finalize => {
                 // Keep metadata changes: users also remove `metadata.finalizers` through this
                 // subresource.
                 new["status"] = old["status"].clone();
                 let mut errors = object::validate_object_meta_update(new, old, strategy);
-                errors.extend(strategy.validate_part_update(self.part.name(), new, old));
+                errors.extend(strategy.validate_part_update(self.target.name(), new, old));
                 errors
             }
-            Part::Named(name) => {
+            WriteTarget::Subresource(name) => {
                 let sent = meta::text(new, "uid").to_owned();
                 strategy.prepare_for_part_update(name, new, old);
                 // A subresource update cannot start or alter a deletion.
@@ -185,28 +185,29 @@ impl Change<'_> {
     }
 }
 
-/// The 409 for an update whose UID does not match. `found` is empty if the object does not exist.
-pub(super) fn uid_conflict(resource: &Resource, sent: &Value, found: &str) -> Status {
+/// The 409 for an update whose UID does not match. `actual_uid` is empty if the object does not
+/// exist.
+pub(super) fn uid_conflict(resource: &Resource, sent: &Value, actual_uid: &str) -> Status {
     let name = meta::name(sent);
-    let wanted = meta::uid(sent);
+    let expected_uid = meta::uid(sent);
     let stored = keys::object(resource, meta::namespace(sent), name);
     // Kubernetes' message includes the `/registry` prefix only for custom resources.
     let prefix = if resource.strategy.custom().is_some() { "" } else { "/registry" };
     let stored = stored.strip_prefix(prefix).unwrap_or(&stored);
-    let why = format!(
+    let message = format!(
         "StorageError: invalid object, Code: 4, Key: {stored}, ResourceVersion: 0, \
-         AdditionalErrorMsg: Precondition failed: UID in precondition: {wanted}, UID in object \
-         meta: {found}"
+         AdditionalErrorMsg: Precondition failed: UID in precondition: {expected_uid}, UID in \
+         object meta: {actual_uid}"
     );
-    Status::conflict(resource.key.group, resource.key.plural, name, &why)
+    Status::conflict(resource.key.group, resource.key.plural, name, &message)
 }
 
 /// Whether a terminating object has no grace period or finalizers left.
-fn is_finished(resource: &Resource, object: &Value) -> bool {
+fn is_ready_for_removal(resource: &Resource, object: &Value) -> bool {
     let grace =
         meta::get(object, "deletionGracePeriodSeconds").and_then(Value::as_i64).unwrap_or(0);
-    let none = |list: Option<&Value>| list.and_then(Value::as_array).is_none_or(Vec::is_empty);
+    let is_empty = |list: Option<&Value>| list.and_then(Value::as_array).is_none_or(Vec::is_empty);
     grace == 0
-        && none(meta::get(object, "finalizers"))
-        && (resource.key != NAMESPACES || none(object.at("/spec/finalizers")))
+        && is_empty(meta::get(object, "finalizers"))
+        && (resource.key != NAMESPACES || is_empty(object.at("/spec/finalizers")))
 }

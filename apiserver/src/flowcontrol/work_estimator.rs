@@ -23,18 +23,22 @@ pub fn seats(info: &RequestInfo, storage: &Storage) -> u32 {
         .or_else(|| storage.caches.custom.find(group, version, plural));
     let objects =
         resource.and_then(|resource| storage.caches.of(resource)).map_or(0, |cache| cache.len());
-    let limit = if info.is_list_whole() { 0 } else { info.parameter("limit").parse().unwrap_or(0) };
-    let seats = of_list(objects, limit);
+    let limit = if info.ignores_limit() { 0 } else { info.parameter("limit").parse().unwrap_or(0) };
+    let seats = list_seats(objects, limit);
     // A list by name is a key lookup, whatever the collection size. Kubelets read their pods'
     // Secrets this way.
-    let has_place =
+    let is_scoped =
         !info.namespace.is_empty() || resource.is_some_and(|resource| !resource.key.namespaced);
-    if seats > 1 && has_place && !Attributes::of_request(info).name.is_empty() { 1 } else { seats }
+    if seats > 1 && is_scoped && !Attributes::from_request(info).name.is_empty() {
+        1
+    } else {
+        seats
+    }
 }
 
-fn of_list(objects: usize, limit: usize) -> u32 {
-    let looked_at = if limit == 0 { objects } else { objects.min(limit) };
-    let seats = looked_at.div_ceil(OBJECTS_PER_SEAT).clamp(1, SEATS_MAX);
+fn list_seats(objects: usize, limit: usize) -> u32 {
+    let scanned = if limit == 0 { objects } else { objects.min(limit) };
+    let seats = scanned.div_ceil(OBJECTS_PER_SEAT).clamp(1, SEATS_MAX);
     u32::try_from(seats).unwrap_or(1)
 }
 
@@ -48,7 +52,7 @@ mod tests {
     #[test]
     fn list_seats_grow_with_object_count() {
         let widths = [(0, 0), (100, 0), (101, 0), (5000, 0), (5000, 150)]
-            .map(|(objects, limit)| of_list(objects, limit));
+            .map(|(objects, limit)| list_seats(objects, limit));
         assert_eq!(widths, [1, 1, 2, 10, 2]);
     }
 
@@ -56,8 +60,8 @@ mod tests {
     async fn list_with_name_field_selector_takes_one_seat() {
         let handle = testing::server().await;
         let path = "/api/v1/namespaces/default/configmaps";
-        for number in 0..=OBJECTS_PER_SEAT {
-            let map = serde_json::json!({"metadata": {"name": format!("m{number}")}});
+        for index in 0..=OBJECTS_PER_SEAT {
+            let map = serde_json::json!({"metadata": {"name": format!("m{index}")}});
             testing::call(&handle, &UserInfo::apiserver(), Method::POST, path, &map).await;
         }
         let storage = &handle.server().storage;

@@ -26,7 +26,7 @@ pub type Conversion = BoxFuture<'static, ConversionResult>;
 
 /// The conversions of one object, at most one per served version.
 #[derive(Debug, Default)]
-pub struct Versions(Mutex<Vec<Entry>>);
+pub struct ConversionCache(Mutex<Vec<Entry>>);
 
 /// The cache entry for one version.
 #[derive(Debug)]
@@ -45,53 +45,58 @@ enum State {
 }
 
 impl Entry {
-    fn is(&self, served: &Served) -> bool {
+    fn is_for(&self, served: &Served) -> bool {
         std::ptr::addr_eq(self.versions.as_ptr(), Arc::as_ptr(&served.definition.versions))
             && *self.name == *served.version().name
     }
 }
 
-fn set(known: &mut Vec<Entry>, served: &Served, state: State) {
-    known.retain(|known| known.versions.strong_count() > 0 && !known.is(served));
+fn set_entry(entries: &mut Vec<Entry>, served: &Served, state: State) {
+    entries.retain(|entries| entries.versions.strong_count() > 0 && !entries.is_for(served));
     let versions = Arc::downgrade(&served.definition.versions);
-    known.push(Entry { versions, name: served.version().name.as_str().into(), state });
+    entries.push(Entry { versions, name: served.version().name.as_str().into(), state });
 }
 
-impl Versions {
+impl ConversionCache {
     /// Returns the cached conversion to a version.
     pub fn get(&self, served: &Served) -> Option<Arc<CachedObject>> {
-        let known = self.0.lock();
-        known.iter().find(|known| known.is(served)).and_then(|known| match &known.state {
-            State::Converted(object) => Some(Arc::clone(object)),
-            State::InFlight(_) => None,
+        let entries = self.0.lock();
+        entries.iter().find(|entries| entries.is_for(served)).and_then(|entries| {
+            match &entries.state {
+                State::Converted(object) => Some(Arc::clone(object)),
+                State::InFlight(_) => None,
+            }
         })
     }
 
     /// Caches the conversion to a version.
-    pub fn keep(&self, served: &Served, object: Arc<CachedObject>) {
-        set(&mut self.0.lock(), served, State::Converted(object));
+    pub fn insert(&self, served: &Served, object: Arc<CachedObject>) {
+        set_entry(&mut self.0.lock(), served, State::Converted(object));
     }
 
-    /// Returns the cached conversion, joins one in flight, or starts one with `ask`.
+    /// Returns the cached conversion, joins one in flight, or starts one with `convert`.
     pub async fn get_or_convert(
         &self,
         served: &Served,
-        ask: impl FnOnce() -> Conversion,
+        convert: impl FnOnce() -> Conversion,
     ) -> ConversionResult {
         let request = {
-            let mut known = self.0.lock();
-            let under_way =
-                match known.iter().find(|known| known.is(served)).map(|known| &known.state) {
-                    Some(State::Converted(object)) => return Ok(Arc::clone(object)),
-                    Some(State::InFlight(request)) => {
-                        request.upgrade().filter(|request| request.peek().is_none())
-                    }
-                    None => None,
-                };
-            under_way.unwrap_or_else(|| {
-                let request: Shared<Conversion> = ask().shared();
+            let mut entries = self.0.lock();
+            let pending = match entries
+                .iter()
+                .find(|entries| entries.is_for(served))
+                .map(|entries| &entries.state)
+            {
+                Some(State::Converted(object)) => return Ok(Arc::clone(object)),
+                Some(State::InFlight(request)) => {
+                    request.upgrade().filter(|request| request.peek().is_none())
+                }
+                None => None,
+            };
+            pending.unwrap_or_else(|| {
+                let request: Shared<Conversion> = convert().shared();
                 if let Some(in_flight) = request.downgrade() {
-                    set(&mut known, served, State::InFlight(in_flight));
+                    set_entry(&mut entries, served, State::InFlight(in_flight));
                 }
                 request
             })

@@ -24,15 +24,15 @@ pub fn options(kind: &str, info: &RequestInfo) -> Result<Value, Status> {
                 options["container"] = json!(info.parameter("container"));
             }
             if kind == "PodExecOptions" {
-                let words: Vec<&str> = info.every("command").collect();
-                options["command"] = if words.is_empty() { Value::Null } else { json!(words) };
+                let command: Vec<&str> = info.every("command").collect();
+                options["command"] = if command.is_empty() { Value::Null } else { json!(command) };
             }
         }
         "PodPortForwardOptions" => {
             let ports = info
                 .every("ports")
                 .flat_map(|ports| ports.split(','))
-                .map(port)
+                .map(parse_port)
                 .collect::<Result<Vec<_>, _>>()?;
             if !ports.is_empty() {
                 options["ports"] = json!(ports);
@@ -50,11 +50,11 @@ pub fn options(kind: &str, info: &RequestInfo) -> Result<Value, Status> {
     Ok(options)
 }
 
-fn port(text: &str) -> Result<u16, Status> {
-    let why = || {
+fn parse_port(text: &str) -> Result<u16, Status> {
+    let message = || {
         format!("cannot convert to []int32: strconv.ParseUint: parsing {text:?}: invalid syntax")
     };
-    text.parse().map_err(|_| Status::bad_request(why()))
+    text.parse().map_err(|_| Status::bad_request(message()))
 }
 
 #[cfg(test)]
@@ -94,9 +94,9 @@ mod tests {
                 &format!("/api/v1/namespaces/a/pods/b/{path}").parse().unwrap(),
             );
             let mut options = options(kind, &info).unwrap();
-            let named = options.as_object_mut().unwrap();
+            let fields = options.as_object_mut().unwrap();
             assert_eq!(
-                (named.remove("kind"), named.remove("apiVersion")),
+                (fields.remove("kind"), fields.remove("apiVersion")),
                 (Some(json!(kind)), Some(json!("v1")))
             );
             assert_eq!(options, expected, "{path}");

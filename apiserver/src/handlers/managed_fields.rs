@@ -12,11 +12,11 @@ use kontiki_api::{
 };
 use serde_json::Value;
 
-use super::write::Part;
+use super::write::WriteTarget;
 
 /// Records `manager` as the owner of a new object's submitted and defaulted fields. Returns the
 /// validation errors of any submitted `managedFields`.
-pub fn created(
+pub fn record_create(
     resource: &Resource,
     object: &mut Value,
     manager: &str,
@@ -24,11 +24,12 @@ pub fn created(
 ) -> Vec<FieldError> {
     let api_version = resource.key.api_version();
     let writer = Writer { manager, api_version: &api_version, subresource: "", now };
-    let ignored = ignored(resource, Part::Main).union(&placeholder_labels(resource, object));
+    let ignored =
+        ignored_fields(resource, WriteTarget::Main).union(&placeholder_labels(resource, object));
     if let Some(served) = resource.strategy.custom() {
-        served.owned(|owned| managed::created(owned, object, &ignored, &writer))
+        served.owned(|schema| managed::created(schema, object, &ignored, &writer))
     } else if let Some(type_) = resource.type_() {
-        in_written_version(resource, object, |object| {
+        with_request_version(resource, object, |object| {
             managed::created(&Owned::of(type_), object, &ignored, &writer)
         })
     } else {
@@ -36,41 +37,42 @@ pub fn created(
     }
 }
 
-/// Runs `note` on the object converted to the request's version, then copies the resulting
+/// Runs `record` on the object converted to the request's version, then copies the resulting
 /// `managedFields` back.
-fn in_written_version<R>(
+fn with_request_version<R>(
     resource: &Resource,
     object: &mut Value,
-    note: impl FnOnce(&mut Value) -> R,
+    record: impl FnOnce(&mut Value) -> R,
 ) -> R {
     if resource.conversion.is_none() {
-        return note(object);
+        return record(object);
     }
     let mut served = resource.to_served(object.clone());
-    let noted = note(&mut served);
+    let result = record(&mut served);
     meta::copy(object, &served, "managedFields");
-    noted
+    result
 }
 
 /// Records `manager` as the owner of the fields that an update changes, including defaulted ones.
 /// Returns the validation errors of any submitted `managedFields`.
-pub fn updated(
+pub fn record_update(
     resource: &Resource,
-    part: Part,
+    target: WriteTarget,
     old: &Value,
     new: &mut Value,
     manager: &str,
     now: Timestamp,
 ) -> Vec<FieldError> {
     let api_version = resource.key.api_version();
-    let writer = Writer { manager, api_version: &api_version, subresource: part.name(), now };
-    let ignored = ignored(resource, part);
+    let writer = Writer { manager, api_version: &api_version, subresource: target.name(), now };
+    let ignored = ignored_fields(resource, target);
     if let Some(served) = resource.strategy.custom() {
-        served.owned(|owned| managed::update(owned, &Defined(&served), old, new, &ignored, &writer))
+        served
+            .owned(|schema| managed::update(schema, &Defined(&served), old, new, &ignored, &writer))
     } else if let Some(type_) = resource.type_() {
         let live = resource.as_served(old);
         let versions = BuiltIn(resource);
-        in_written_version(resource, new, |new| {
+        with_request_version(resource, new, |new| {
             managed::update(&Owned::of(type_), &versions, &live, new, &ignored, &writer)
         })
     } else {
@@ -80,7 +82,7 @@ pub fn updated(
 
 /// Metadata fields that a status update does not write; none for most kinds. `.` means all
 /// metadata.
-fn metadata_beside_status(kind: &str) -> &'static [&'static str] {
+fn metadata_ignored_by_status(kind: &str) -> &'static [&'static str] {
     match kind {
         "Deployment" => &["labels"],
         "Pod" => &["deletionTimestamp", "ownerReferences"],
@@ -110,12 +112,12 @@ fn placeholder_labels(resource: &Resource, object: &Value) -> FieldSet {
         return FieldSet::default();
     }
     let labels = meta::get(object, "labels");
-    let is_awaited = |label: &&str| {
+    let is_placeholder = |label: &&str| {
         labels.and_then(|labels| labels.get(*label)).is_some_and(|value| value == "")
     };
     let paths: Vec<_> = GENERATED_LABELS
         .iter()
-        .filter(|label| is_awaited(label))
+        .filter(|label| is_placeholder(label))
         .map(|label| ["metadata", "labels", *label])
         .collect();
     FieldSet::of(&paths.iter().map(<[_; 3]>::as_slice).collect::<Vec<_>>())
@@ -123,23 +125,27 @@ fn placeholder_labels(resource: &Resource, object: &Value) -> FieldSet {
 
 /// The fields that an endpoint never writes, whatever the request contains.
 #[must_use]
-pub fn ignored(resource: &Resource, part: Part) -> FieldSet {
-    match part {
+pub fn ignored_fields(resource: &Resource, target: WriteTarget) -> FieldSet {
+    match target {
         // The spec of a CertificateSigningRequest is immutable.
-        Part::Main if resource.key.kind == "CertificateSigningRequest" => {
+        WriteTarget::Main if resource.key.kind == "CertificateSigningRequest" => {
             FieldSet::of(&[&["spec"], &["status"]])
         }
-        Part::Main | Part::Finalize if resource.subresource("status").is_some() => {
+        WriteTarget::Main | WriteTarget::Finalize if resource.subresource("status").is_some() => {
             FieldSet::of(&[&["status"]])
         }
-        Part::Named("approval") => FieldSet::of(&[&["spec"], &["status", "certificate"]]),
-        Part::Main | Part::Finalize | Part::Named(_) => FieldSet::default(),
-        Part::Status => {
+        WriteTarget::Subresource("approval") => {
+            FieldSet::of(&[&["spec"], &["status", "certificate"]])
+        }
+        WriteTarget::Main | WriteTarget::Finalize | WriteTarget::Subresource(_) => {
+            FieldSet::default()
+        }
+        WriteTarget::Status => {
             if let Some(served) = resource.strategy.custom() {
                 return served.fields_beside_status();
             }
             let fields = resource.type_().map(|type_| type_.fields.as_slice()).unwrap_or_default();
-            let metadata = metadata_beside_status(resource.key.kind);
+            let metadata = metadata_ignored_by_status(resource.key.kind);
             let others = fields
                 .iter()
                 .map(|field| field.name)

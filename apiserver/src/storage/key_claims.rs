@@ -11,23 +11,23 @@ use kontiki_proto::etcdserverpb as pb;
 
 use super::{
     Storage, keys,
-    write::{compare, delete, get, is_absent, pair, put},
+    write::{compare, delete, get, is_absent, put, range_key_value},
 };
 use crate::addresses::AllocationError;
 
-/// Maximum number of guard writes in one operation list of a transaction.
-const WRITES_AT_ONCE: usize = 64;
+/// Maximum number of claimed or released keys in one operation list of a transaction.
+const WRITES_PER_TXN_MAX: usize = 64;
 
 /// The keys that one write claims and releases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Guard {
+pub struct KeyClaims {
     /// Keys to claim. They must not exist yet.
-    pub take: Vec<Claim>,
+    pub acquire: Vec<Claim>,
     /// Keys to delete.
     pub release: Vec<String>,
-    /// The range read that showed the keys in `take` to be unallocated. Required for more than
-    /// [`Guard::UNSEEN_MAX`] keys.
-    pub seen: Option<Seen>,
+    /// The range read that showed the keys in `acquire` to be unallocated. Required for more than
+    /// [`KeyClaims::UNCHECKED_CLAIMS_MAX`] keys.
+    pub range_read: Option<RangeRead>,
 }
 
 /// A key to claim and the value to store under it.
@@ -36,26 +36,26 @@ pub struct Claim {
     pub key: String,
     pub value: Bytes,
     /// The error to report if the key is taken; `None` if another key can be allocated instead.
-    pub refusal: Option<AllocationError>,
+    pub conflict_error: Option<AllocationError>,
 }
 
 /// A prior read of all keys under a prefix. The write fails if a key was created under the prefix
 /// after the read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct RangeRead {
     pub prefix: &'static str,
     /// The store revision of the read.
     pub revision: i64,
 }
 
-impl Seen {
+impl RangeRead {
     fn no_new_keys(self) -> pb::Compare {
         let next = pb::compare::TargetUnion::CreateRevision(self.revision + 1);
-        let of_one = compare(self.prefix, pb::compare::CompareTarget::Create, next);
+        let single_key = compare(self.prefix, pb::compare::CompareTarget::Create, next);
         pb::Compare {
             result: pb::compare::CompareResult::Less as i32,
             range_end: keys::range_end(self.prefix),
-            ..of_one
+            ..single_key
         }
     }
 
@@ -71,73 +71,86 @@ impl Seen {
     }
 }
 
-impl Guard {
+impl KeyClaims {
     /// Maximum number of keys that a write can claim without a prior range read.
-    pub const UNSEEN_MAX: usize = 32;
+    pub const UNCHECKED_CLAIMS_MAX: usize = 32;
 
-    /// The claims that `seen` does not cover. Each needs its own comparison.
-    fn unseen(&self) -> impl Iterator<Item = &Claim> {
-        self.take
-            .iter()
-            .filter(|claim| !self.seen.is_some_and(|seen| claim.key.starts_with(seen.prefix)))
+    /// The claims that `range_read` does not cover. Each needs its own comparison.
+    fn unchecked_claims(&self) -> impl Iterator<Item = &Claim> {
+        self.acquire.iter().filter(|claim| {
+            !self.range_read.is_some_and(|range_read| claim.key.starts_with(range_read.prefix))
+        })
     }
 }
 
 impl Storage {
-    /// Adds the guard's comparisons and writes to a transaction. If a claim's value is an API
-    /// object, it is encrypted as configured for its resource.
-    pub(super) fn add_guard(
+    /// Adds the comparisons and writes of `key_claims` to a transaction. If a claim's value is an
+    /// API object, it is encrypted as configured for its resource.
+    pub(super) fn add_key_claims(
         &self,
         request: &mut pb::TxnRequest,
-        guard: &Guard,
+        key_claims: &KeyClaims,
     ) -> Result<(), Status> {
         request.compare.extend(
-            guard
-                .unseen()
+            key_claims
+                .unchecked_claims()
                 .map(|claim| is_absent(&claim.key))
-                .chain(guard.seen.map(Seen::no_new_keys)),
+                .chain(key_claims.range_read.map(RangeRead::no_new_keys)),
         );
-        let mut writes = Vec::with_capacity(guard.take.len() + guard.release.len());
-        for claim in &guard.take {
+        let mut writes = Vec::with_capacity(key_claims.acquire.len() + key_claims.release.len());
+        for claim in &key_claims.acquire {
             let value = match self.caches.resource_of(&claim.key) {
-                Some(resource) => self.seal(resource, &claim.key, claim.value.clone())?,
+                Some(resource) => self.encrypt(resource, &claim.key, claim.value.clone())?,
                 None => claim.value.clone(),
             };
             writes.push(put(&claim.key, value, 0));
         }
-        writes.extend(guard.release.iter().map(|key| delete(key)));
-        request.success.extend(bundled(writes));
+        writes.extend(key_claims.release.iter().map(|key| delete(key)));
+        request.success.extend(nest_writes(writes));
         Ok(())
     }
 }
 
 /// Splits writes into nested transactions if there are too many for one list.
-fn bundled(writes: Vec<pb::RequestOp>) -> Vec<pb::RequestOp> {
-    if writes.len() <= WRITES_AT_ONCE {
+fn nest_writes(writes: Vec<pb::RequestOp>) -> Vec<pb::RequestOp> {
+    if writes.len() <= WRITES_PER_TXN_MAX {
         return writes;
     }
-    let within = |some: &[pb::RequestOp]| {
-        let inner = pb::TxnRequest { success: some.to_vec(), ..pb::TxnRequest::default() };
+    let nested = |batch: &[pb::RequestOp]| {
+        let inner = pb::TxnRequest { success: batch.to_vec(), ..pb::TxnRequest::default() };
         pb::RequestOp { request: Some(pb::request_op::Request::RequestTxn(inner)) }
     };
-    writes.chunks(WRITES_AT_ONCE).map(within).collect()
+    writes.chunks(WRITES_PER_TXN_MAX).map(nested).collect()
 }
 
 /// Makes the transaction's failure branch read the object and any keys that conflict with its
 /// claims.
-pub(super) fn read_conflicts_on_failure(request: &mut pb::TxnRequest, key: &str, guard: &Guard) {
+pub(super) fn read_conflicts_on_failure(
+    request: &mut pb::TxnRequest,
+    key: &str,
+    key_claims: &KeyClaims,
+) {
     request.failure.push(get(key));
     request.failure.extend(
-        guard.unseen().map(|claim| get(&claim.key)).chain(guard.seen.map(Seen::read_new_key)),
+        key_claims
+            .unchecked_claims()
+            .map(|claim| get(&claim.key))
+            .chain(key_claims.range_read.map(RangeRead::read_new_key)),
     );
 }
 
 /// Returns the errors for claimed keys that already exist, based on the reads that
 /// [`read_conflicts_on_failure`] added.
-pub(super) fn refusals(answer: &pb::TxnResponse, guard: &Guard) -> Vec<AllocationError> {
-    let answers = answer.responses.iter().skip(1);
-    let taken = guard.unseen().zip(answers).filter(|(_, response)| pair(response).is_some());
-    taken.filter_map(|(claim, _)| claim.refusal.clone()).collect()
+pub(super) fn conflict_errors(
+    txn_response: &pb::TxnResponse,
+    key_claims: &KeyClaims,
+) -> Vec<AllocationError> {
+    let responses = txn_response.responses.iter().skip(1);
+    let conflicts = key_claims
+        .unchecked_claims()
+        .zip(responses)
+        .filter(|(_, response)| range_key_value(response).is_some());
+    conflicts.filter_map(|(claim, _)| claim.conflict_error.clone()).collect()
 }
 
 #[cfg(test)]
@@ -147,7 +160,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{storage::Written, testing};
+    use crate::{storage::WriteResult, testing};
 
     #[tokio::test]
     async fn claim_fails_if_a_key_was_created_after_the_range_read() {
@@ -160,19 +173,31 @@ mod tests {
                 "apiVersion": "v1",
                 "metadata": {"namespace": "default", "name": name},
             });
-            let claim = |number: usize| Claim {
-                key: format!("/registry/seats/{number}"),
+            let claim = |index: usize| Claim {
+                key: format!("/registry/seats/{index}"),
                 ..Claim::default()
             };
-            let seen = Some(Seen { prefix: "/registry/seats/", revision });
-            let guard = Guard { take: (0..200).map(claim).collect(), release: Vec::new(), seen };
+            let range_read = Some(RangeRead { prefix: "/registry/seats/", revision });
+            let key_claims = KeyClaims {
+                acquire: (0..200).map(claim).collect(),
+                release: Vec::new(),
+                range_read,
+            };
             storage
-                .create(resource, &storage.prepare(resource, object).await.unwrap(), &guard, &[])
+                .create(
+                    resource,
+                    &storage.prepare(resource, object).await.unwrap(),
+                    &key_claims,
+                    &[],
+                )
                 .await
                 .unwrap()
         };
-        let looked = storage.kv.read_index().await.unwrap();
-        assert!(matches!(create("first", looked).await, Some(Written::Stored(_))));
-        assert!(matches!(create("second", looked).await, Some(Written::Taken(_))));
+        let read_revision = storage.kv.read_index().await.unwrap();
+        assert!(matches!(create("first", read_revision).await, Some(WriteResult::Stored(_))));
+        assert!(matches!(
+            create("second", read_revision).await,
+            Some(WriteResult::AllocationConflict(_))
+        ));
     }
 }

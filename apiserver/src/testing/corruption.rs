@@ -6,18 +6,18 @@ use proptest::{
 };
 
 /// Maximum length of a removed or inserted chunk.
-const PIECE_MAX: usize = 24;
+const CHUNK_BYTES_MAX: usize = 24;
 
 /// Returns `count` deterministic copies with one to three corruptions each. All differ from
 /// `valid`.
-pub fn damaged(valid: &[u8], count: usize) -> Vec<Vec<u8>> {
-    let injuries = vec((0..8_u8, any::<Index>(), any::<Index>(), any::<u8>()), 1..4);
+pub fn corrupted_copies(valid: &[u8], count: usize) -> Vec<Vec<u8>> {
+    let corruptions = vec((0..8_u8, any::<Index>(), any::<Index>(), any::<u8>()), 1..4);
     let mut runner = TestRunner::deterministic();
     let copy = || {
         let mut bytes = valid.to_vec();
-        for (kind, at, from, byte) in injuries.new_tree(&mut runner).unwrap().current() {
+        for (kind, at, from, byte) in corruptions.new_tree(&mut runner).unwrap().current() {
             let at = at.index(bytes.len() + 1);
-            let length = 1 + usize::from(byte) % PIECE_MAX;
+            let length = 1 + usize::from(byte) % CHUNK_BYTES_MAX;
             let mut rest = bytes.split_off(at);
             match (kind, rest.first().copied()) {
                 (0..=2, Some(first)) => rest[0] = first ^ (1 << (byte % 8)),

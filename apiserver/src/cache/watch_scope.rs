@@ -24,11 +24,11 @@ use super::{labels, object::CachedObject, resource::Change};
 use crate::storage::keys;
 
 /// Sentinel position that lies outside every window.
-const LOST: u64 = u64::MAX;
+const INVALID_POSITION: u64 = u64::MAX;
 
 /// The scope of a watch or list: a superset of the objects that its selectors match.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Interest {
+pub enum WatchScope {
     Everything,
     /// The objects of one namespace, identified by their key prefix.
     Namespace(String),
@@ -43,38 +43,39 @@ pub enum Interest {
     Routing,
 }
 
-impl Interest {
+impl WatchScope {
     /// Returns the narrowest indexed scope that contains every object the request selects.
     #[must_use]
-    pub fn of(
+    pub fn for_request(
         resource: &Resource,
         namespace: &str,
         selector: &LabelSelector,
         fields: &FieldSelector,
     ) -> Self {
-        let whole = namespace.is_empty();
-        if let Some(name) =
-            fields.required("metadata.name").filter(|_| !whole || !resource.key.namespaced)
+        let is_all_namespaces = namespace.is_empty();
+        if let Some(id) = fields
+            .required("metadata.name")
+            .filter(|_| !is_all_namespaces || !resource.key.namespaced)
         {
-            return Self::Object(keys::object(resource, namespace, name));
+            return Self::Object(keys::object(resource, namespace, id));
         }
         let selectable = resource.stored().strategy.selectable_fields().iter().enumerate();
         let field =
             selectable.filter_map(|(index, path)| Some((index, fields.required(path)?))).next();
-        match (field, labels::named(selector).find(|(_, values)| values.len() == 1)) {
+        match (field, labels::in_requirements(selector).find(|(_, values)| values.len() == 1)) {
             (Some((index, value)), _) => Self::Field(index, value.to_owned()),
             (None, Some((label, values))) => Self::Label(labels::fingerprint(&[
                 if resource.key.namespaced { namespace } else { "" },
                 label,
                 &values[0],
             ])),
-            (None, None) if whole => Self::Everything,
+            (None, None) if is_all_namespaces => Self::Everything,
             (None, None) => Self::Namespace(keys::collection(resource, namespace)),
         }
     }
 
     /// Whether the object is in scope before or after the change.
-    pub(super) fn wants(&self, change: &Change) -> bool {
+    pub(super) fn matches(&self, change: &Change) -> bool {
         let (new, old) = change.states();
         let Some(object) = new.or(old) else { return false };
         match self {
@@ -86,7 +87,7 @@ impl Interest {
                 .into_iter()
                 .flatten()
                 .any(|state| state.fields.get(*index) == Some(value.as_str())),
-            Self::Label(wanted) => fingerprints(change).contains(wanted),
+            Self::Label(fingerprint) => fingerprints(change).contains(fingerprint),
         }
     }
 }
@@ -95,7 +96,7 @@ impl Interest {
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     positions: Mutex<VecDeque<u64>>,
-    filled: Notify,
+    not_empty: Notify,
 }
 
 impl Queue {
@@ -111,16 +112,16 @@ impl Queue {
         }
         positions.push_back(position);
         drop(positions);
-        self.filled.notify_one();
+        self.not_empty.notify_one();
     }
 
     /// Discards the pending positions, so that the watcher's next read fails with `TooOld`.
     fn invalidate(&self) {
         let mut positions = self.positions.lock();
         positions.clear();
-        positions.push_back(LOST);
+        positions.push_back(INVALID_POSITION);
         drop(positions);
-        self.filled.notify_one();
+        self.not_empty.notify_one();
     }
 
     pub(super) fn take(&self, limit: usize) -> Vec<u64> {
@@ -129,16 +130,16 @@ impl Queue {
         positions.drain(..count).collect()
     }
 
-    /// Pops the next position if `wanted` maps it to `Some`.
-    pub(super) fn take_if<T>(&self, wanted: impl FnOnce(u64) -> Option<T>) -> Option<T> {
+    /// Pops the next position if `select` maps it to `Some`.
+    pub(super) fn take_if<T>(&self, select: impl FnOnce(u64) -> Option<T>) -> Option<T> {
         let mut positions = self.positions.lock();
-        let taken = wanted(*positions.front()?)?;
+        let selected = select(*positions.front()?)?;
         positions.pop_front();
-        Some(taken)
+        Some(selected)
     }
 
-    pub(super) async fn filled(&self) {
-        self.filled.notified().await;
+    pub(super) async fn wait_for_events(&self) {
+        self.not_empty.notified().await;
     }
 }
 
@@ -146,40 +147,42 @@ type Queues = HashMap<u64, Arc<Queue>>;
 
 /// The watchers of one resource, indexed by scope.
 #[derive(Debug, Default)]
-pub(super) struct Interests {
-    watchers: RwLock<HashMap<Interest, Queues>>,
+pub(super) struct WatcherIndex {
+    watchers: RwLock<HashMap<WatchScope, Queues>>,
     /// Watcher count per selectable field, so that dispatch skips unwatched fields.
-    fields: RwLock<HashMap<usize, usize>>,
+    field_watcher_counts: RwLock<HashMap<usize, usize>>,
     /// Number of label watchers. Dispatch skips label matching if there are none.
-    labels: AtomicUsize,
-    next: AtomicU64,
-    touched: AtomicU64,
+    label_watcher_count: AtomicUsize,
+    next_id: AtomicU64,
+    notification_count: AtomicU64,
 }
 
-impl Interests {
-    /// Adds a watcher and returns its ID for [`Interests::remove`].
-    pub(super) fn add(&self, interest: &Interest, queue: &Arc<Queue>) -> u64 {
-        let name = self.next.fetch_add(1, Ordering::Relaxed);
-        if let Interest::Field(index, _) = interest {
-            *self.fields.write().entry(*index).or_default() += 1;
+impl WatcherIndex {
+    /// Adds a watcher and returns its ID for [`WatcherIndex::remove`].
+    pub(super) fn add(&self, scope: &WatchScope, queue: &Arc<Queue>) -> u64 {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        if let WatchScope::Field(index, _) = scope {
+            *self.field_watcher_counts.write().entry(*index).or_default() += 1;
         }
-        self.labels.fetch_add(matches!(interest, Interest::Label(_)).into(), Ordering::Relaxed);
-        self.watchers.write().entry(interest.clone()).or_default().insert(name, Arc::clone(queue));
-        name
+        self.label_watcher_count
+            .fetch_add(matches!(scope, WatchScope::Label(_)).into(), Ordering::Relaxed);
+        self.watchers.write().entry(scope.clone()).or_default().insert(id, Arc::clone(queue));
+        id
     }
 
-    pub(super) fn remove(&self, interest: &Interest, name: u64) {
+    pub(super) fn remove(&self, scope: &WatchScope, id: u64) {
         let mut watchers = self.watchers.write();
-        if let Some(queues) = watchers.get_mut(interest) {
-            queues.remove(&name);
+        if let Some(queues) = watchers.get_mut(scope) {
+            queues.remove(&id);
             if queues.is_empty() {
-                watchers.remove(interest);
+                watchers.remove(scope);
             }
         }
         drop(watchers);
-        self.labels.fetch_sub(matches!(interest, Interest::Label(_)).into(), Ordering::Relaxed);
-        if let Interest::Field(index, _) = interest {
-            let mut fields = self.fields.write();
+        self.label_watcher_count
+            .fetch_sub(matches!(scope, WatchScope::Label(_)).into(), Ordering::Relaxed);
+        if let WatchScope::Field(index, _) = scope {
+            let mut fields = self.field_watcher_counts.write();
             if let Some(count) = fields.get_mut(index) {
                 *count -= 1;
                 if *count == 0 {
@@ -190,8 +193,8 @@ impl Interests {
     }
 
     /// Number of watchers with exactly this scope.
-    pub(super) fn watcher_count(&self, interest: &Interest) -> usize {
-        self.watchers.read().get(interest).map_or(0, HashMap::len)
+    pub(super) fn watcher_count(&self, scope: &WatchScope) -> usize {
+        self.watchers.read().get(scope).map_or(0, HashMap::len)
     }
 
     /// Queues an event's position for each interested watcher.
@@ -202,69 +205,69 @@ impl Interests {
         if watchers.is_empty() {
             return;
         }
-        let tell = |interest: &Interest| {
-            for queue in watchers.get(interest).into_iter().flat_map(HashMap::values) {
-                self.touched.fetch_add(1, Ordering::Relaxed);
+        let notify_watchers = |scope: &WatchScope| {
+            for queue in watchers.get(scope).into_iter().flat_map(HashMap::values) {
+                self.notification_count.fetch_add(1, Ordering::Relaxed);
                 queue.push(position, limit);
             }
         };
-        tell(&Interest::Everything);
-        if watchers.contains_key(&Interest::Routing) && change.affects_routing() {
-            tell(&Interest::Routing);
+        notify_watchers(&WatchScope::Everything);
+        if watchers.contains_key(&WatchScope::Routing) && change.affects_routing() {
+            notify_watchers(&WatchScope::Routing);
         }
-        tell(&Interest::Namespace(namespace_prefix(object).to_owned()));
-        tell(&Interest::Object(object.key.to_string()));
-        if self.labels.load(Ordering::Relaxed) > 0 {
+        notify_watchers(&WatchScope::Namespace(namespace_prefix(object).to_owned()));
+        notify_watchers(&WatchScope::Object(object.key.to_string()));
+        if self.label_watcher_count.load(Ordering::Relaxed) > 0 {
             fingerprints(change)
                 .into_iter()
-                .for_each(|fingerprint| tell(&Interest::Label(fingerprint)));
+                .for_each(|fingerprint| notify_watchers(&WatchScope::Label(fingerprint)));
         }
-        for index in self.fields.read().keys() {
+        for index in self.field_watcher_counts.read().keys() {
             let value = |state: Option<&Arc<CachedObject>>| {
                 state.and_then(|state| state.fields.get(*index)).map(|value| value.to_string())
             };
-            let now = value(new);
-            let before = value(old);
-            if before != now
-                && let Some(before) = before
+            let new_value = value(new);
+            let old_value = value(old);
+            if old_value != new_value
+                && let Some(old_value) = old_value
             {
-                tell(&Interest::Field(*index, before));
+                notify_watchers(&WatchScope::Field(*index, old_value));
             }
-            if let Some(now) = now {
-                tell(&Interest::Field(*index, now));
+            if let Some(new_value) = new_value {
+                notify_watchers(&WatchScope::Field(*index, new_value));
             }
         }
     }
 
     /// Invalidates the position of every watcher.
-    pub(super) fn lose(&self) {
+    pub(super) fn invalidate_all(&self) {
         for queue in self.watchers.read().values().flat_map(HashMap::values) {
             queue.invalidate();
         }
     }
 
     /// Total number of events queued for watchers.
-    pub(super) fn touched(&self) -> u64 {
-        self.touched.load(Ordering::Relaxed)
+    pub(super) fn notification_count(&self) -> u64 {
+        self.notification_count.load(Ordering::Relaxed)
     }
 }
 
-/// The distinct [`Interest::Label`] fingerprints that match a change.
+/// The distinct [`WatchScope::Label`] fingerprints that match a change.
 fn fingerprints(change: &Change) -> Vec<u64> {
     let (new, old) = change.states();
     let old = old.filter(|old| new.is_none_or(|new| new.header.labels != old.header.labels));
-    let mut all = Vec::new();
+    let mut result = Vec::new();
     for state in new.into_iter().chain(old) {
         for (label, value) in state.header.labels.iter() {
-            all.extend(
+            result.extend(
                 [state.namespace(), ""]
                     .map(|namespace| labels::fingerprint(&[namespace, label, value])),
             );
         }
     }
-    all.sort_unstable();
-    all.dedup();
-    all
+    result.sort_unstable();
+    result.dedup();
+    result
 }
 
 /// The object's key up to its name.
