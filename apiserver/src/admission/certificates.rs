@@ -109,14 +109,14 @@ fn validation_error(new: &Value, old: &Value) -> Option<FieldError> {
     if old.is_null() {
         let request = &new["spec"]["request"];
         let why = signing_request::verify(request.as_str().unwrap_or_default()).err()?;
-        return Some(FieldError::invalid("spec.request", request, why));
+        return Some(FieldError::invalid("spec.request", request, why.to_string()));
     }
     let certificate = text(new, "/status/certificate");
     if certificate.is_empty() || certificate == text(old, "/status/certificate") {
         return None;
     }
     let why = signing_request::check_certificates(certificate).err()?;
-    Some(FieldError::invalid("status.certificate", &json!("<certificate data>"), why))
+    Some(FieldError::invalid("status.certificate", &json!("<certificate data>"), why.to_string()))
 }
 
 /// Whether the user is authorized for `verb` on the signer, by its name or its `domain/*` wildcard.

@@ -15,6 +15,7 @@ use kontiki_api::{
     registry::{self, priority::Priority},
     resources::{API_SERVICES, ENDPOINT_SLICES, SERVICES},
 };
+use kontiki_backoff::Exponential;
 use prometheus_client::{
     metrics::{counter::Counter, family::Family},
     registry::Registry,
@@ -31,7 +32,7 @@ use super::{
 };
 use crate::{
     cache::ResourceCache,
-    outbound::{self, Target, tls},
+    outbound::{self, ConfigError, Target, tls},
     resource_metrics,
     service::Handle,
     storage::Storage,
@@ -39,8 +40,8 @@ use crate::{
 
 /// Probe interval for an available backend.
 const PERIOD: Duration = Duration::from_secs(30);
-/// Base delay after a failed probe; doubles with each failure, up to [`PERIOD`].
-const RETRY: Duration = Duration::from_millis(500);
+/// Delay after failed probes.
+const RETRY_BACKOFF: Exponential = Exponential::new(Duration::from_secs(1), PERIOD);
 /// Debounce delay for changes to Services and endpoints.
 const SETTLE: Duration = Duration::from_millis(50);
 
@@ -60,8 +61,8 @@ pub fn count(registry: &mut Registry) {
 /// Probe state of one aggregated API server.
 struct Watched {
     spec: Value,
-    target: Result<Target, String>,
-    tls: Result<Arc<ClientConfig>, String>,
+    target: Result<Target, ConfigError>,
+    tls: Result<Arc<ClientConfig>, ConfigError>,
     /// The Service or endpoint problem found by the last check, if any.
     obstacle: Option<Verdict>,
     documents: Arc<Documents>,
@@ -84,7 +85,7 @@ struct CheckResult {
 impl Watched {
     fn new(
         spec: Value,
-        target: Result<Target, String>,
+        target: Result<Target, ConfigError>,
         identity: Option<Arc<dyn ResolvesClientCert>>,
         now: Instant,
     ) -> Self {
@@ -127,11 +128,8 @@ impl Watched {
         }
         self.is_reached |= looked.verdict.is_available;
         self.failures = if looked.verdict.is_available { 0 } else { self.failures + 1 };
-        let wait = if self.failures == 0 {
-            PERIOD
-        } else {
-            RETRY.saturating_mul(1 << self.failures.min(10)).min(PERIOD)
-        };
+        let wait =
+            if self.failures == 0 { PERIOD } else { RETRY_BACKOFF.delay_after(self.failures) };
         self.due = now + wait.mul_f64(rand::random_range(0.8..1.2));
         match looked.documents {
             Some(documents) if documents != *self.documents => self.documents = Arc::new(documents),
@@ -158,7 +156,7 @@ async fn probe(
     name: String,
     spec: Value,
     target: Target,
-    tls: Result<Arc<ClientConfig>, String>,
+    tls: Result<Arc<ClientConfig>, ConfigError>,
     before: Arc<Documents>,
 ) -> CheckResult {
     let text = |field: &str| spec[field].as_str().unwrap_or_default().to_owned();
@@ -169,9 +167,10 @@ async fn probe(
         if let Some(obstacle) = obstacle(&storage, &target) {
             return Err(obstacle);
         }
-        let failed = |error: String| Verdict::failed("FailedDiscoveryCheck", error);
-        let tls = tls.map_err(failed)?;
-        let addresses = outbound::addresses(&storage, &target).await.map_err(failed)?;
+        let tls = tls.map_err(|error| Verdict::discovery_failed(&error.into()))?;
+        let addresses = outbound::addresses(&storage, &target)
+            .await
+            .map_err(|error| Verdict::discovery_failed(&error))?;
         let (address, list) = check::reach(&addresses, &target, &tls, &path).await?;
         Ok(documents::read(&address, &target, &tls, (&group, &version), &list, &before).await)
     };
@@ -268,7 +267,8 @@ impl Backends {
                 known.due = now;
             }
         }
-        (self.objects, self.is_stale) = (objects, true);
+        self.objects = objects;
+        self.is_stale = true;
     }
 
     /// Schedules an immediate probe for each backend whose Service or endpoint check has a
@@ -277,7 +277,8 @@ impl Backends {
         for known in self.watched.values_mut() {
             let found = known.target.as_ref().ok().and_then(|target| obstacle(storage, target));
             if found != known.obstacle {
-                (known.obstacle, known.due) = (found, now);
+                known.obstacle = found;
+                known.due = now;
             }
         }
     }
@@ -371,6 +372,8 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
     use http::Method;
     use serde_json::json;
 
@@ -409,7 +412,15 @@ mod tests {
         let target = Target::of_api_service(&earlier).unwrap().unwrap();
         let storage = handle.server().storage.clone();
         let spec = earlier["spec"].clone();
-        probe(storage, name.to_owned(), spec, target, Err(String::new()), Arc::default()).await;
+        probe(
+            storage,
+            name.to_owned(),
+            spec,
+            target,
+            Err(ConfigError::CaBundleNotBase64),
+            Arc::default(),
+        )
+        .await;
         assert_eq!(reported().await, before);
     }
 
@@ -426,8 +437,7 @@ mod tests {
             "status": { "conditions": [{ "type": "Available", "status": "True" }] },
         });
         let now = Instant::now();
-        let target =
-            Target::of_api_service(&found_by_another).unwrap_or_else(|| Err(String::new()));
+        let target = Target::of_api_service(&found_by_another).unwrap();
         let services = BTreeMap::from([("v1.g".to_owned(), found_by_another)]);
         let mut watched =
             HashMap::from([("v1.g".to_owned(), Watched::new(spec.clone(), target, None, now))]);
@@ -445,8 +455,8 @@ mod tests {
             known.record_result(looked, now);
         }
         assert!(is_open(&watched));
-        let again =
-            Watched::new(json!({}), Err(String::new()), None, now).after(watched.remove("v1.g"));
+        let again = Watched::new(json!({}), Err(ConfigError::CaBundleNotBase64), None, now)
+            .after(watched.remove("v1.g"));
         assert!(
             again.is_reached && again.documents.is_current,
             "a spec change preserves the probe state and documents"

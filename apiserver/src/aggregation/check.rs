@@ -3,6 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use anyhow::{Context, anyhow};
 use bytes::Bytes;
 use http::{Method, Request, header};
 use http_body_util::Full;
@@ -43,6 +44,11 @@ impl Verdict {
 
     pub fn failed(reason: &'static str, message: String) -> Self {
         Self { is_available: false, reason, message }
+    }
+
+    /// The condition of a backend whose discovery document cannot be fetched.
+    pub fn discovery_failed(error: &anyhow::Error) -> Self {
+        Self::failed("FailedDiscoveryCheck", format!("{error:#}"))
     }
 }
 
@@ -96,9 +102,9 @@ pub async fn fetch(
     tls: Arc<ClientConfig>,
     path: &str,
     accept: &str,
-) -> Result<Answer, String> {
+) -> anyhow::Result<Answer> {
     let request = Request::builder().method(Method::GET).uri(path).header(header::ACCEPT, accept);
-    let mut request = request.body(Full::new(Bytes::new())).map_err(|error| error.to_string())?;
+    let mut request = request.body(Full::new(Bytes::new())).map_err(anyhow::Error::msg)?;
     forward::set_user_headers(request.headers_mut(), &UserInfo::aggregator())?;
     outbound::exchange(address, target, tls, request, DEADLINE).await
 }
@@ -117,13 +123,12 @@ pub async fn reach(
             let answer =
                 fetch(address, target, Arc::clone(tls), &format!("/{path}"), "application/json")
                     .await;
-            let answer = answer.map_err(|error| {
-                format!("failing or missing response from {url}: Get {url:?}: {error}")
-            })?;
+            let answer = answer
+                .with_context(|| format!("failing or missing response from {url}: Get {url:?}"))?;
             if (200..300).contains(&answer.code.as_u16()) {
                 return Ok((address.clone(), answer.body));
             }
-            Err(format!(
+            Err(anyhow!(
                 "failing or missing response from {url}: bad status from {url}: {}",
                 answer.code.as_u16()
             ))
@@ -131,7 +136,7 @@ pub async fn reach(
     });
     match futures::future::select_ok(calls).await {
         Ok((found, _)) => Ok(found),
-        Err(error) => Err(Verdict::failed("FailedDiscoveryCheck", error)),
+        Err(error) => Err(Verdict::discovery_failed(&error)),
     }
 }
 

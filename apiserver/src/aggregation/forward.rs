@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use anyhow::{Context, anyhow, bail};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::body::{Body as _, Incoming};
 use kontiki_api::{registry, status::Status};
@@ -77,7 +78,7 @@ async fn forward(
     }
     let tls = match &remote.tls {
         Ok(tls) => Arc::clone(tls),
-        Err(error) => return plain(StatusCode::INTERNAL_SERVER_ERROR, error.clone()),
+        Err(error) => return plain(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
     };
     let connections = &server.aggregator.connections;
     let addresses = connections
@@ -96,7 +97,7 @@ async fn forward(
         Err(error) => {
             return plain(
                 StatusCode::SERVICE_UNAVAILABLE,
-                format!("error trying to reach service: {error}"),
+                format!("error trying to reach service: {error:#}"),
             );
         }
     };
@@ -119,7 +120,7 @@ async fn send(
     remote: &Remote,
     tls: Arc<ClientConfig>,
     mut request: Request<Outgoing>,
-) -> Result<Response<Incoming>, String> {
+) -> anyhow::Result<Response<Incoming>> {
     let target = &remote.target;
     request.headers_mut().insert(header::HOST, target.host_header()?);
     let first = addresses.first().map_or("", String::as_str);
@@ -137,10 +138,10 @@ async fn send(
             wait_while_reachable(first, answer).await
         };
         let answer = match answer {
-            None if again.is_some() => Err((again, LOST.to_owned())),
+            None if again.is_some() => Err((again, anyhow!(LOST))),
             None => {
                 connections.mark_unresponsive(first);
-                Err((None, LOST.to_owned()))
+                Err((None, anyhow!(LOST)))
             }
             // The backend closed the connection. Retry if the request was not sent or is
             // idempotent.
@@ -161,7 +162,7 @@ async fn send(
     let (address, mut open) = connections.open(addresses, target, Some(tls)).await?;
     set_forwarded_headers(&mut request, &address);
     let answer =
-        wait_while_reachable(&address, open.sender.send_request(request)).await.ok_or(LOST)?;
+        wait_while_reachable(&address, open.sender.send_request(request)).await.context(LOST)?;
     let answer = answer.map_err(|error| outbound::transport_error(&error))?;
     if !is_alone {
         connections.keep_when_read(server.at(address), open);
@@ -217,7 +218,7 @@ fn set_forwarded_headers<B>(request: &mut Request<B>, address: &str) {
 ///
 /// # Errors
 /// A user attribute is not valid in a header. Omitting it would change the identity.
-pub fn set_user_headers(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), String> {
+pub fn set_user_headers(headers: &mut HeaderMap, user: &UserInfo) -> anyhow::Result<()> {
     let claimed: Vec<HeaderName> =
         headers.keys().filter(|name| name.as_str().starts_with(PREFIX)).cloned().collect();
     for name in claimed {
@@ -227,7 +228,7 @@ pub fn set_user_headers(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), 
         let (Ok(header), Ok(value)) =
             (HeaderName::from_bytes(name.as_bytes()), HeaderValue::from_bytes(value.as_bytes()))
         else {
-            return Err(format!("net/http: invalid header field value for {name:?}"));
+            bail!("net/http: invalid header field value for {name:?}");
         };
         headers.append(header, value);
         Ok(())
@@ -337,7 +338,7 @@ mod tests {
         let named =
             set_user_headers(&mut HeaderMap::new(), &UserInfo::authenticated("ann", ["a\nb"]));
         assert_eq!(
-            named.unwrap_err(),
+            named.unwrap_err().to_string(),
             "net/http: invalid header field value for \"X-Remote-Group\""
         );
     }

@@ -8,7 +8,7 @@ use rustls::ClientConfig;
 use serde_json::Value;
 
 use crate::{
-    outbound::{Connections, Target},
+    outbound::{ConfigError, Connections, Target},
     proxy::passthrough::Outgoing,
 };
 
@@ -53,7 +53,7 @@ pub enum Backend {
 pub struct Remote {
     pub target: Target,
     /// The TLS client configuration, or the error from building it.
-    pub tls: Result<Arc<ClientConfig>, String>,
+    pub tls: Result<Arc<ClientConfig>, ConfigError>,
     /// Whether the APIService is `Available` and this server has reached it.
     pub is_available: bool,
 }

@@ -42,7 +42,7 @@ pub async fn send(settings: Settings, mut events: mpsc::Receiver<Value>, errors:
         if let Err(error) = deliver(&settings, &list).await {
             errors.inc_by(count as u64);
             tracing::warn!(
-                error,
+                error = format!("{error:#}"),
                 count,
                 "dropped audit events: cannot deliver them to the webhook"
             );
@@ -50,12 +50,14 @@ pub async fn send(settings: Settings, mut events: mpsc::Receiver<Value>, errors:
     }
 }
 
-async fn deliver(settings: &Settings, list: &Value) -> Result<(), String> {
+async fn deliver(settings: &Settings, list: &Value) -> anyhow::Result<()> {
     let mut pause = settings.pause;
     for _ in 1..ATTEMPTS {
         match settings.server.post(list, DEADLINE).await {
             Ok(_) => return Ok(()),
-            Err(error) => tracing::debug!(error, "cannot send audit events; retrying"),
+            Err(error) => {
+                tracing::debug!(error = format!("{error:#}"), "cannot send audit events; retrying")
+            }
         }
         tokio::time::sleep(pause.mul_f64(rand::random_range(1.0..1.2))).await;
         pause = pause.mul_f64(1.5);

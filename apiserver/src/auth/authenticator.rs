@@ -188,8 +188,8 @@ impl Authenticator {
     /// Applies the server's authentication settings.
     #[must_use]
     pub fn with(mut self, settings: &Settings) -> Self {
-        (self.anonymous, self.bootstrap_tokens) =
-            (settings.anonymous.clone(), settings.bootstrap_tokens);
+        self.anonymous.clone_from(&settings.anonymous);
+        self.bootstrap_tokens = settings.bootstrap_tokens;
         self.has_controllers = settings.has_controllers;
         self.extended_token_life = settings.extended_token_life;
         self.former_issuers.clone_from(&settings.former_issuers);
@@ -408,7 +408,9 @@ impl Authenticator {
             .iter()
             .find(|former| **former == claims.iss)
             .unwrap_or(&self.issuer);
-        claims.check(issuer, audiences, now).map_err(TokenError::invalid)?;
+        claims
+            .check(issuer, audiences, now)
+            .map_err(|error| TokenError::invalid(error.to_string()))?;
         if self.is_reserved(&claims.sub) {
             return Err(TokenError::invalid(controllers::RESERVED));
         }

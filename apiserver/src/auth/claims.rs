@@ -58,6 +58,21 @@ pub struct Reference {
     pub uid: String,
 }
 
+/// The reason why a correctly signed token is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ClaimsError {
+    #[error("token has an unexpected issuer")]
+    UnexpectedIssuer,
+    #[error("service account token has expired")]
+    Expired,
+    #[error("service account token is not valid yet")]
+    NotValidYet,
+    #[error("token audiences do not match")]
+    AudienceMismatch,
+    #[error("token subject does not match its service account")]
+    SubjectMismatch,
+}
+
 impl Claims {
     /// Validates the issuer, validity period, audiences and subject.
     pub fn check(
@@ -65,27 +80,23 @@ impl Claims {
         issuer: &str,
         audiences: &[String],
         now: Timestamp,
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), ClaimsError> {
         let now = now.as_second();
         if self.iss != issuer {
-            return Err("token has an unexpected issuer");
+            return Err(ClaimsError::UnexpectedIssuer);
         }
         if now >= self.exp {
-            return Err("service account token has expired");
+            return Err(ClaimsError::Expired);
         }
         if now + AHEAD_SECONDS < self.nbf {
-            return Err("service account token is not valid yet");
+            return Err(ClaimsError::NotValidYet);
         }
         if !self.aud.iter().any(|own| audiences.contains(own)) {
-            return Err("token audiences do not match");
+            return Err(ClaimsError::AudienceMismatch);
         }
         let name =
             user::service_account_name(&self.bound.namespace, &self.bound.serviceaccount.name);
-        if self.sub != name {
-            Err("token subject does not match its service account")
-        } else {
-            Ok(())
-        }
+        if self.sub != name { Err(ClaimsError::SubjectMismatch) } else { Ok(()) }
     }
 
     /// The user that the token authenticates.

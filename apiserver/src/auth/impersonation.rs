@@ -50,6 +50,13 @@ pub struct Impersonation {
     extra: BTreeMap<String, Vec<String>>,
 }
 
+/// A requested attribute that constrained impersonation never allows.
+struct ForbiddenAttribute {
+    resource: &'static str,
+    name: &'static str,
+    reason: String,
+}
+
 impl Impersonation {
     /// Parses the headers; `None` if the request does not use impersonation.
     pub fn of(headers: &HeaderMap) -> Result<Option<Self>, Status> {
@@ -113,9 +120,10 @@ impl Impersonation {
                 // runs on.
                 needs.iter_mut().for_each(|need| need.name = "*".into());
             }
-            let flaw = self.forbidden_attribute().map(|(resource, name, why)| {
-                (need(&constraint, AUTHENTICATION, resource, name), why)
-            });
+            let flaw =
+                self.forbidden_attribute().map(|ForbiddenAttribute { resource, name, reason }| {
+                    (need(&constraint, AUTHENTICATION, resource, name), reason)
+                });
             if let Some((flawed, _)) = &flaw {
                 // Skip the permission checks from the forbidden attribute onward.
                 let end = needs
@@ -168,21 +176,21 @@ impl Impersonation {
         vec!["user-info"]
     }
 
-    /// The first attribute that constrained impersonation forbids, as (resource, name, reason).
-    fn forbidden_attribute(&self) -> Option<(&'static str, &'static str, String)> {
+    /// The first attribute that constrained impersonation forbids.
+    fn forbidden_attribute(&self) -> Option<ForbiddenAttribute> {
         if self.groups.iter().any(String::is_empty) {
-            return Some((
-                "groups",
-                "",
-                "impersonating the empty string group is not allowed".to_owned(),
-            ));
+            return Some(ForbiddenAttribute {
+                resource: "groups",
+                name: "",
+                reason: "impersonating the empty string group is not allowed".to_owned(),
+            });
         }
         if self.groups.iter().any(|group| group == user::GROUP_MASTERS) {
-            return Some((
-                "groups",
-                user::GROUP_MASTERS,
-                "impersonating the system:masters group is not allowed".to_owned(),
-            ));
+            return Some(ForbiddenAttribute {
+                resource: "groups",
+                name: user::GROUP_MASTERS,
+                reason: "impersonating the system:masters group is not allowed".to_owned(),
+            });
         }
         let flaw = |(key, values): (&String, &Vec<String>)| {
             if key.is_empty() {
@@ -201,7 +209,11 @@ impl Impersonation {
             is_empty
                 .then(|| "impersonating the empty string value in extra is not allowed".to_owned())
         };
-        self.extra.iter().find_map(flaw).map(|why| ("userextras", "", why))
+        self.extra.iter().find_map(flaw).map(|reason| ForbiddenAttribute {
+            resource: "userextras",
+            name: "",
+            reason,
+        })
     }
 
     fn node(&self) -> Option<&str> {

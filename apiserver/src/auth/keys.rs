@@ -66,6 +66,13 @@ enum Signing {
     Files(Reloading<Keys>),
 }
 
+/// The current verification keys.
+struct KeySet {
+    keys: Arc<Vec<PublicKey>>,
+    /// When an external signer's keys were fetched; `None` for local keys.
+    since: Option<Instant>,
+}
+
 /// Cached claims of the tokens verified with the key set that `since` identifies.
 #[derive(Default)]
 struct VerifiedTokens {
@@ -121,14 +128,13 @@ impl Keys {
         Ok(self)
     }
 
-    /// The verification keys and, for an external signer, the time they were fetched.
-    fn public(&self) -> (Arc<Vec<PublicKey>>, Option<Instant>) {
+    fn key_set(&self) -> KeySet {
         match &self.signing {
-            Signing::Local(_, public) => (Arc::clone(public), None),
-            Signing::Files(files) => files.recent().public(),
+            Signing::Local(_, public) => KeySet { keys: Arc::clone(public), since: None },
+            Signing::Files(files) => files.recent().key_set(),
             Signing::Elsewhere(signer) => {
                 let known = signer.known();
-                (known.keys, Some(known.since))
+                KeySet { keys: known.keys, since: Some(known.since) }
             }
         }
     }
@@ -149,10 +155,10 @@ impl Keys {
     ///
     /// # Errors
     /// Signing failed; the message matches kube-apiserver's.
-    pub async fn issue(&self, claims: &Claims) -> Result<String, String> {
+    pub async fn issue(&self, claims: &Claims) -> anyhow::Result<String> {
         match &self.signing {
             Signing::Local(..) | Signing::Files(_) => {
-                self.encode(claims).map_err(|error| error.to_string())
+                self.encode(claims).map_err(anyhow::Error::msg)
             }
             Signing::Elsewhere(signer) => signer.sign(claims).await,
         }
@@ -171,7 +177,7 @@ impl Keys {
     /// Verifies the signature of a legacy Secret-based token and returns its claims.
     #[must_use]
     pub fn verify_legacy(&self, token: &str) -> Option<LegacyClaims> {
-        decode(&self.public().0, token)
+        decode(&self.key_set().keys, token)
     }
 
     /// Checks the external signer for a token's unknown key ID. Returns true if it has the key, so
@@ -191,7 +197,7 @@ impl Keys {
 
     /// Hashes the IDs of the verification keys.
     pub fn hash_ids(&self, hasher: &mut impl Hasher) {
-        self.public().0.iter().for_each(|key| key.id.hash(hasher));
+        self.key_set().keys.iter().for_each(|key| key.id.hash(hasher));
     }
 
     /// Returns a token's claims if its signature is valid. Does not check the validity period,
@@ -205,7 +211,7 @@ impl Keys {
             return files.recent().verify(token);
         }
         let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
-        let (public, since) = self.public();
+        let KeySet { keys: public, since } = self.key_set();
         if let Some(claims) = self.verified.lock().of(since, &hash) {
             return Some(claims);
         }
@@ -221,7 +227,7 @@ impl Keys {
     /// The JSON web key set, as `/openid/v1/jwks` serves it.
     #[must_use]
     pub fn web_keys(&self) -> Value {
-        let (public, _) = self.public();
+        let public = self.key_set().keys;
         json!({
             "keys": public.iter()
                 .filter(|key| key.is_published)
@@ -296,7 +302,7 @@ pub(super) fn validation(algorithm: Algorithm) -> Validation {
 #[must_use]
 pub fn discovery_document(issuer: &str, keys_uri: &str, keys: &Keys) -> Value {
     let below = format!("{}/openid/v1/jwks", issuer.trim_end_matches('/'));
-    let (public, _) = keys.public();
+    let public = keys.key_set().keys;
     let published = public.iter().filter(|key| key.is_published);
     let algorithms: BTreeSet<&str> =
         published.filter_map(|key| key.web_key["alg"].as_str()).collect();
@@ -324,7 +330,8 @@ mod tests {
 
     #[test]
     fn verify_accepts_only_tokens_signed_by_own_key() {
-        let (keys, others) = (keys(), keys());
+        let others = keys();
+        let keys = keys();
         let claims = Claims { sub: "a".into(), ..Claims::default() };
         let token = keys.sign(&claims).unwrap();
         for _ in 0..2 {

@@ -14,6 +14,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use anyhow::{Context, anyhow, bail};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use kontiki_proto::{
     externaljwt::{self as pb, external_jwt_signer_client::ExternalJwtSignerClient},
@@ -64,7 +65,7 @@ pub struct CachedKeys {
 /// A failed key fetch.
 struct Failure {
     at: Instant,
-    why: String,
+    message: String,
 }
 
 #[derive(Deserialize)]
@@ -94,16 +95,17 @@ impl Signer {
     }
 
     /// Fetches the initial keys and returns the signer's maximum token lifetime.
-    pub async fn begin(&self, registry: &mut Registry) -> Result<Duration, String> {
+    pub async fn begin(&self, registry: &mut Registry) -> anyhow::Result<Duration> {
         self.metrics.register(registry);
         self.fetch(BEGIN_DEADLINE).await?;
         let ask = |mut client: Client| async move { client.metadata(pb::MetadataRequest {}).await };
         let answer = self.call("Metadata", DEADLINE, DEADLINE, ask).await;
-        let seconds =
-            answer.map_err(|status| plugin::error_message(&status))?.max_token_expiration_seconds;
+        let seconds = answer
+            .map_err(|status| anyhow!(plugin::error_message(&status)))?
+            .max_token_expiration_seconds;
         match u64::try_from(seconds) {
             Ok(life) if seconds >= LIFE_SECONDS_MIN => Ok(Duration::from_secs(life)),
-            _ => Err(format!(
+            _ => Err(anyhow!(
                 "max token life supported by external-jwt-signer ({seconds}s) is less than \
                  acceptable (min {LIFE_SECONDS_MIN}s)"
             )),
@@ -118,7 +120,7 @@ impl Signer {
             rest = match fetched {
                 Some(Err(error)) => {
                     tracing::warn!(
-                        error,
+                        error = format!("{error:#}"),
                         "cannot fetch keys from the external JWT signer; keeping the cached keys"
                     );
                     RETRY
@@ -154,9 +156,9 @@ impl Signer {
     ///
     /// # Errors
     /// The call fails or its response is invalid; the message matches kube-apiserver's.
-    pub async fn sign(&self, claims: &Claims) -> Result<String, String> {
+    pub async fn sign(&self, claims: &Claims) -> anyhow::Result<String> {
         let claims =
-            URL_SAFE_NO_PAD.encode(serde_json::to_vec(claims).map_err(|error| error.to_string())?);
+            URL_SAFE_NO_PAD.encode(serde_json::to_vec(claims).map_err(anyhow::Error::msg)?);
         let request = pb::SignJwtRequest { claims: claims.clone() };
         let ask = |mut client: Client| {
             let request = request.clone();
@@ -166,23 +168,22 @@ impl Signer {
         let code = answer.as_ref().err().map(|status| plugin::code_name(status.code()));
         let token = match answer {
             Ok(signed) => self.assembled(signed, &claims).await,
-            Err(status) => Err(format!("while signing jwt: {}", plugin::error_message(&status))),
+            Err(status) => Err(anyhow!("while signing jwt: {}", plugin::error_message(&status))),
         };
         self.metrics.signed(code.as_deref(), token.is_ok());
         token
     }
 
-    async fn assembled(&self, signed: pb::SignJwtResponse, claims: &str) -> Result<String, String> {
-        let id = check_header(&signed.header)
-            .map_err(|why| format!("while validating header: {why}"))?;
+    async fn assembled(&self, signed: pb::SignJwtResponse, claims: &str) -> anyhow::Result<String> {
+        let id = check_header(&signed.header).context("while validating header")?;
         if self.has(&id).await && self.find(&id, |key| key.is_published) == Some(false) {
-            return Err(format!(
+            bail!(
                 "while validating header: key used for signing JWT (kid: {id}) is excluded from \
                  OIDC discovery docs"
-            ));
+            );
         }
         if signed.signature.is_empty() {
-            return Err("empty signature returned".to_owned());
+            bail!("empty signature returned");
         }
         Ok(format!("{}.{claims}.{}", signed.header, signed.signature))
     }
@@ -190,24 +191,26 @@ impl Signer {
     /// Fetches the keys, or reuses the result of a concurrent fetch. After a failure, later fetches
     /// do not wait for an unavailable signer, because any client can trigger a fetch by sending a
     /// token with an unknown key ID.
-    async fn fetch(&self, deadline: Duration) -> Result<(), String> {
+    async fn fetch(&self, deadline: Duration) -> anyhow::Result<()> {
         let wanted = Instant::now();
         let mut failed = self.fetching.lock().await;
         if self.known.read().since > wanted {
             return Ok(());
         }
         let timeout = match &*failed {
-            Some(failure) if failure.at > wanted => return Err(failure.why.clone()),
+            Some(failure) if failure.at > wanted => bail!("{}", failure.message),
             Some(_) => Duration::ZERO,
             None => deadline,
         };
         let fetched = self.fetch_now(deadline, timeout).await;
-        *failed =
-            fetched.as_ref().err().map(|why| Failure { at: Instant::now(), why: why.clone() });
+        *failed = fetched
+            .as_ref()
+            .err()
+            .map(|error| Failure { at: Instant::now(), message: format!("{error:#}") });
         fetched
     }
 
-    async fn fetch_now(&self, deadline: Duration, timeout: Duration) -> Result<(), String> {
+    async fn fetch_now(&self, deadline: Duration, timeout: Duration) -> anyhow::Result<()> {
         let since = Instant::now();
         let ask =
             |mut client: Client| async move { client.fetch_keys(pb::FetchKeysRequest {}).await };
@@ -215,13 +218,14 @@ impl Signer {
         let code = answer.as_ref().err().map(|status| plugin::code_name(status.code()));
         let read = match answer {
             Ok(answer) => read(&answer, since),
-            Err(status) => Err(format!(
+            Err(status) => Err(anyhow!(
                 "while getting externally supported jwt signing keys: {}",
                 plugin::error_message(&status)
             )),
         };
         self.metrics.fetched(code.as_deref(), read.as_ref().ok().map(|(_, time)| *time));
-        *self.known.write() = read?.0;
+        let (keys, _) = read?;
+        *self.known.write() = keys;
         Ok(())
     }
 
@@ -253,22 +257,19 @@ impl Signer {
 }
 
 /// Validates an encoded JWT header and returns its key ID.
-fn check_header(text: &str) -> Result<String, String> {
-    let text = URL_SAFE_NO_PAD
-        .decode(text)
-        .map_err(|error| format!("while unwrapping header: {error}"))?;
-    let header: Header = serde_json::from_slice(&text)
-        .map_err(|error| format!("while parsing header JSON: {error}"))?;
+fn check_header(text: &str) -> anyhow::Result<String> {
+    let text = URL_SAFE_NO_PAD.decode(text).context("while unwrapping header")?;
+    let header: Header = serde_json::from_slice(&text).context("while parsing header JSON")?;
     match header {
-        Header { typ, .. } if typ != "JWT" => Err("bad type".to_owned()),
-        Header { kid, .. } if kid.is_empty() => Err("key id missing".to_owned()),
+        Header { typ, .. } if typ != "JWT" => Err(anyhow!("bad type")),
+        Header { kid, .. } if kid.is_empty() => Err(anyhow!("key id missing")),
         Header { kid, .. } if kid.len() > KEY_ID_BYTES_MAX => {
-            Err("key id longer than 1 kb".to_owned())
+            Err(anyhow!("key id longer than 1 kb"))
         }
         Header { alg, kid, .. } if ["RS256", "ES256", "ES384", "ES512"].contains(&alg.as_str()) => {
             Ok(kid)
         }
-        Header { alg, .. } => Err(format!("bad signing algorithm {alg:?}")),
+        Header { alg, .. } => Err(anyhow!("bad signing algorithm {alg:?}")),
     }
 }
 
@@ -276,26 +277,27 @@ fn check_header(text: &str) -> Result<String, String> {
 fn read(
     answer: &pb::FetchKeysResponse,
     since: Instant,
-) -> Result<(CachedKeys, SystemTime), String> {
+) -> anyhow::Result<(CachedKeys, SystemTime)> {
     let life = u64::try_from(answer.refresh_hint_seconds).ok().filter(|seconds| *seconds > 0);
-    let life = life
-        .ok_or_else(|| format!("found invalid refresh hint ({}s)", answer.refresh_hint_seconds))?;
+    let life = life.with_context(|| {
+        format!("found invalid refresh hint ({}s)", answer.refresh_hint_seconds)
+    })?;
     if answer.keys.is_empty() {
-        return Err("found no keys".to_owned());
+        bail!("found no keys");
     }
     let time = answer
         .data_timestamp
         .and_then(|time| SystemTime::try_from(time).ok())
-        .ok_or("invalid data timestamp")?;
+        .context("invalid data timestamp")?;
     let key = |key: &pb::Key| {
         if key.key_id.is_empty() || key.key_id.len() > KEY_ID_BYTES_MAX {
-            return Err(format!("found invalid public key id {:?}", key.key_id));
+            bail!("found invalid public key id {:?}", key.key_id);
         }
         let known = PublicKey::of_der(&key.key)
-            .map_err(|error| format!("while parsing external public keys: {error}"))?;
+            .map_err(|error| anyhow!("while parsing external public keys: {error}"))?;
         Ok(known.called(&key.key_id, !key.exclude_from_oidc_discovery))
     };
-    let keys = answer.keys.iter().map(key).collect::<Result<Vec<_>, String>>()?;
+    let keys = answer.keys.iter().map(key).collect::<anyhow::Result<Vec<_>>>()?;
     Ok((CachedKeys { keys: Arc::new(keys), since, life: Duration::from_secs(life) }, time))
 }
 

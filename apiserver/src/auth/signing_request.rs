@@ -40,26 +40,57 @@ pub struct SigningRequest {
     pub other_names: usize,
 }
 
-fn der(encoded: &str) -> Result<CertificateSigningRequestDer<'static>, &'static str> {
+/// An invalid `spec.request`. The messages are those of Go's parsers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CsrError {
+    #[error("the request is too large")]
+    TooLarge,
+    #[error("illegal base64 data")]
+    NotBase64,
+    #[error("PEM block type must be CERTIFICATE REQUEST")]
+    NotPem,
+    #[error("asn1: structure error")]
+    Malformed,
+    #[error("crypto/rsa: verification error")]
+    RsaSignature,
+    #[error("x509: ECDSA verification failure")]
+    EcdsaSignature,
+    #[error("x509: Ed25519 verification failure")]
+    Ed25519Signature,
+}
+
+/// An invalid `status.certificate`.
+#[derive(Debug, thiserror::Error)]
+pub enum CertificateError {
+    #[error("illegal base64 data")]
+    NotBase64,
+    /// Holds the label of the PEM block.
+    #[error("only CERTIFICATE PEM blocks are allowed, found {0:?}")]
+    UnexpectedBlock(String),
+    #[error("x509: malformed certificate")]
+    Malformed,
+    #[error("must contain at least one CERTIFICATE PEM block")]
+    Empty,
+}
+
+fn der(encoded: &str) -> Result<CertificateSigningRequestDer<'static>, CsrError> {
     if encoded.len() > BYTES_MAX {
-        return Err("the request is too large");
+        return Err(CsrError::TooLarge);
     }
-    let pem = BASE64_STANDARD.decode(encoded).map_err(|_| "illegal base64 data")?;
-    CertificateSigningRequestDer::from_pem_slice(&pem)
-        .map_err(|_| "PEM block type must be CERTIFICATE REQUEST")
+    let pem = BASE64_STANDARD.decode(encoded).map_err(|_| CsrError::NotBase64)?;
+    CertificateSigningRequestDer::from_pem_slice(&pem).map_err(|_| CsrError::NotPem)
 }
 
 /// Verifies the CSR's self-signature, which proves possession of the private key. Unsupported
 /// algorithms are left to the signer.
-pub fn verify(encoded: &str) -> Result<(), &'static str> {
+pub fn verify(encoded: &str) -> Result<(), CsrError> {
     let der = der(encoded)?;
-    let (_, parsed) =
-        X509CertificationRequest::from_der(&der).map_err(|_| "asn1: structure error")?;
+    let (_, parsed) = X509CertificationRequest::from_der(&der).map_err(|_| CsrError::Malformed)?;
     let failure = match parsed.certification_request_info.subject_pki.parsed() {
         Ok(PublicKey::RSA(key)) if !RSA_BITS.contains(&key.key_size()) => return Ok(()),
-        Ok(PublicKey::RSA(_)) => "crypto/rsa: verification error",
-        Ok(PublicKey::EC(_)) => "x509: ECDSA verification failure",
-        _ => "x509: Ed25519 verification failure",
+        Ok(PublicKey::RSA(_)) => CsrError::RsaSignature,
+        Ok(PublicKey::EC(_)) => CsrError::EcdsaSignature,
+        _ => CsrError::Ed25519Signature,
     };
     if let Err(X509Error::SignatureVerificationError) = parsed.verify_signature() {
         Err(failure)
@@ -69,26 +100,19 @@ pub fn verify(encoded: &str) -> Result<(), &'static str> {
 }
 
 /// Validates that `status.certificate` holds one or more PEM certificates and no other PEM blocks.
-pub fn check_certificates(encoded: &str) -> Result<(), String> {
-    let text = BASE64_STANDARD.decode(encoded).map_err(|_| "illegal base64 data")?;
+pub fn check_certificates(encoded: &str) -> Result<(), CertificateError> {
+    let text = BASE64_STANDARD.decode(encoded).map_err(|_| CertificateError::NotBase64)?;
     let mut found = 0;
     for block in Pem::iter_from_buffer(&text).filter_map(Result::ok) {
         if block.label != "CERTIFICATE" {
-            return Err(format!(
-                "only CERTIFICATE PEM blocks are allowed, found {:?}",
-                block.label
-            ));
+            return Err(CertificateError::UnexpectedBlock(block.label));
         }
         if X509Certificate::from_der(&block.contents).is_err() {
-            return Err("x509: malformed certificate".to_owned());
+            return Err(CertificateError::Malformed);
         }
         found += 1;
     }
-    if found == 0 {
-        Err("must contain at least one CERTIFICATE PEM block".to_owned())
-    } else {
-        Ok(())
-    }
+    if found == 0 { Err(CertificateError::Empty) } else { Ok(()) }
 }
 
 /// Decodes a subject attribute in any encoding that other parsers accept. A name skipped here would
@@ -107,10 +131,9 @@ fn text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
 }
 
 /// Parses a base64-encoded PEM CSR without verifying its signature.
-pub fn parse(encoded: &str) -> Result<SigningRequest, &'static str> {
+pub fn parse(encoded: &str) -> Result<SigningRequest, CsrError> {
     let der = der(encoded)?;
-    let (_, parsed) =
-        X509CertificationRequest::from_der(&der).map_err(|_| "asn1: structure error")?;
+    let (_, parsed) = X509CertificationRequest::from_der(&der).map_err(|_| CsrError::Malformed)?;
     let subject = &parsed.certification_request_info.subject;
     let mut request = SigningRequest {
         common_name: subject.iter_common_name().filter_map(text).last().unwrap_or_default(),
@@ -171,8 +194,11 @@ mod tests {
         let mut der = request.der().to_vec();
         assert_eq!(verify(&encoded(&der)), Ok(()));
         *der.last_mut().unwrap() ^= 1;
-        assert_eq!(verify(&encoded(&der)), Err("x509: ECDSA verification failure"));
-        assert_eq!(verify(&encoded(b"0")), Err("asn1: structure error"));
+        assert_eq!(
+            verify(&encoded(&der)).unwrap_err().to_string(),
+            "x509: ECDSA verification failure"
+        );
+        assert_eq!(verify(&encoded(b"0")).unwrap_err().to_string(), "asn1: structure error");
     }
 
     #[test]
@@ -180,7 +206,9 @@ mod tests {
         let key = KeyPair::generate().unwrap();
         let certificate =
             CertificateParams::new(Vec::new()).unwrap().self_signed(&key).unwrap().pem();
-        let error_of = |text: &str| check_certificates(&BASE64_STANDARD.encode(text)).err();
+        let error_of = |text: &str| {
+            check_certificates(&BASE64_STANDARD.encode(text)).err().map(|error| error.to_string())
+        };
         assert_eq!(error_of(&format!("# mine\n{certificate}{certificate}")), None);
         assert_eq!(
             error_of("x").as_deref(),
@@ -266,12 +294,13 @@ mod tests {
             forged[at] ^= 1;
             assert_eq!(
                 verify(&BASE64_STANDARD.encode(pem(REQUEST, &forged))),
-                Err("x509: ECDSA verification failure")
+                Err(CsrError::EcdsaSignature)
             );
         }
         let certificate = parameters.self_signed(&key).unwrap().der().to_vec();
         for encoded in damaged_blocks("CERTIFICATE", &certificate) {
             let Err(why) = check_certificates(&encoded) else { continue };
+            let why = why.to_string();
             assert!(
                 why.contains("CERTIFICATE PEM block") || why == "x509: malformed certificate",
                 "{why}"

@@ -81,15 +81,22 @@ pub fn shorten(request: &mut Value, longest: Duration) -> Option<String> {
     Some(format!("requested expiration of {wanted} seconds shortened to {longest} seconds"))
 }
 
-/// Issues a ServiceAccount token. Returns the TokenRequest with its status set, and the token's
-/// credential ID.
+/// The result of a TokenRequest.
+#[derive(Debug)]
+pub struct IssuedToken {
+    /// The TokenRequest with its status set.
+    pub response: Value,
+    pub credential_id: String,
+}
+
+/// Issues a ServiceAccount token.
 pub async fn answer(
     authenticator: &Authenticator,
     namespace: &str,
     name: &str,
     mut request: Value,
     now: Timestamp,
-) -> Result<(Value, String), Status> {
+) -> Result<IssuedToken, Status> {
     if authenticator.is_reserved(&user::service_account_name(namespace, name)) {
         return Err(Status::forbidden("", "serviceaccounts", name, controllers::RESERVED));
     }
@@ -145,7 +152,7 @@ pub async fn answer(
     };
     let token = authenticator.keys().issue(&claims).await;
     let token = token
-        .map_err(|error| Status::internal_error(format!("failed to generate token: {error}")))?;
+        .map_err(|error| Status::internal_error(format!("failed to generate token: {error:#}")))?;
     let expires = Timestamp::from_second(issued + seconds)
         .map_err(|error| Status::internal_error(error.to_string()))?;
     request["kind"] = json!(KIND);
@@ -159,7 +166,7 @@ pub async fn answer(
     request["spec"]["boundObjectRef"] =
         request["spec"].get("boundObjectRef").cloned().unwrap_or_default();
     request["status"] = json!({"token": token, "expirationTimestamp": format!("{expires:.0}")});
-    Ok((request, format!("JTI={}", claims.jti)))
+    Ok(IssuedToken { response: request, credential_id: format!("JTI={}", claims.jti) })
 }
 
 fn check_expiration(seconds: i64) -> Result<(), Status> {

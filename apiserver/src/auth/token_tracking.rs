@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Context, anyhow};
 use bytes::Bytes;
 use http::{Method, Request, StatusCode};
 use jiff::{Timestamp, civil::Date};
@@ -91,8 +92,11 @@ async fn keep(handle: &Handle) {
                 None
             }
             Ok(SyncResult::Later(wait)) => Some(wait),
-            Err(message) => {
-                tracing::debug!(message, "cannot sync the legacy token tracking ConfigMap");
+            Err(error) => {
+                tracing::debug!(
+                    message = format!("{error:#}"),
+                    "cannot sync the legacy token tracking ConfigMap"
+                );
                 Some(RETRY)
             }
         };
@@ -117,9 +121,9 @@ async fn sync(
     storage: &Storage,
     key: &str,
     created: Option<Instant>,
-) -> Result<SyncResult, String> {
-    storage.catch_up().await.map_err(|status| status.message)?;
-    let resource = storage.caches.resource_of(key).ok_or("ConfigMaps are not served")?;
+) -> anyhow::Result<SyncResult> {
+    storage.catch_up().await.map_err(|status| anyhow!(status.message))?;
+    let resource = storage.caches.resource_of(key).context("ConfigMaps are not served")?;
     let found = storage
         .caches
         .of(resource)
@@ -132,11 +136,11 @@ async fn sync(
         Step::Create(map) => match write(handle, Method::POST, &path(""), &map).await? {
             StatusCode::CREATED => Ok(SyncResult::Created),
             StatusCode::CONFLICT => Ok(SyncResult::Good),
-            code => Err(code.to_string()),
+            code => Err(anyhow!("{code}")),
         },
         Step::Repair(map) => match write(handle, Method::PUT, &path(NAME), &map).await? {
             StatusCode::OK | StatusCode::CONFLICT | StatusCode::NOT_FOUND => Ok(SyncResult::Good),
-            code => Err(code.to_string()),
+            code => Err(anyhow!("{code}")),
         },
     }
 }
@@ -146,11 +150,10 @@ async fn write(
     method: Method,
     path: &str,
     object: &Value,
-) -> Result<StatusCode, String> {
+) -> anyhow::Result<StatusCode> {
     let request =
         Request::builder().method(method).uri(path).header("content-type", "application/json");
-    let request =
-        request.body(Bytes::from(object.to_string())).map_err(|error| error.to_string())?;
+    let request = request.body(Bytes::from(object.to_string())).map_err(anyhow::Error::msg)?;
     Ok(handle.call(UserInfo::apiserver(), request).await.status())
 }
 

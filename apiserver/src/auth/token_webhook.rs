@@ -30,7 +30,7 @@ pub struct Settings {
 pub struct TokenWebhook {
     settings: Settings,
     /// Responses by the hash of token and audiences.
-    cache: TtlCache<[u8; 32], Answer>,
+    cache: TtlCache<[u8; 32], ReviewResult>,
 }
 
 /// The result of a successful TokenReview.
@@ -41,7 +41,33 @@ pub struct WebhookUser {
     pub audiences: Vec<String>,
 }
 
-type Answer = Result<WebhookUser, String>;
+/// The reason why a TokenReview response yields no user.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+enum Rejection {
+    #[error("the webhook did not authenticate the token")]
+    Unauthenticated,
+    /// Holds the response's `status.error`.
+    #[error("{0}")]
+    WebhookError(String),
+    #[error("token audiences do not match")]
+    AudienceMismatch,
+    /// Holds the message from decoding `status.user`.
+    #[error("{0}")]
+    MalformedUser(String),
+}
+
+impl From<Rejection> for TokenError {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::WebhookError(message) | Rejection::MalformedUser(message) => {
+                Self::invalid(message)
+            }
+            other => Self::invalid(other.to_string()),
+        }
+    }
+}
+
+type ReviewResult = Result<WebhookUser, Rejection>;
 
 impl TokenWebhook {
     #[must_use]
@@ -66,7 +92,7 @@ impl TokenWebhook {
         audiences.iter().for_each(|audience| key.update(format!("\n{audience}")));
         let key: [u8; 32] = key.finalize().into();
         if let Some(answer) = self.cache.get(&key, Instant::now()) {
-            return answer.map_err(TokenError::invalid);
+            return answer.map_err(TokenError::from);
         }
         let review = json!({
             "apiVersion": format!("authentication.k8s.io/{}", self.settings.version),
@@ -77,29 +103,30 @@ impl TokenWebhook {
         // Failed requests are not cached.
         let response =
             self.settings.server.post_with_retries(&review, DEADLINE).await.map_err(|failure| {
-                tracing::debug!(error = failure.error, "the token webhook failed");
+                let error = format!("{:#}", failure.error);
+                tracing::debug!(error, "the token webhook failed");
                 // Some webhooks reject a token with one of these codes instead of a TokenReview.
                 if failure.code.is_some_and(|code| matches!(code.as_u16(), 400 | 401 | 403)) {
-                    TokenError::invalid(failure.error)
+                    TokenError::invalid(error)
                 } else {
                     TokenError::unavailable("the token webhook failed")
                 }
             })?;
         let answer = read(&response, audiences, own);
         self.cache.insert(key, answer.clone(), self.settings.cache_ttl, Instant::now());
-        answer.map_err(TokenError::invalid)
+        answer.map_err(TokenError::from)
     }
 }
 
 /// Interprets a TokenReview response. If it lists no audiences, the API server's own are assumed.
-fn read(review: &Value, audiences: &[String], own: &[String]) -> Answer {
+fn read(review: &Value, audiences: &[String], own: &[String]) -> ReviewResult {
     let status = &review["status"];
     if status["authenticated"] != true {
         let error = status["error"].as_str().unwrap_or_default();
         return Err(if error.is_empty() {
-            "the webhook did not authenticate the token".to_owned()
+            Rejection::Unauthenticated
         } else {
-            error.to_owned()
+            Rejection::WebhookError(error.to_owned())
         });
     }
     let mut meant: Vec<&str> =
@@ -110,10 +137,10 @@ fn read(review: &Value, audiences: &[String], own: &[String]) -> Answer {
     let audiences: Vec<String> =
         audiences.iter().filter(|audience| meant.contains(&audience.as_str())).cloned().collect();
     if audiences.is_empty() {
-        return Err("token audiences do not match".to_owned());
+        return Err(Rejection::AudienceMismatch);
     }
-    let mut user: UserInfo =
-        serde_json::from_value(status["user"].clone()).map_err(|error| error.to_string())?;
+    let mut user: UserInfo = serde_json::from_value(status["user"].clone())
+        .map_err(|error| Rejection::MalformedUser(error.to_string()))?;
     if user.name != USER_ANONYMOUS
         && !user.is_in(GROUP_UNAUTHENTICATED)
         && !user.is_in(GROUP_AUTHENTICATED)
@@ -148,10 +175,10 @@ mod tests {
         );
         assert_eq!(
             read(json!({ "authenticated": false, "error": "expired" })),
-            Err("expired".to_owned())
+            Err(Rejection::WebhookError("expired".to_owned()))
         );
         let elsewhere = json!({ "authenticated": true, "audiences": ["vault"], "user": {} });
-        assert_eq!(read(elsewhere), Err("token audiences do not match".to_owned()));
+        assert_eq!(read(elsewhere), Err(Rejection::AudienceMismatch));
         let nobody =
             read(json!({ "authenticated": true, "user": { "username": "system:anonymous" } }))
                 .unwrap();

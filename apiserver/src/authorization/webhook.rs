@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use kontiki_api::selector::{FieldSelector, FieldTerm, LabelSelector, Requirement};
 use serde_json::{Value, json};
 
@@ -102,17 +103,20 @@ impl Webhook {
         });
         let name = &self.settings.name;
         let started_at = Instant::now();
-        let response = self.settings.server.ask(&review, self.settings.timeout).await;
+        let response = self.settings.server.post_with_retries(&review, self.settings.timeout).await;
         let (response, result) = match response {
             Ok(response) if response.is_object() => (Ok(response), "success"),
-            Ok(_) => (Err("the response is not a SubjectAccessReview".to_owned()), "error"),
-            Err(error) if started_at.elapsed() >= self.settings.timeout => (Err(error), "timeout"),
-            Err(error) => (Err(error), "error"),
+            Ok(_) => (Err(anyhow!("the response is not a SubjectAccessReview")), "error"),
+            Err(failure) if started_at.elapsed() >= self.settings.timeout => {
+                (Err(failure.error), "timeout")
+            }
+            Err(failure) => (Err(failure.error), "error"),
         };
         self.metrics.record_call(name, result, started_at.elapsed());
         let decision = match response {
             Ok(response) => parse_status(&response["status"]),
             Err(error) => {
+                let error = format!("{error:#}");
                 tracing::warn!(name, error, "cannot call the authorization webhook");
                 if !self.settings.is_strict {
                     self.metrics.record_fail_open(name, result);

@@ -21,7 +21,7 @@ use super::{
     conversions::ConversionCache, fields::FieldValues, policy_pod::PolicyPod,
     routing_node::RoutingNode,
 };
-use crate::encryption::Encryption;
+use crate::encryption::{Encryption, TransformError};
 
 /// A cache entry. There may be hundreds of thousands, so it avoids duplicating data held in its
 /// bytes or its key.
@@ -246,9 +246,8 @@ impl CachedObject {
 /// A stored value that cannot become a cache entry.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// Holds the encryption provider's message.
-    #[error("{0}")]
-    Decrypt(String),
+    #[error(transparent)]
+    Decrypt(#[from] TransformError),
     #[error(transparent)]
     Malformed(#[from] ObjectError),
 }
@@ -279,7 +278,7 @@ pub(super) fn decode_shared(
     templates: Option<&Mutex<Templates>>,
     previous: Option<&CachedObject>,
 ) -> Result<CachedObject, DecodeError> {
-    let decrypted = encryption.open(resource, key, stored).map_err(DecodeError::Decrypt)?;
+    let decrypted = encryption.open(resource, key, stored)?;
     let unsplit = Encoded::from_stored(&decrypted.value, revision)?;
     let split = templates.and_then(|templates| {
         unsplit.split(&mut templates.lock(), previous.map(|previous| &previous.encoded))

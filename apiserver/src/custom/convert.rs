@@ -6,7 +6,7 @@
 
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
-use anyhow::{Context, anyhow};
+use anyhow::Context;
 use futures::{FutureExt, future::try_join_all};
 use kontiki_api::{
     custom::{definition::Definition, strategy::Served},
@@ -237,7 +237,8 @@ impl Storage {
         };
         let webhook = &conversion["webhook"];
         let target = Target::of_client_config(&webhook["clientConfig"])
-            .map_err(|error| to_status(anyhow!("failed: {error:#}")))?;
+            .context("failed")
+            .map_err(to_status)?;
         let unconverted: Vec<&Value> =
             objects.iter().filter(|object| api_version(object) != desired_version).collect();
         let mut converted = Vec::with_capacity(unconverted.len());
@@ -284,7 +285,7 @@ impl Storage {
             WEBHOOK_TIMEOUT,
         )
         .await;
-        review::parse_response(&review, &response.map_err(|error| anyhow!("failed: {error:#}"))?)
+        review::parse_response(&review, &response.context("failed")?)
     }
 }
 

@@ -9,12 +9,10 @@ use std::{sync::Arc, time::Instant};
 use bytes::Bytes;
 use jiff::Timestamp;
 
-use super::{cipher::Cipher, kms, metrics::Metrics};
+use super::{cipher::Cipher, error::TransformError, kms, metrics::Metrics};
 
 /// Prefix of encrypted values. Plaintext never has it: JSON starts with `{`, protobuf with `k8s\0`.
 pub const ENCRYPTED: &[u8] = b"k8s:enc:";
-/// Error returned when the identity provider reads an encrypted value.
-pub const NOT_PLAIN: &str = "identity transformer tried to read encrypted data";
 
 /// A decrypted value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,8 +37,8 @@ pub enum Provider {
 /// Providers in configuration order, each with its value prefix.
 pub struct Chain {
     links: Vec<(String, Provider)>,
-    /// Error message for a value that matches no prefix.
-    unmatched: &'static str,
+    /// The error for a value that matches no prefix.
+    unmatched: TransformError,
 }
 
 /// The context of an encryption or decryption: the value's location, and the metrics to update.
@@ -54,7 +52,7 @@ pub struct TransformContext<'a> {
 }
 
 impl Chain {
-    pub fn new(links: Vec<(String, Provider)>, unmatched: &'static str) -> Self {
+    pub fn new(links: Vec<(String, Provider)>, unmatched: TransformError) -> Self {
         Self { links, unmatched }
     }
 
@@ -64,14 +62,19 @@ impl Chain {
     }
 
     /// Encrypts a value with the first provider and prepends its prefix.
-    pub fn seal(&self, value: &Bytes, place: TransformContext<'_>) -> Result<Bytes, String> {
+    pub fn seal(
+        &self,
+        value: &Bytes,
+        place: TransformContext<'_>,
+    ) -> Result<Bytes, TransformError> {
         let Some((prefix, provider)) = self.links.first() else { return Ok(value.clone()) };
         let began = Instant::now();
         let sealed = match provider {
             Provider::Identity => Ok(value.clone()),
-            Provider::Key(cipher) => {
-                cipher.encrypt(value, place.key.as_bytes()).map(Bytes::from).map_err(str::to_owned)
-            }
+            Provider::Key(cipher) => cipher
+                .encrypt(value, place.key.as_bytes())
+                .map(Bytes::from)
+                .map_err(TransformError::Cipher),
             Provider::Keys(keys) => keys.seal(value, place),
             Provider::Kms(service) => service.seal(value, place.key.as_bytes(), Timestamp::now()),
         };
@@ -87,9 +90,13 @@ impl Chain {
     }
 
     /// Decrypts a stored value, trying in order every provider whose prefix matches.
-    pub fn open(&self, stored: &Bytes, place: TransformContext<'_>) -> Result<Opened, String> {
+    pub fn open(
+        &self,
+        stored: &Bytes,
+        place: TransformContext<'_>,
+    ) -> Result<Opened, TransformError> {
         let began = Instant::now();
-        let mut errors: Vec<String> = Vec::new();
+        let mut errors: Vec<TransformError> = Vec::new();
         for (index, (prefix, provider)) in self.links.iter().enumerate() {
             if !stored.starts_with(prefix.as_bytes()) {
                 continue;
@@ -111,11 +118,15 @@ impl Chain {
             );
             match opened {
                 Ok(opened) => return Ok(Opened { stale: opened.stale || index > 0, ..opened }),
-                Err(error) if errors.contains(&error) => {}
+                Err(error) if errors.iter().any(|other| other.to_string() == error.to_string()) => {
+                }
                 Err(error) => errors.push(error),
             }
         }
-        Err(kms::joined(errors).unwrap_or_else(|| {
+        if errors.len() > 1 {
+            return Err(TransformError::Aggregate(errors));
+        }
+        Err(errors.pop().unwrap_or_else(|| {
             place.metrics.transformed(
                 place.resource,
                 "from_storage",
@@ -123,13 +134,13 @@ impl Chain {
                 began.elapsed(),
                 false,
             );
-            self.unmatched.to_owned()
+            self.unmatched.clone()
         }))
     }
 }
 
 impl Provider {
-    fn open(&self, stored: &Bytes, place: TransformContext<'_>) -> Result<Opened, String> {
+    fn open(&self, stored: &Bytes, place: TransformContext<'_>) -> Result<Opened, TransformError> {
         match self {
             Self::Identity => open_plain(stored),
             Self::Key(cipher) => {
@@ -143,9 +154,9 @@ impl Provider {
 }
 
 /// Returns a plaintext value unchanged, and rejects an encrypted one.
-pub fn open_plain(stored: &Bytes) -> Result<Opened, String> {
+pub fn open_plain(stored: &Bytes) -> Result<Opened, TransformError> {
     if stored.starts_with(ENCRYPTED) {
-        return Err(NOT_PLAIN.to_owned());
+        return Err(TransformError::UnexpectedCiphertext);
     }
     Ok(Opened { value: stored.clone(), stale: false })
 }

@@ -1,7 +1,5 @@
 //! The ciphers for encryption at rest. The output is the nonce followed by the ciphertext, in
 //! Kubernetes' format.
-//!
-//! Errors use Kubernetes' messages, so that users can search for them.
 
 use aes::{Aes128, Aes192, Aes256};
 use aes_gcm::{
@@ -15,20 +13,20 @@ use cbc::cipher::{
 };
 use crypto_secretbox::XSalsa20Poly1305;
 
+use super::error::{CipherError, TransformError};
+
 const BLOCK: usize = 16;
 const GCM_NONCE: usize = 12;
 const SECRETBOX_NONCE: usize = 24;
 const SECRETBOX_TAG: usize = 16;
-/// Error message for a truncated ciphertext.
-pub const TOO_SHORT: &str = "the stored data was shorter than the required size";
 
 /// One cipher with its key.
 pub trait Cipher: Send + Sync {
     /// Encrypts with a random nonce. `place` is the store key, used as associated data by ciphers
     /// that support it.
-    fn encrypt(&self, plain: &[u8], place: &[u8]) -> Result<Vec<u8>, &'static str>;
+    fn encrypt(&self, plain: &[u8], place: &[u8]) -> Result<Vec<u8>, CipherError>;
     /// Decrypts a value read from the store key `place`.
-    fn decrypt(&self, stored: &[u8], place: &[u8]) -> Result<Vec<u8>, &'static str>;
+    fn decrypt(&self, stored: &[u8], place: &[u8]) -> Result<Vec<u8>, CipherError>;
 }
 
 /// A provider whose keys are written in the configuration.
@@ -60,13 +58,11 @@ impl Algorithm {
         }
     }
 
-    /// Error message for a value whose key name is not configured.
-    pub fn unmatched(self) -> &'static str {
+    /// The error for a value whose key name is not configured.
+    pub fn no_matching_key_error(self) -> TransformError {
         match self {
-            Self::AesGcm | Self::AesCbc => {
-                "no matching key was found for the provided AES transformer"
-            }
-            Self::Secretbox => "no matching key was found for the provided Secretbox transformer",
+            Self::AesGcm | Self::AesCbc => TransformError::NoMatchingAesKey,
+            Self::Secretbox => TransformError::NoMatchingSecretboxKey,
         }
     }
 
@@ -91,16 +87,17 @@ impl Algorithm {
 struct Gcm<C>(C);
 
 impl<C: Aead<NonceSize = U12> + Send + Sync> Cipher for Gcm<C> {
-    fn encrypt(&self, plain: &[u8], place: &[u8]) -> Result<Vec<u8>, &'static str> {
+    fn encrypt(&self, plain: &[u8], place: &[u8]) -> Result<Vec<u8>, CipherError> {
         let nonce: [u8; GCM_NONCE] = rand::random();
         let sealed = self.0.encrypt(&nonce.into(), Payload { msg: plain, aad: place });
-        Ok([&nonce[..], &sealed.map_err(|_| "cipher: message too large for GCM")?].concat())
+        Ok([&nonce[..], &sealed.map_err(|_| CipherError::GcmMessageTooLarge)?].concat())
     }
 
-    fn decrypt(&self, stored: &[u8], place: &[u8]) -> Result<Vec<u8>, &'static str> {
-        let (nonce, sealed) = stored.split_first_chunk::<GCM_NONCE>().ok_or(TOO_SHORT)?;
+    fn decrypt(&self, stored: &[u8], place: &[u8]) -> Result<Vec<u8>, CipherError> {
+        let (nonce, sealed) =
+            stored.split_first_chunk::<GCM_NONCE>().ok_or(CipherError::TooShort)?;
         let opened = self.0.decrypt(nonce.into(), Payload { msg: sealed, aad: place });
-        opened.map_err(|_| "cipher: message authentication failed")
+        opened.map_err(|_| CipherError::GcmAuthentication)
     }
 }
 
@@ -117,27 +114,26 @@ where
         + Send
         + Sync,
 {
-    fn encrypt(&self, plain: &[u8], _place: &[u8]) -> Result<Vec<u8>, &'static str> {
+    fn encrypt(&self, plain: &[u8], _place: &[u8]) -> Result<Vec<u8>, CipherError> {
         let vector: [u8; BLOCK] = rand::random();
         let chain = cbc::Encryptor::inner_iv_init(self.0.clone(), &vector.into());
         Ok([&vector[..], &chain.encrypt_padded_vec_mut::<Pkcs7>(plain)].concat())
     }
 
-    fn decrypt(&self, stored: &[u8], _place: &[u8]) -> Result<Vec<u8>, &'static str> {
-        let (vector, text) = stored.split_first_chunk::<BLOCK>().ok_or(TOO_SHORT)?;
+    fn decrypt(&self, stored: &[u8], _place: &[u8]) -> Result<Vec<u8>, CipherError> {
+        let (vector, text) = stored.split_first_chunk::<BLOCK>().ok_or(CipherError::TooShort)?;
         let chain = cbc::Decryptor::inner_iv_init(self.0.clone(), vector.into());
         // Unpad manually, because Kubernetes has distinct errors for a partial block and for
         // invalid padding.
         let padded = chain.decrypt_padded_vec_mut::<NoPadding>(text);
-        let mut plain =
-            padded.map_err(|_| "the stored data is not a multiple of the block size")?;
+        let mut plain = padded.map_err(|_| CipherError::PartialBlock)?;
         let padding = plain.last().map_or(0, |byte| usize::from(*byte));
         if padding == 0 || padding > plain.len() {
-            return Err("invalid PKCS7 data (empty or not padded)");
+            return Err(CipherError::MissingPadding);
         }
         let length = plain.len() - padding;
         if plain[length..].iter().any(|byte| usize::from(*byte) != padding) {
-            return Err("invalid padding on input");
+            return Err(CipherError::InvalidPadding);
         }
         plain.truncate(length);
         Ok(plain)
@@ -148,24 +144,25 @@ where
 struct Secretbox(XSalsa20Poly1305);
 
 impl Cipher for Secretbox {
-    fn encrypt(&self, plain: &[u8], _place: &[u8]) -> Result<Vec<u8>, &'static str> {
+    fn encrypt(&self, plain: &[u8], _place: &[u8]) -> Result<Vec<u8>, CipherError> {
         let nonce: [u8; SECRETBOX_NONCE] = rand::random();
         let mut text = plain.to_vec();
         self.0
             .encrypt_in_place(&nonce.into(), b"", &mut text)
-            .map_err(|_| "cannot encrypt the data")?;
+            .map_err(|_| CipherError::SecretboxEncryption)?;
         Ok([&nonce[..], &text].concat())
     }
 
-    fn decrypt(&self, stored: &[u8], _place: &[u8]) -> Result<Vec<u8>, &'static str> {
-        let (nonce, sealed) = stored.split_first_chunk::<SECRETBOX_NONCE>().ok_or(TOO_SHORT)?;
+    fn decrypt(&self, stored: &[u8], _place: &[u8]) -> Result<Vec<u8>, CipherError> {
+        let (nonce, sealed) =
+            stored.split_first_chunk::<SECRETBOX_NONCE>().ok_or(CipherError::TooShort)?;
         if sealed.len() < SECRETBOX_TAG {
-            return Err(TOO_SHORT);
+            return Err(CipherError::TooShort);
         }
         let mut text = sealed.to_vec();
-        // Kubernetes returns this message for every secretbox decryption failure.
+
         let opened = self.0.decrypt_in_place(nonce.into(), b"", &mut text);
-        opened.map_err(|_| "output array was not large enough for encryption")?;
+        opened.map_err(|_| CipherError::SecretboxDecryption)?;
         Ok(text)
     }
 }
@@ -262,21 +259,25 @@ mod tests {
         ] {
             let cipher = cipher(algorithm, 32);
             let mut stored = cipher.encrypt(PLAIN, PLACE).unwrap();
-            assert_eq!(cipher.decrypt(&stored, other).err(), moved, "{algorithm:?}");
+            assert_eq!(
+                cipher.decrypt(&stored, other).err().map(|error| error.to_string()).as_deref(),
+                moved,
+                "{algorithm:?}"
+            );
             *stored.last_mut().unwrap() ^= 1;
-            assert_eq!(cipher.decrypt(&stored, PLACE).unwrap_err(), changed);
+            assert_eq!(cipher.decrypt(&stored, PLACE).unwrap_err().to_string(), changed);
         }
         let cipher = cipher(Algorithm::AesCbc, 32);
         let stored = cipher.encrypt(PLAIN, PLACE).unwrap();
         assert_eq!(cipher.decrypt(&stored, other).unwrap(), PLAIN);
         assert_eq!(
-            cipher.decrypt(&stored[..40], PLACE).unwrap_err(),
+            cipher.decrypt(&stored[..40], PLACE).unwrap_err().to_string(),
             "the stored data is not a multiple of the block size"
         );
         assert_eq!(
-            cipher.decrypt(&stored[..16], PLACE).unwrap_err(),
+            cipher.decrypt(&stored[..16], PLACE).unwrap_err().to_string(),
             "invalid PKCS7 data (empty or not padded)"
         );
-        assert_eq!(cipher.decrypt(&stored[..9], PLACE).unwrap_err(), TOO_SHORT);
+        assert_eq!(cipher.decrypt(&stored[..9], PLACE).unwrap_err(), CipherError::TooShort);
     }
 }

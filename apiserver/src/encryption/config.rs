@@ -14,13 +14,11 @@ use serde_json::json;
 use super::{
     chain::{Chain, Provider},
     cipher::Algorithm,
+    error::TransformError,
     kms,
     kms_config::{Kms, check_kms},
     resources::{GroupResource, check_names, check_overlaps},
 };
-
-/// Error message for a stored value that matches no configured provider.
-const UNMATCHED: &str = "no matching prefix found";
 
 /// An invalid EncryptionConfiguration.
 #[derive(Debug, thiserror::Error)]
@@ -124,7 +122,7 @@ impl Rules {
             for resource in &rule.resources {
                 rules.add(
                     GroupResource::parse(resource),
-                    Chain::new(rule.links(&rules.services), UNMATCHED),
+                    Chain::new(rule.links(&rules.services), TransformError::NoMatchingPrefix),
                 )?;
             }
         }
@@ -175,7 +173,10 @@ impl Rule {
                     let cipher = algorithm.with_key(&read_base64(&key.secret)?)?;
                     Some((format!("{}:", key.name), Provider::Key(cipher)))
                 };
-                let keys = Chain::new(keys.iter().filter_map(key).collect(), algorithm.unmatched());
+                let keys = Chain::new(
+                    keys.iter().filter_map(key).collect(),
+                    algorithm.no_matching_key_error(),
+                );
                 (algorithm.prefix().to_owned(), Provider::Keys(keys))
             }
             None => match entry.kms.as_ref().and_then(named) {

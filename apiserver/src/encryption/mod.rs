@@ -12,6 +12,7 @@
 mod chain;
 mod cipher;
 mod config;
+mod error;
 mod kms;
 mod kms_config;
 mod metrics;
@@ -25,6 +26,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+use anyhow::{Context, anyhow};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kontiki_api::registry::Resource;
@@ -36,6 +38,7 @@ use crate::storage::root::Root;
 pub use chain::Opened;
 use chain::TransformContext;
 pub use config::{ConfigError, Rules};
+pub use error::{CipherError, TransformError};
 use metrics::Metrics;
 
 #[derive(Clone, Debug)]
@@ -106,7 +109,7 @@ impl Encryption {
         };
         if let Err(error) = force.prime(&rules).await {
             // Not fatal: a plugin may start after this server.
-            tracing::warn!(error, "KMS provider is unhealthy");
+            tracing::warn!(error = format!("{error:#}"), "KMS provider is unhealthy");
         }
         force.put(rules);
         let encryption =
@@ -138,10 +141,10 @@ impl Encryption {
     ///
     /// # Errors
     /// Automatic reload is off, or the file is unreadable or invalid.
-    pub async fn reload(&self) -> Result<(), String> {
+    pub async fn reload(&self) -> anyhow::Result<()> {
         let reload = self.configured.as_ref().and_then(|configured| configured.reload.get());
         reload
-            .ok_or("automatic reload is off")?
+            .context("automatic reload is off")?
             .lock()
             .await
             .reload_if_changed(jiff::Timestamp::now())
@@ -155,7 +158,12 @@ impl Encryption {
     }
 
     /// Encrypts a value for storage under `key`.
-    pub fn seal(&self, resource: &Resource, key: &str, value: Bytes) -> Result<Bytes, String> {
+    pub fn seal(
+        &self,
+        resource: &Resource,
+        key: &str,
+        value: Bytes,
+    ) -> Result<Bytes, TransformError> {
         self.with(resource, key, |chain| match chain {
             Some((chain, place)) => chain.seal(&value, place),
             None => Ok(value),
@@ -164,7 +172,7 @@ impl Encryption {
 
     /// The result of the KMS health check; `None` if the check does not apply.
     #[must_use]
-    pub fn health(&self) -> Option<Result<(), String>> {
+    pub fn health(&self) -> Option<anyhow::Result<()>> {
         let configured = self.configured.as_ref()?;
         let rules = Arc::clone(&configured.rules.borrow());
         let problems = rules
@@ -172,11 +180,10 @@ impl Encryption {
             .iter()
             .enumerate()
             .filter_map(|(index, service)| Some((index, service.problem()?)));
-        let words = kms::joined(
-            problems.map(|(index, problem)| format!("kms-provider-{index}: {problem}")).collect(),
-        );
+        let errors = problems.map(|(index, problem)| anyhow!("kms-provider-{index}: {problem}"));
+
         // A reload may add KMS providers, so with automatic reload the check exists from startup.
-        (configured.reloads || !rules.services.is_empty()).then(|| words.map_or(Ok(()), Err))
+        (configured.reloads || !rules.services.is_empty()).then(|| error::aggregate(errors))
     }
 
     /// Decrypts and caches a value's KMS seed, if it has one. Call this before [`Encryption::open`]
@@ -195,7 +202,12 @@ impl Encryption {
 
     /// Decrypts a value stored under `key`, converting kube-apiserver's storage encoding to the
     /// native one.
-    pub fn open(&self, resource: &Resource, key: &str, stored: &Bytes) -> Result<Opened, String> {
+    pub fn open(
+        &self,
+        resource: &Resource,
+        key: &str,
+        stored: &Bytes,
+    ) -> Result<Opened, TransformError> {
         let opened = self.with(resource, key, |chain| match chain {
             Some((chain, place)) => chain.open(stored, place),
             None => chain::open_plain(stored),
@@ -234,10 +246,10 @@ struct Activator {
 
 impl Activator {
     /// Runs the initial health check of every KMS provider in `rules`.
-    async fn prime(&self, rules: &Rules) -> Result<(), String> {
+    async fn prime(&self, rules: &Rules) -> anyhow::Result<()> {
         let checks = rules.services.iter().map(|service| service.check(&self.metrics.kms));
         let checked = futures::future::join_all(checks).await;
-        kms::joined(checked.into_iter().filter_map(Result::err).collect()).map_or(Ok(()), Err)
+        error::aggregate(checked.into_iter().filter_map(Result::err))
     }
 
     /// Activates `rules` and starts polling their KMS providers.

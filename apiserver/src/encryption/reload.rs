@@ -28,14 +28,14 @@ impl Reload {
     }
 
     /// Reads the file and activates it if it has changed.
-    pub async fn reload_if_changed(&mut self, now: Timestamp) -> Result<(), String> {
-        let read = tokio::fs::read(&self.path).await.map_err(|error| error.to_string());
+    pub async fn reload_if_changed(&mut self, now: Timestamp) -> anyhow::Result<()> {
+        let read = tokio::fs::read(&self.path).await.map_err(anyhow::Error::msg);
         let parsed = read.and_then(|text| {
             let hash = metrics::hash(&text);
             if hash == self.hash {
                 return Ok(None);
             }
-            let rules = Rules::parse(&text).map_err(|error| error.to_string())?;
+            let rules = Rules::parse(&text).map_err(anyhow::Error::msg)?;
             Ok(Some((hash, rules)))
         });
         let parsed = match parsed {
@@ -74,8 +74,7 @@ pub async fn run(reload: Arc<Mutex<Reload>>, shutdown: CancellationToken) {
             Err(error) => {
                 let path = reload.path.display();
                 tracing::error!(
-                    %path,
-                    error,
+                    %path, error = format!("{error:#}"),
                     "cannot reload the encryption configuration; keeping the previous one",
                 );
                 RETRY

@@ -108,11 +108,10 @@ fn is_synced(server: &ApiServer) -> bool {
 }
 
 fn kms_check(server: &ApiServer) -> Option<Check> {
-    server
-        .options
-        .encryption
-        .health()
-        .map(|health| Check { name: "kms-providers", error: health.err() })
+    server.options.encryption.health().map(|health| Check {
+        name: "kms-providers",
+        error: health.err().map(|error| format!("{error:#}")),
+    })
 }
 
 /// The Secrets that a server cannot decrypt or decode.

@@ -9,6 +9,7 @@ mod log_socket;
 
 use std::{io, path::PathBuf, sync::Arc};
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full};
@@ -60,7 +61,7 @@ impl KubeletClient {
     pub fn new(
         trust: Trust<'_>,
         identity: Option<Arc<dyn ResolvesClientCert>>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, outbound::ConfigError> {
         let connector = |trust| tls::config(trust, identity.clone()).map(TlsConnector::from);
         Ok(Self {
             connector: Reloading::fixed(connector(trust)?),
@@ -110,27 +111,27 @@ impl KubeletClient {
         path: &str,
         bytes_max: usize,
         deadline: std::time::Duration,
-    ) -> Result<Bytes, String> {
+    ) -> anyhow::Result<Bytes> {
         let request = Request::builder()
             .uri(path)
             .header(header::HOST, address)
             .body(Full::new(Bytes::new()));
-        let request = request.map_err(|error| error.to_string())?;
+        let request = request.map_err(anyhow::Error::msg)?;
         let exchange = async {
             let response = self.send(address, port, request).await?;
             let code = response.status();
             let body =
                 http_body_util::Limited::new(response.into_body(), bytes_max).collect().await;
-            let body = body.map_err(|error| error.to_string())?.to_bytes();
+            let body = body.map_err(anyhow::Error::msg)?.to_bytes();
             if code == StatusCode::OK {
                 Ok(body)
             } else {
-                Err(format!("{code}: {}", String::from_utf8_lossy(&body)))
+                Err(anyhow!("{code}: {}", String::from_utf8_lossy(&body)))
             }
         };
         tokio::time::timeout(deadline, exchange)
             .await
-            .unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
+            .unwrap_or_else(|_| Err(anyhow!("context deadline exceeded")))
     }
 
     async fn send(
@@ -138,22 +139,24 @@ impl KubeletClient {
         address: &str,
         port: u16,
         request: Request<Full<Bytes>>,
-    ) -> Result<Response<Incoming>, String> {
-        let dial = |why: &str| format!("dial tcp {address}:{port}: {why}");
+    ) -> anyhow::Result<Response<Incoming>> {
+        let dial = |why: &str| anyhow!("dial tcp {address}:{port}: {why}");
         let connect = async {
             let refused = |error| dial(&format!("connect: {}", outbound::reason(&error)));
             let stream = TcpStream::connect((address, port)).await.map_err(refused)?;
             set_socket_options(&stream);
-            let name =
-                ServerName::try_from(address.to_owned()).map_err(|error| error.to_string())?;
-            self.connector().connect(name, stream).await.map_err(|error| tls::reason(&error))
+            let name = ServerName::try_from(address.to_owned()).map_err(anyhow::Error::msg)?;
+            self.connector()
+                .connect(name, stream)
+                .await
+                .map_err(|error| tls::handshake_error(&error))
         };
         let connected = tokio::time::timeout(CONNECT_DEADLINE, connect).await;
         let stream = connected.unwrap_or_else(|_| Err(dial("i/o timeout")))?;
         let (mut sender, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
+            http1::handshake(TokioIo::new(stream)).await.map_err(anyhow::Error::msg)?;
         tokio::spawn(connection.with_upgrades());
-        sender.send_request(request).await.map_err(|error| error.to_string())
+        sender.send_request(request).await.map_err(anyhow::Error::msg)
     }
 }
 
@@ -291,8 +294,8 @@ where
 }
 
 /// The error for an unreachable kubelet.
-fn unreachable_status(what: &str, why: &str) -> Status {
-    Status::failure(500, "", format!("{what}: {why}"))
+fn unreachable_status(context: &str, error: &anyhow::Error) -> Status {
+    Status::failure(500, "", format!("{context}: {error:#}"))
 }
 
 /// Converts a kubelet's error response for a log request to a Status.
@@ -555,7 +558,11 @@ mod tests {
             .unwrap()
             .port();
         let client = KubeletClient::new(Trust::Anyone, None).unwrap();
-        let refused = client.get("127.0.0.1", port, "/", 100, CONNECT_DEADLINE).await.unwrap_err();
+        let refused = client
+            .get("127.0.0.1", port, "/", 100, CONNECT_DEADLINE)
+            .await
+            .unwrap_err()
+            .to_string();
         assert_eq!(refused, format!("dial tcp 127.0.0.1:{port}: connect: connection refused"));
     }
 

@@ -5,6 +5,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use futures::FutureExt;
 use http::Request;
@@ -15,7 +16,8 @@ use rustls::ClientConfig;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    ANSWER_BYTES_MAX, Answer, Identity, Target, connect, endpoints::Endpoints, transport_error,
+    ANSWER_BYTES_MAX, Answer, ConfigError, Identity, Target, connect, endpoints::Endpoints,
+    transport_error,
 };
 
 /// Maximum idle connections per server, as in Kubernetes.
@@ -125,7 +127,7 @@ where
         addresses: &[String],
         target: &Target,
         config: Option<Arc<ClientConfig>>,
-    ) -> Result<(String, Open<Body>), String> {
+    ) -> anyhow::Result<(String, Open<Body>)> {
         let try_one = |address: String| {
             let config = config.clone();
             async move { connect(&address, target, config).await }.boxed()
@@ -165,8 +167,8 @@ where
 /// A failed request.
 enum Failure {
     /// The server closed the connection before responding.
-    Ended(String),
-    Other(String),
+    Closed(anyhow::Error),
+    Other(anyhow::Error),
 }
 
 impl Connections {
@@ -177,15 +179,15 @@ impl Connections {
         addresses: Vec<String>,
         target: &Target,
         identity: Option<&Identity>,
-        config: impl FnOnce() -> Result<Option<Arc<ClientConfig>>, String>,
+        config: impl FnOnce() -> Result<Option<Arc<ClientConfig>>, ConfigError>,
         request: Request<Full<Bytes>>,
         until: Instant,
-    ) -> Result<Answer, String> {
+    ) -> anyhow::Result<Answer> {
         let addresses = self.in_order(addresses);
         let first = Server::of(addresses.first().map_or("", String::as_str), target, identity);
         if let Some(open) = self.take(&first) {
             match self.exchange(first, open, request.clone(), until).await {
-                Err(Failure::Ended(_)) => {}
+                Err(Failure::Closed(_)) => {}
                 Err(Failure::Other(error)) => return Err(error),
                 Ok(answer) => return Ok(answer),
             }
@@ -193,7 +195,7 @@ impl Connections {
         let (address, open) = self.open(&addresses, target, config()?).await?;
         let answer =
             self.exchange(Server::of(&address, target, identity), open, request, until).await;
-        answer.map_err(|(Failure::Ended(error) | Failure::Other(error))| error)
+        answer.map_err(|(Failure::Closed(error) | Failure::Other(error))| error)
     }
 
     /// Sends a request, reads the response and returns the connection to the pool.
@@ -206,7 +208,7 @@ impl Connections {
     ) -> Result<Answer, Failure> {
         let Ok(answer) = timeout_at(until, exchange(&mut open.sender, request)).await else {
             self.mark_unresponsive(&server.address);
-            return Err(Failure::Other("context deadline exceeded".to_owned()));
+            return Err(Failure::Other(anyhow!("context deadline exceeded")));
         };
         let answer = answer?;
         self.keep(server, open);
@@ -218,17 +220,17 @@ async fn exchange(
     sender: &mut SendRequest<Full<Bytes>>,
     request: Request<Full<Bytes>>,
 ) -> Result<Answer, Failure> {
-    let ended = |error: hyper::Error| Failure::Ended(transport_error(&error));
+    let ended = |error: hyper::Error| Failure::Closed(transport_error(&error));
     sender.ready().await.map_err(ended)?;
     let answer = sender.send_request(request).await;
     let answer = answer.map_err(|error| {
-        if error.is_parse() { Failure::Other(error.to_string()) } else { ended(error) }
+        if error.is_parse() { Failure::Other(anyhow::Error::msg(error)) } else { ended(error) }
     })?;
     let (head, body) = answer.into_parts();
     let body = Limited::new(body, ANSWER_BYTES_MAX)
         .collect()
         .await
-        .map_err(|error| Failure::Other(error.to_string()))?;
+        .map_err(|error| Failure::Other(anyhow::Error::msg(error)))?;
     Ok(Answer { code: head.status, headers: head.headers, body: body.to_bytes() })
 }
 
@@ -274,7 +276,7 @@ mod tests {
         connections: &Connections,
         addresses: Vec<String>,
         time: Duration,
-    ) -> Result<Answer, String> {
+    ) -> anyhow::Result<Answer> {
         let target = Target::of_client_config(&serde_json::json!({"url": "http://x"})).unwrap();
         let request = Request::post("/").header("host", "x").body(Full::default()).unwrap();
         connections.ask(addresses, &target, None, || Ok(None), request, Instant::now() + time).await
@@ -308,8 +310,11 @@ mod tests {
         let (there, _) = server(usize::MAX).await;
         let silent = silent.local_addr().unwrap().to_string();
         let connections = Connections::default();
-        let error = ask(&connections, vec![silent.clone()], Duration::from_millis(100)).await.err();
-        assert_eq!(error.as_deref(), Some("context deadline exceeded"));
+        let error = ask(&connections, vec![silent.clone()], Duration::from_millis(100))
+            .await
+            .err()
+            .unwrap();
+        assert_eq!(format!("{error:#}"), "context deadline exceeded");
         for _ in 0..20 {
             assert!(
                 ask(&connections, vec![silent.clone(), there.clone()], Duration::from_secs(60))

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, io, path::Path, time::Instant};
 
 use http::HeaderValue;
 
-use super::{Identity, Target, kubeconfig, reload::Reloading};
+use super::{Identity, LoadError, Target, kubeconfig, reload::Reloading};
 
 /// The credentials presented to one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,10 +44,11 @@ impl Credentials {
     pub fn parse(
         text: &[u8],
         read: impl Fn(&Path) -> io::Result<Vec<u8>> + Send + Sync + 'static,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, LoadError> {
         let text = text.to_vec();
         let known = Reloading::new(move || {
-            let (by_server, current) = kubeconfig::users(&text, &read)?;
+            let kubeconfig::Users { by_name: by_server, current } =
+                kubeconfig::load_users(&text, &read)?;
             let others = current.and_then(|name| by_server.get(&name)).cloned();
             Ok(Known { by_server, others })
         })?;

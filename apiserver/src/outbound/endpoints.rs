@@ -6,6 +6,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
+use anyhow::anyhow;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
@@ -49,8 +50,8 @@ impl Endpoints {
     pub(super) async fn connect<'a, C>(
         &self,
         addresses: &[String],
-        connect: impl Fn(String) -> BoxFuture<'a, Result<C, String>>,
-    ) -> Result<(String, C), String> {
+        connect: impl Fn(String) -> BoxFuture<'a, anyhow::Result<C>>,
+    ) -> anyhow::Result<(String, C)> {
         let mut tries = FuturesUnordered::new();
         let mut refusal = None;
         let mut next = addresses.iter().take(TRIED_MAX).peekable();
@@ -66,7 +67,7 @@ impl Endpoints {
                     Err(error) => drop(refusal.get_or_insert(error)),
                 },
                 () = tokio::time::sleep(HEAD_START), if !is_last => begun.into_iter().for_each(|address| self.mark_unresponsive(address)),
-                else => return Err(refusal.unwrap_or_else(|| "no address".to_owned())),
+                else => return Err(refusal.unwrap_or_else(|| anyhow!("no address"))),
             }
         }
     }
@@ -74,6 +75,8 @@ impl Endpoints {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
     use super::*;
 
     #[tokio::test]
@@ -84,13 +87,13 @@ mod tests {
             let tried = async move {
                 match address.as_str() {
                     "gone" => std::future::pending().await,
-                    "closed" => Err("connection refused".to_owned()),
+                    "closed" => Err(anyhow!("connection refused")),
                     _ => Ok(()),
                 }
             };
             tried.boxed()
         };
-        assert_eq!(endpoints.connect(&addresses, connect).await, Ok(("there".to_owned(), ())));
+        assert_eq!(endpoints.connect(&addresses, connect).await.unwrap(), ("there".to_owned(), ()));
         for _ in 0..20 {
             assert_eq!(
                 endpoints.in_order(addresses.to_vec()).last().map(String::as_str),
@@ -98,9 +101,9 @@ mod tests {
             );
         }
         assert_eq!(
-            endpoints.connect(&addresses[1..2], connect).await,
-            Err("connection refused".to_owned())
+            endpoints.connect(&addresses[1..2], connect).await.unwrap_err().to_string(),
+            "connection refused"
         );
-        assert_eq!(endpoints.connect(&[], connect).await, Err("no address".to_owned()));
+        assert_eq!(endpoints.connect(&[], connect).await.unwrap_err().to_string(), "no address");
     }
 }

@@ -13,6 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, header};
 use http_body_util::Full;
@@ -20,7 +21,9 @@ use kontiki_api::kubeconfig::{Kubeconfig, ReadFile, User};
 use rustls::ClientConfig;
 use serde_json::Value;
 
-use super::{Answer, Connections, Credential, Identity, Target, proxy, reload::Reloading, tls};
+use super::{
+    Answer, Connections, Credential, Identity, LoadError, Target, proxy, reload::Reloading, tls,
+};
 
 /// Maximum number of attempts for a request that is retried.
 const ATTEMPTS: u32 = 5;
@@ -48,7 +51,7 @@ impl Server {
     pub fn parse(
         text: &[u8],
         read: impl Fn(&Path) -> io::Result<Vec<u8>> + Send + Sync + 'static,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, LoadError> {
         let text = text.to_vec();
         Ok(Self {
             endpoint: Reloading::new(move || Endpoint::parse(&text, &read))?,
@@ -57,25 +60,20 @@ impl Server {
     }
 
     /// Reads a kubeconfig file. Relative paths are resolved against the file's directory.
-    pub fn load(path: &Path) -> Result<Self, String> {
-        let text = std::fs::read(path).map_err(|error| error.to_string())?;
+    pub fn load(path: &Path) -> Result<Self, LoadError> {
+        let text = std::fs::read(path).map_err(LoadError::Read)?;
         let directory = path.parent().unwrap_or(Path::new("")).to_owned();
         Self::parse(&text, move |file| std::fs::read(directory.join(file)))
     }
 
     /// Posts JSON and returns the parsed response body, or null if the body is not JSON.
-    pub async fn post(&self, body: &Value, deadline: Duration) -> Result<Value, String> {
+    pub async fn post(&self, body: &Value, deadline: Duration) -> anyhow::Result<Value> {
         self.exchange(body, tokio::time::Instant::now() + deadline)
             .await
             .map_err(|failure| failure.error)
     }
 
     /// Like [`Self::post`], but retries temporary failures with backoff.
-    pub async fn ask(&self, body: &Value, deadline: Duration) -> Result<Value, String> {
-        self.post_with_retries(body, deadline).await.map_err(|failure| failure.error)
-    }
-
-    /// Like [`Self::ask`], with the details of a failure.
     pub async fn post_with_retries(
         &self,
         body: &Value,
@@ -111,9 +109,8 @@ impl Server {
         if let Some(authorization) = &endpoint.credential.authorization {
             request = request.header(header::AUTHORIZATION, authorization);
         }
-        let request = request
-            .body(Full::new(Bytes::from(body.to_string())))
-            .map_err(|error| error.to_string())?;
+        let request =
+            request.body(Full::new(Bytes::from(body.to_string()))).map_err(anyhow::Error::new)?;
         let addresses = vec![target.authority()];
         let work = self.connections.ask(
             addresses,
@@ -125,10 +122,10 @@ impl Server {
         );
         let answered = tokio::time::timeout_at(until, work).await;
         let Answer { code, headers, body } =
-            answered.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))?;
+            answered.unwrap_or_else(|_| Err(anyhow!("context deadline exceeded")))?;
         if !code.is_success() {
             let error =
-                format!("the server returned {code}: {}", String::from_utf8_lossy(&body).trim());
+                anyhow!("the server returned {code}: {}", String::from_utf8_lossy(&body).trim());
             let is_temporary = matches!(code.as_u16(), 429 | 500 | 504)
                 || headers.contains_key(header::RETRY_AFTER);
             return Err(Failure { error, code: Some(code), is_temporary });
@@ -139,34 +136,34 @@ impl Server {
 
 /// A failed request.
 pub struct Failure {
-    pub error: String,
+    pub error: anyhow::Error,
     /// `None` if there was no response.
     pub code: Option<http::StatusCode>,
     /// Whether a retry may succeed.
     is_temporary: bool,
 }
 
-impl From<String> for Failure {
-    fn from(error: String) -> Self {
+impl From<anyhow::Error> for Failure {
+    fn from(error: anyhow::Error) -> Self {
         Self { error, code: None, is_temporary: false }
     }
 }
 
 impl Endpoint {
-    fn parse(text: &[u8], read: &impl Fn(&Path) -> io::Result<Vec<u8>>) -> Result<Self, String> {
+    fn parse(text: &[u8], read: &impl Fn(&Path) -> io::Result<Vec<u8>>) -> Result<Self, LoadError> {
         let (cluster, user) = Kubeconfig::parse(text)
             .and_then(|config| config.resolve())
-            .map_err(|error| error.to_string())?;
+            .map_err(LoadError::Kubeconfig)?;
         let url = url::Url::parse(&cluster.server)
-            .map_err(|error| format!("server {:?}: {error}", cluster.server))?;
-        let authorities = cluster.ca_certificates(read).map_err(|error| error.to_string())?;
+            .map_err(|error| LoadError::InvalidServerUrl { url: cluster.server.clone(), error })?;
+        let authorities = cluster.ca_certificates(read).map_err(LoadError::Kubeconfig)?;
         let config = serde_json::json!({ "url": cluster.server });
         let mut target = Target::of_client_config(&config)?;
         target.insecure = cluster.insecure_skip_tls_verify;
-        (target.proxy, target.certificate_name) = (cluster.proxy_url, cluster.tls_server_name);
+        target.proxy = cluster.proxy_url;
+        target.certificate_name = cluster.tls_server_name;
         if !target.proxy.is_empty() && proxy::of_kubeconfig(&target).is_none() {
-            // The URL may contain a password.
-            return Err("proxy-url is not an http, https or socks5 URL".to_owned());
+            return Err(LoadError::InvalidProxyUrl);
         }
         let credential = credential(&user, read)?;
         let identity = credential.identity.as_ref().map(Identity::resolver).transpose()?;
@@ -185,25 +182,33 @@ impl Endpoint {
     }
 }
 
-/// The credentials of each user of a kubeconfig by name, and the name of the current context's
-/// user.
-pub(super) fn users(
+/// The user entries of a kubeconfig.
+pub(super) struct Users {
+    pub(super) by_name: BTreeMap<String, Credential>,
+    /// The name of the current context's user.
+    pub(super) current: Option<String>,
+}
+
+/// Loads the credentials of every user of a kubeconfig.
+pub(super) fn load_users(
     text: &[u8],
     read: &impl Fn(&Path) -> io::Result<Vec<u8>>,
-) -> Result<(BTreeMap<String, Credential>, Option<String>), String> {
-    let config = Kubeconfig::parse(text).map_err(|error| error.to_string())?;
+) -> Result<Users, LoadError> {
+    let config = Kubeconfig::parse(text).map_err(LoadError::Kubeconfig)?;
     let current = config.context().map(|context| context.user.clone());
     let users =
         config.users.into_iter().map(|named| Ok((named.name, credential(&named.user, read)?)));
-    Ok((users.collect::<Result<_, String>>()?, current))
+    Ok(Users { by_name: users.collect::<Result<_, LoadError>>()?, current })
 }
 
-fn credential(user: &User, read: ReadFile<'_>) -> Result<Credential, String> {
-    let authorization = user.authorization(read).map_err(|error| error.to_string())?;
-    let authorization =
-        authorization.map(HeaderValue::try_from).transpose().map_err(|error| error.to_string())?;
-    let certificate = user.certificate(read).map_err(|error| error.to_string())?;
-    let key = user.key(read).map_err(|error| error.to_string())?;
+fn credential(user: &User, read: ReadFile<'_>) -> Result<Credential, LoadError> {
+    let authorization = user.authorization(read).map_err(LoadError::Kubeconfig)?;
+    let authorization = authorization
+        .map(HeaderValue::try_from)
+        .transpose()
+        .map_err(LoadError::InvalidAuthorization)?;
+    let certificate = user.certificate(read).map_err(LoadError::Kubeconfig)?;
+    let key = user.key(read).map_err(LoadError::Kubeconfig)?;
     let identity = certificate.zip(key).map(|(certificate, key)| Identity { certificate, key });
     Ok(Credential { authorization, identity })
 }
@@ -228,11 +233,12 @@ mod tests {
             ("two", 81, "/x")
         );
         assert!(endpoint.tls.is_none() && endpoint.credential.authorization.unwrap() == "Bearer t");
-        let missing =
-            Server::parse(text.as_bytes(), |_| Err(io::ErrorKind::NotFound.into())).unwrap_err();
+        let missing = Server::parse(text.as_bytes(), |_| Err(io::ErrorKind::NotFound.into()))
+            .unwrap_err()
+            .to_string();
         assert!(missing.starts_with("ca: "), "{missing}");
         assert_eq!(
-            Server::parse(b"{}", |_| Ok(Vec::new())).unwrap_err(),
+            Server::parse(b"{}", |_| Ok(Vec::new())).unwrap_err().to_string(),
             "the kubeconfig selects no cluster"
         );
     }
@@ -249,7 +255,7 @@ mod tests {
             let answer = webhook
                 .await
                 .kubeconfig_server("/")
-                .ask(&Value::Null, Duration::from_secs(60))
+                .post_with_retries(&Value::Null, Duration::from_secs(60))
                 .await;
             assert_eq!(
                 (answer.is_ok(), calls.load(Ordering::SeqCst)),

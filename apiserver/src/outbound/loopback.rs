@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, anyhow};
 use futures::future::BoxFuture;
 use http::{HeaderValue, Method, header};
 use serde_json::Value;
@@ -21,7 +22,7 @@ pub(super) fn is_loopback_target(target: &Target) -> bool {
     target.port == 443 && service == Some(("default", "kubernetes"))
 }
 
-type Ask = dyn Fn(Call) -> BoxFuture<'static, Result<Answer, String>> + Send + Sync;
+type Ask = dyn Fn(Call) -> BoxFuture<'static, anyhow::Result<Answer>> + Send + Sync;
 
 /// Lets the storage layer send in-process requests to the API server that owns it.
 #[derive(Clone, Default)]
@@ -31,7 +32,7 @@ impl Loopback {
     /// Sets the function that serves loopback requests.
     pub fn set_handler(
         &self,
-        ask: impl Fn(Call) -> BoxFuture<'static, Result<Answer, String>> + Send + Sync + 'static,
+        ask: impl Fn(Call) -> BoxFuture<'static, anyhow::Result<Answer>> + Send + Sync + 'static,
     ) {
         // Set only once: each storage belongs to one server.
         let _ = self.0.set(Box::new(ask));
@@ -46,15 +47,14 @@ impl Loopback {
         path: &str,
         body: &Value,
         deadline: Duration,
-    ) -> Result<Answer, String> {
-        let path =
-            path.parse::<http::Uri>().map_err(|error| format!("invalid path {path:?}: {error}"))?;
+    ) -> anyhow::Result<Answer> {
+        let path = path.parse::<http::Uri>().with_context(|| format!("invalid path {path:?}"))?;
         let mut call = Call::internal(Method::POST, path, body);
         for name in [header::CONTENT_TYPE, header::ACCEPT] {
             call.headers.insert(name, HeaderValue::from_static("application/json"));
         }
-        let ask = self.0.get().ok_or("the server is still starting")?;
+        let ask = self.0.get().context("the server is still starting")?;
         let answered = tokio::time::timeout(deadline, ask(call)).await;
-        answered.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
+        answered.unwrap_or_else(|_| Err(anyhow!("context deadline exceeded")))
     }
 }

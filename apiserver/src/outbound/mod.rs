@@ -7,6 +7,7 @@
 pub mod connections;
 mod credentials;
 mod endpoints;
+mod error;
 pub mod kubeconfig;
 pub mod loopback;
 mod proxy;
@@ -17,6 +18,7 @@ pub mod ttl_cache;
 
 use std::{sync::Arc, time::Duration};
 
+use anyhow::{Context, anyhow, bail};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
@@ -44,6 +46,7 @@ use tokio_util::either::Either;
 pub use self::{
     connections::Connections,
     credentials::{Credential, Credentials},
+    error::{ConfigError, LoadError},
     resolve::{addresses, slices},
 };
 use crate::{storage::Storage, tcp::set_socket_options};
@@ -63,13 +66,14 @@ pub struct Identity {
 
 impl Identity {
     /// Builds a resolver that presents this certificate in every handshake.
-    pub fn resolver(&self) -> Result<Arc<dyn ResolvesClientCert>, String> {
+    pub fn resolver(&self) -> Result<Arc<dyn ResolvesClientCert>, ConfigError> {
+        let invalid_pem = |error| ConfigError::Pem(Arc::new(error));
         let chain =
             CertificateDer::pem_slice_iter(&self.certificate).collect::<Result<Vec<_>, _>>();
-        let chain = chain.map_err(|error| format!("{error:?}"))?;
-        let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(|error| format!("{error:?}"))?;
+        let chain = chain.map_err(invalid_pem)?;
+        let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(invalid_pem)?;
         let key = CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider());
-        Ok(Arc::new(SingleCertAndKey::from(key.map_err(|error| error.to_string())?)))
+        Ok(Arc::new(SingleCertAndKey::from(key.map_err(ConfigError::Tls)?)))
     }
 }
 
@@ -96,13 +100,12 @@ pub struct Target {
 
 impl Target {
     /// Parses the `clientConfig` of a webhook.
-    pub fn of_client_config(config: &Value) -> Result<Self, String> {
+    pub fn of_client_config(config: &Value) -> Result<Self, ConfigError> {
         let bundle = config["caBundle"].as_str().unwrap_or_default();
-        let authorities = BASE64_STANDARD
-            .decode(bundle)
-            .map_err(|_| "unable to load root certificates: not base64".to_owned())?;
+        let authorities =
+            BASE64_STANDARD.decode(bundle).map_err(|_| ConfigError::CaBundleNotBase64)?;
         if let Some(text) = config["url"].as_str() {
-            let url = url::Url::parse(text).map_err(|error| format!("Unparsable URL: {error}"))?;
+            let url = url::Url::parse(text).map_err(ConfigError::UnparsableUrl)?;
             let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_owned();
             let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
             let port = url.port_or_known_default().unwrap_or(443);
@@ -142,7 +145,7 @@ impl Target {
     /// Returns the target of an APIService that is backed by a Service; `None` for a locally served
     /// APIService.
     #[must_use]
-    pub fn of_api_service(object: &Value) -> Option<Result<Self, String>> {
+    pub fn of_api_service(object: &Value) -> Option<Result<Self, ConfigError>> {
         let spec = &object["spec"];
         if !spec["service"].is_object() {
             return None;
@@ -178,8 +181,8 @@ impl Target {
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
     }
 
-    pub(crate) fn host_header(&self) -> Result<HeaderValue, String> {
-        HeaderValue::try_from(self.authority()).map_err(|_| "invalid host".to_owned())
+    pub(crate) fn host_header(&self) -> anyhow::Result<HeaderValue> {
+        HeaderValue::try_from(self.authority()).map_err(|_| anyhow!("invalid host"))
     }
 
     /// The full URL, for error messages.
@@ -195,7 +198,7 @@ async fn send(
     target: &Target,
     config: Arc<ClientConfig>,
     mut request: Request<Full<Bytes>>,
-) -> Result<Response<Incoming>, String> {
+) -> anyhow::Result<Response<Incoming>> {
     request.headers_mut().insert(header::HOST, target.host_header()?);
     let mut sender = Box::pin(connect(address, target, Some(config))).await?;
     sender.send_request(request).await.map_err(|error| transport_error(&error))
@@ -206,7 +209,7 @@ async fn connect<B>(
     address: &str,
     target: &Target,
     config: Option<Arc<ClientConfig>>,
-) -> Result<http1::SendRequest<B>, String>
+) -> anyhow::Result<http1::SendRequest<B>>
 where
     B: hyper::body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -217,21 +220,24 @@ where
     };
     let name =
         if target.certificate_name.is_empty() { &target.host } else { &target.certificate_name };
-    let name = ServerName::try_from(name.clone()).map_err(|error| error.to_string())?;
+    let name = ServerName::try_from(name.clone()).map_err(anyhow::Error::msg)?;
     let secured = async {
         let stream = match proxy::of(target) {
             Some(proxy) => proxy::connect(&proxy, target, &config).await?,
             None => Either::Left(dial(address).await?),
         };
-        TlsConnector::from(config).connect(name, stream).await.map_err(|error| tls::reason(&error))
+        TlsConnector::from(config)
+            .connect(name, stream)
+            .await
+            .map_err(|error| tls::handshake_error(&error))
     };
     http1_handshake(in_time(address, secured).await?).await
 }
 
-async fn dial(address: &str) -> Result<TcpStream, String> {
+async fn dial(address: &str) -> anyhow::Result<TcpStream> {
     let stream = TcpStream::connect(address).await;
     let stream =
-        stream.map_err(|error| format!("dial tcp {address}: connect: {}", reason(&error)))?;
+        stream.map_err(|error| anyhow!("dial tcp {address}: connect: {}", reason(&error)))?;
     set_socket_options(&stream);
     Ok(stream)
 }
@@ -250,31 +256,31 @@ pub async fn has_vanished(address: &str) -> bool {
 
 async fn in_time<T>(
     address: &str,
-    connect: impl Future<Output = Result<T, String>>,
-) -> Result<T, String> {
+    connect: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
     let connected = tokio::time::timeout(CONNECT_DEADLINE, connect).await;
-    connected.unwrap_or_else(|_| Err(format!("dial tcp {address}: i/o timeout")))
+    connected.unwrap_or_else(|_| Err(anyhow!("dial tcp {address}: i/o timeout")))
 }
 
-async fn http1_handshake<S, B>(stream: S) -> Result<http1::SendRequest<B>, String>
+async fn http1_handshake<S, B>(stream: S) -> anyhow::Result<http1::SendRequest<B>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     B: hyper::body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     let (sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
+        http1::handshake(TokioIo::new(stream)).await.map_err(anyhow::Error::msg)?;
     tokio::spawn(connection.with_upgrades());
     Ok(sender)
 }
 
-/// Formats an HTTP error. A connection that closes before the response is reported as `EOF`, as in
-/// Go.
-pub(crate) fn transport_error(error: &hyper::Error) -> String {
+/// Converts an HTTP error, without its sources. A connection that closes before the response is
+/// reported as `EOF`, as in Go.
+pub(crate) fn transport_error(error: &hyper::Error) -> anyhow::Error {
     let cause =
         std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<std::io::Error>());
     let is_end = cause.is_some_and(|cause| cause.kind() == std::io::ErrorKind::UnexpectedEof);
-    if is_end || error.is_incomplete_message() { "EOF".to_owned() } else { error.to_string() }
+    if is_end || error.is_incomplete_message() { anyhow!("EOF") } else { anyhow!("{error}") }
 }
 
 /// A fully buffered response.
@@ -292,17 +298,15 @@ pub async fn exchange(
     config: Arc<ClientConfig>,
     request: Request<Full<Bytes>>,
     deadline: Duration,
-) -> Result<Answer, String> {
+) -> anyhow::Result<Answer> {
     let work = async {
         let (head, body) = send(address, target, config, request).await?.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX)
-            .collect()
-            .await
-            .map_err(|error| error.to_string())?;
+        let body =
+            Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(anyhow::Error::msg)?;
         Ok(Answer { code: head.status, headers: head.headers, body: body.to_bytes() })
     };
     let answered = tokio::time::timeout(deadline, work).await;
-    answered.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
+    answered.unwrap_or_else(|_| Err(anyhow!("context deadline exceeded")))
 }
 
 /// Posts JSON and parses the JSON response within `deadline`. Transport errors include the method
@@ -314,7 +318,7 @@ pub async fn post_json(
     path: &str,
     body: &Value,
     deadline: Duration,
-) -> Result<Value, String> {
+) -> anyhow::Result<Value> {
     if loopback::is_loopback_target(target) {
         return parse_response(storage.loopback.ask(path, body, deadline).await?);
     }
@@ -327,22 +331,22 @@ pub async fn post_json(
         .header(header::USER_AGENT, "kube-apiserver-admission")
         .header(header::HOST, target.host_header()?)
         .body(Full::new(Bytes::from(body.to_string())))
-        .map_err(|error| error.to_string())?;
+        .map_err(anyhow::Error::msg)?;
     if let Some(authorization) = credential.and_then(|credential| credential.authorization.clone())
     {
         request.headers_mut().insert(header::AUTHORIZATION, authorization);
     }
     let identity = credential.and_then(|credential| credential.identity.as_ref());
     let until = tokio::time::Instant::now() + deadline;
-    let secured =
+    let tls_config =
         || tls::config(target.trust(), identity.map(Identity::resolver).transpose()?).map(Some);
     let answered = async {
         let addresses = addresses(storage, target).await?;
-        storage.connections.ask(addresses, target, identity, secured, request, until).await
+        storage.connections.ask(addresses, target, identity, tls_config, request, until).await
     };
     let answered = tokio::time::timeout_at(until, answered).await;
-    let answered = answered.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
-    parse_response(answered.map_err(|error| format!("Post {url:?}: {error}"))?)
+    let answered = answered.unwrap_or_else(|_| Err(anyhow!("context deadline exceeded")));
+    parse_response(answered.with_context(|| format!("Post {url:?}"))?)
 }
 
 /// Parses the JSON object in a response.
@@ -350,30 +354,27 @@ pub async fn post_json(
 /// # Errors
 /// The status is an error, or the body is empty or malformed. Messages match kube-apiserver's
 /// client.
-pub fn parse_response(answer: Answer) -> Result<Value, String> {
+pub fn parse_response(answer: Answer) -> anyhow::Result<Value> {
     let Answer { code, headers, body } = answer;
     if !code.is_success() {
-        return Err(refusal(code.as_u16(), &String::from_utf8_lossy(&body)));
+        bail!(refusal(code.as_u16(), &String::from_utf8_lossy(&body)));
     }
     if body.is_empty() {
         let type_ = headers
             .get(header::CONTENT_TYPE)
             .and_then(|type_| type_.to_str().ok())
             .unwrap_or("application/json");
-        return Err(format!(
-            "0-length response with status code: {} and content type: {type_}",
-            code.as_u16()
-        ));
+        bail!("0-length response with status code: {} and content type: {type_}", code.as_u16());
     }
-    read(&body).map_err(|error| format!("couldn't get version/kind; json parse error: {error}"))
+    read(&body).context("couldn't get version/kind; json parse error")
 }
 
 /// Parses a response body. Non-JSON text is treated as a string, because Kubernetes would parse it
 /// as a YAML scalar.
-fn read(body: &[u8]) -> Result<Value, String> {
+fn read(body: &[u8]) -> anyhow::Result<Value> {
     let answer = match serde_json::from_slice(body) {
         Err(error) if body.trim_ascii_start().starts_with(b"{") => {
-            return Err(go_syntax_error(&error, body));
+            bail!(go_syntax_error(&error, body));
         }
         Err(_) => Value::from(""),
         Ok(answer) => answer,
@@ -381,7 +382,7 @@ fn read(body: &[u8]) -> Result<Value, String> {
     if matches!(answer, Value::Object(_) | Value::Null) {
         Ok(answer)
     } else {
-        Err(not_an_object(&answer))
+        Err(anyhow!(not_an_object(&answer)))
     }
 }
 
@@ -459,9 +460,9 @@ mod tests {
 
     #[test]
     fn bad_responses_produce_kubernetes_error_messages() {
-        assert_eq!(read(b"{\"a\": 1}"), Ok(json!({"a": 1})));
-        assert_eq!(read(b"{"), Err("unexpected end of JSON input".to_owned()));
-        let of_text = read(b"<html>").unwrap_err();
+        assert_eq!(read(b"{\"a\": 1}").unwrap(), json!({"a": 1}));
+        assert_eq!(read(b"{").unwrap_err().to_string(), "unexpected end of JSON input");
+        let of_text = read(b"<html>").unwrap_err().to_string();
         assert!(
             of_text.starts_with(
                 "json: cannot unmarshal string into Go value of type struct { APIVersion string"

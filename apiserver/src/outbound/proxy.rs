@@ -11,6 +11,7 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
+use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
 use http::{Request, Uri, header, request::Builder};
 use http_body_util::Empty;
@@ -31,7 +32,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
 use tower::Service;
 
-use super::{Target, dial, http1_handshake, tls, transport_error};
+use super::{ConfigError, Target, dial, http1_handshake, tls, transport_error};
 
 /// The transport to a server: plain TCP, or TLS to an HTTPS proxy.
 pub(super) type Route = Either<TcpStream, Box<TlsStream<TcpStream>>>;
@@ -89,7 +90,7 @@ pub(super) async fn connect(
     proxy: &Intercept,
     target: &Target,
     config: &Arc<ClientConfig>,
-) -> Result<Route, String> {
+) -> anyhow::Result<Route> {
     if is_socks(proxy) {
         return socks(address(proxy, 1080), proxy, target).await.map(Either::Left);
     }
@@ -99,7 +100,7 @@ pub(super) async fn connect(
 
 /// Opens a connection for plain HTTP requests to a target, which [`plain_request`] builds.
 /// `HTTPS_PROXY` does not apply.
-pub(super) async fn connect_plain(target_address: &str, target: &Target) -> Result<Route, String> {
+pub(super) async fn connect_plain(target_address: &str, target: &Target) -> anyhow::Result<Route> {
     match of_kubeconfig(target) {
         None => dial(target_address).await.map(Either::Left),
         Some(proxy) if is_socks(&proxy) => {
@@ -134,29 +135,29 @@ fn address(proxy: &Intercept, default_port: u16) -> String {
 /// Connects to an HTTP or HTTPS proxy. `config` is called only for the latter.
 async fn dial_proxy(
     proxy: &Intercept,
-    config: impl FnOnce() -> Result<Arc<ClientConfig>, String>,
-) -> Result<Route, String> {
-    let failed = |error: String| format!("proxyconnect tcp: {error}");
+    config: impl FnOnce() -> Result<Arc<ClientConfig>, ConfigError>,
+) -> anyhow::Result<Route> {
+    const CONTEXT: &str = "proxyconnect tcp";
     match proxy.uri().scheme_str().unwrap_or_default() {
-        "http" => dial(&address(proxy, 80)).await.map(Either::Left).map_err(failed),
+        "http" => dial(&address(proxy, 80)).await.map(Either::Left).context(CONTEXT),
         "https" => {
             let name = proxy.uri().host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-            let name = ServerName::try_from(name).map_err(|error| failed(error.to_string()))?;
-            let connector = TlsConnector::from(config().map_err(failed)?);
-            let stream = dial(&address(proxy, 443)).await.map_err(failed)?;
+            let name = ServerName::try_from(name).context(CONTEXT)?;
+            let connector = TlsConnector::from(config().context(CONTEXT)?);
+            let stream = dial(&address(proxy, 443)).await.context(CONTEXT)?;
             let secured = connector
                 .connect(name, stream)
                 .await
-                .map_err(|error| failed(tls::reason(&error)))?;
+                .map_err(|error| tls::handshake_error(&error))
+                .context(CONTEXT)?;
             Ok(Either::Right(Box::new(secured)))
         }
-        other => Err(failed(format!("unknown scheme {other:?}"))),
+        other => Err(anyhow!("unknown scheme {other:?}").context(CONTEXT)),
     }
 }
 
-async fn socks(address: String, proxy: &Intercept, target: &Target) -> Result<TcpStream, String> {
-    let stream =
-        dial(&address).await.map_err(|error| format!("socks connect tcp {address}: {error}"))?;
+async fn socks(address: String, proxy: &Intercept, target: &Target) -> anyhow::Result<TcpStream> {
+    let stream = dial(&address).await.with_context(|| format!("socks connect tcp {address}"))?;
     let mut stream = Some(TokioIo::new(stream));
     let there = tower::service_fn(move |_| {
         std::future::ready(stream.take().ok_or(std::io::ErrorKind::NotConnected))
@@ -165,14 +166,14 @@ async fn socks(address: String, proxy: &Intercept, target: &Target) -> Result<Tc
     if let Some((user, password)) = proxy.raw_auth() {
         way = way.with_auth(user.to_owned(), password.to_owned());
     }
-    let wanted = uri(target).ok_or("invalid host")?;
+    let wanted = uri(target).context("invalid host")?;
     let stream =
-        way.call(wanted).await.map_err(|error| format!("socks connect tcp {address}: {error}"))?;
+        way.call(wanted).await.map_err(|error| anyhow!("socks connect tcp {address}: {error}"))?;
     Ok(stream.into_inner())
 }
 
 /// Opens a tunnel to the target with HTTP `CONNECT`.
-async fn tunnel<S>(stream: S, proxy: &Intercept, target: &Target) -> Result<S, String>
+async fn tunnel<S>(stream: S, proxy: &Intercept, target: &Target) -> anyhow::Result<S>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -182,16 +183,16 @@ where
     if let Some(authorization) = proxy.basic_auth() {
         request = request.header(header::PROXY_AUTHORIZATION, authorization);
     }
-    let request = request.body(Empty::<Bytes>::new()).map_err(|error| error.to_string())?;
+    let request = request.body(Empty::<Bytes>::new()).map_err(anyhow::Error::msg)?;
     let answer = sender.send_request(request).await.map_err(|error| transport_error(&error))?;
     if !answer.status().is_success() {
-        return Err(answer.status().canonical_reason().unwrap_or("unknown status code").to_owned());
+        bail!(answer.status().canonical_reason().unwrap_or("unknown status code"));
     }
-    let stream = hyper::upgrade::on(answer).await.map_err(|error| error.to_string())?;
+    let stream = hyper::upgrade::on(answer).await.map_err(anyhow::Error::msg)?;
     // The client sends first in TLS, so no bytes from the server have been buffered.
     let stream = stream
         .downcast::<TokioIo<S>>()
-        .map_err(|_| "the proxy tunnel has an unexpected stream type".to_owned())?;
+        .map_err(|_| anyhow!("the proxy tunnel has an unexpected stream type"))?;
     Ok(stream.io.into_inner())
 }
 
@@ -209,7 +210,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        outbound::kubeconfig::Server,
+        outbound::{LoadError, kubeconfig::Server},
         testing::extension::{Extension, acceptor, json as answer_json},
     };
 
@@ -281,8 +282,8 @@ mod tests {
         let kubeconfig = json!({ "clusters": [{ "cluster": cluster }] }).to_string();
         let server = Server::parse(kubeconfig.as_bytes(), |_| Ok(Vec::new())).unwrap();
         assert_eq!(
-            server.post(&json!({}), Duration::from_secs(60)).await,
-            Ok(json!({"known": true})),
+            server.post(&json!({}), Duration::from_secs(60)).await.unwrap(),
+            json!({"known": true}),
             "{proxy}"
         );
         (webhook.port, receiver.recv().await.unwrap())
@@ -302,7 +303,7 @@ mod tests {
         assert_eq!(address, format!("localhost:{port}"));
     }
 
-    fn webhook_with_proxy(url: &str, proxy: &str) -> Result<Server, String> {
+    fn webhook_with_proxy(url: &str, proxy: &str) -> Result<Server, LoadError> {
         let kubeconfig =
             json!({ "clusters": [{ "cluster": { "server": url, "proxy-url": proxy } }] })
                 .to_string();
@@ -333,8 +334,8 @@ mod tests {
                 webhook_with_proxy(&format!("http://{webhook_address}/review"), &proxy_url)
                     .unwrap();
             assert_eq!(
-                server.post(&json!({}), Duration::from_secs(60)).await,
-                Ok(json!(true)),
+                server.post(&json!({}), Duration::from_secs(60)).await.unwrap(),
+                json!(true),
                 "{proxy_url}"
             );
         };
@@ -365,7 +366,7 @@ mod tests {
     #[test]
     fn unusable_proxy_url_is_refused_without_its_password() {
         for proxy in ["ftp://me:secret@localhost:21", "http://me:secret@local host"] {
-            let error = webhook_with_proxy("https://localhost/", proxy).unwrap_err();
+            let error = webhook_with_proxy("https://localhost/", proxy).unwrap_err().to_string();
             assert!(error.starts_with("proxy-url") && !error.contains("secret"), "{error}");
         }
     }

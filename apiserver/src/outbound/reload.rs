@@ -9,6 +9,8 @@ use std::{
 
 use parking_lot::Mutex;
 
+use super::LoadError;
+
 /// Reload interval, as in client-go.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -16,33 +18,39 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct Reloading<T>(Arc<Source<T>>);
 
 struct Source<T> {
-    read: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
-    last: Mutex<(Instant, Arc<T>)>,
+    read: Box<dyn Fn() -> Result<T, LoadError> + Send + Sync>,
+    current: Mutex<Loaded<T>>,
+}
+
+struct Loaded<T> {
+    value: Arc<T>,
+    /// Time of the last load, successful or not.
+    attempted_at: Instant,
 }
 
 impl<T> Reloading<T> {
     /// Loads the initial value.
     pub(super) fn new(
-        read: impl Fn() -> Result<T, String> + Send + Sync + 'static,
-    ) -> Result<Self, String> {
-        let last = Mutex::new((Instant::now(), Arc::new(read()?)));
-        Ok(Self(Arc::new(Source { read: Box::new(read), last })))
+        read: impl Fn() -> Result<T, LoadError> + Send + Sync + 'static,
+    ) -> Result<Self, LoadError> {
+        let current = Mutex::new(Loaded { attempted_at: Instant::now(), value: Arc::new(read()?) });
+        Ok(Self(Arc::new(Source { read: Box::new(read), current })))
     }
 
     /// Returns the value, reloading it if stale. Keeps the previous value if the reload fails.
     pub(super) fn at(&self, now: Instant) -> Arc<T> {
-        let mut last = self.0.last.lock();
-        if now.saturating_duration_since(last.0) >= RELOAD_INTERVAL {
-            last.0 = now;
+        let mut current = self.0.current.lock();
+        if now.saturating_duration_since(current.attempted_at) >= RELOAD_INTERVAL {
+            current.attempted_at = now;
             match (self.0.read)() {
-                Ok(read) => last.1 = Arc::new(read),
+                Ok(value) => current.value = Arc::new(value),
                 Err(error) => tracing::warn!(
-                    error,
+                    error = error.to_string(),
                     "cannot reload the credentials; keeping the previous ones"
                 ),
             }
         }
-        Arc::clone(&last.1)
+        Arc::clone(&current.value)
     }
 }
 
@@ -69,7 +77,7 @@ mod tests {
     fn value_reloads_after_a_minute_and_survives_failed_reload() {
         let times = AtomicUsize::new(0);
         let reread = Reloading::new(move || match times.fetch_add(1, Ordering::Relaxed) {
-            1 => Err("gone".to_owned()),
+            1 => Err(LoadError::Read(std::io::ErrorKind::NotFound.into())),
             time => Ok(time),
         })
         .unwrap();

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use anyhow::{Context, anyhow, bail};
 use kontiki_api::{
     registry,
     resources::{ENDPOINT_SLICES, SERVICES},
@@ -16,14 +17,14 @@ use crate::storage::{Storage, keys};
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
 /// Returns the ready endpoint addresses for one port of a Service.
-pub fn endpoints(service: &Value, slices: &[Value], port: u16) -> Result<Vec<SocketAddr>, String> {
+pub fn endpoints(service: &Value, slices: &[Value], port: u16) -> anyhow::Result<Vec<SocketAddr>> {
     let name = service["metadata"]["name"].as_str().unwrap_or_default();
-    let none = || format!("no endpoints available for service {name:?}");
+
     let ports = service["spec"]["ports"].as_array().into_iter().flatten();
     let mut wanted = ports.filter(|known| known["port"].as_u64() == Some(u64::from(port)));
     let wanted = wanted
         .next()
-        .ok_or_else(|| format!("no service port {port} found for service {name:?}"))?;
+        .with_context(|| format!("no service port {port} found for service {name:?}"))?;
     let port_name = wanted["name"].as_str().unwrap_or_default();
     let mut found = Vec::new();
     for slice in slices {
@@ -48,21 +49,24 @@ pub fn endpoints(service: &Value, slices: &[Value], port: u16) -> Result<Vec<Soc
             );
         }
     }
-    if found.is_empty() { Err(none()) } else { Ok(found) }
+    if found.is_empty() {
+        bail!("no endpoints available for service {name:?}");
+    }
+    Ok(found)
 }
 
 /// Resolves a target to `IP:PORT` or `HOST:PORT` addresses.
-pub async fn addresses(storage: &Storage, target: &Target) -> Result<Vec<String>, String> {
+pub async fn addresses(storage: &Storage, target: &Target) -> anyhow::Result<Vec<String>> {
     let Some((namespace, name)) = &target.service else {
         return Ok(vec![target.authority()]);
     };
-    let missing = || format!("service {name:?} not found");
+    let missing = || anyhow!("service {name:?} not found");
     let services = registry::of(&SERVICES).ok_or_else(missing)?;
     let service = match storage.get_cached(services, namespace, name) {
         Ok(service) => service,
         // The Service may not have reached this server's cache yet.
         Err(_) => {
-            storage.catch_up().await.map_err(|status| status.message)?;
+            storage.catch_up().await.map_err(|status| anyhow!(status.message))?;
             storage.get_cached(services, namespace, name).map_err(|_| missing())?
         }
     };
@@ -118,11 +122,11 @@ mod tests {
             ["10.0.0.2:8443".parse().unwrap()]
         );
         assert_eq!(
-            endpoints(&service, &[], 443).unwrap_err(),
+            endpoints(&service, &[], 443).unwrap_err().to_string(),
             "no endpoints available for service \"s\""
         );
         assert_eq!(
-            endpoints(&service, &[slice], 1).unwrap_err(),
+            endpoints(&service, &[slice], 1).unwrap_err().to_string(),
             "no service port 1 found for service \"s\""
         );
     }

@@ -3,6 +3,7 @@
 
 use std::sync::{Arc, LazyLock};
 
+use anyhow::anyhow;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
     client::{
@@ -14,6 +15,8 @@ use rustls::{
     pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject},
     server::ParsedCertificate,
 };
+
+use super::ConfigError;
 
 /// How a server's certificate is verified.
 #[derive(Clone, Copy, Debug)]
@@ -32,11 +35,10 @@ pub enum Trust<'a> {
 pub fn config(
     trust: Trust<'_>,
     identity: Option<Arc<dyn ResolvesClientCert>>,
-) -> Result<Arc<ClientConfig>, String> {
+) -> Result<Arc<ClientConfig>, ConfigError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
-    let builder =
-        builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
+    let builder = builder.with_safe_default_protocol_versions().map_err(ConfigError::Tls)?;
     let builder = match trust {
         Trust::Anyone => builder
             .dangerous()
@@ -49,8 +51,7 @@ pub fn config(
         }
         Trust::Authorities(pem) => {
             let known = CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect();
-            let verifier = Authorities::new(known, provider)
-                .map_err(|error| format!("unable to load root certificates: {error}"))?;
+            let verifier = Authorities::new(known, provider)?;
             builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier))
         }
     };
@@ -70,20 +71,21 @@ pub fn config(
 static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> =
     LazyLock::new(|| kontiki_host::environment::trusted_cas().certs);
 
-/// Formats a handshake error as Go does.
+/// Converts a handshake error to one with Go's message.
 #[must_use]
-pub fn reason(error: &std::io::Error) -> String {
+pub fn handshake_error(error: &std::io::Error) -> anyhow::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match inner {
         // A CA with the same name but a different key is also an unknown authority.
         Some(rustls::Error::InvalidCertificate(
             rustls::CertificateError::UnknownIssuer | rustls::CertificateError::BadSignature,
-        )) => "tls: failed to verify certificate: x509: certificate signed by unknown authority"
-            .to_owned(),
+        )) => anyhow!(
+            "tls: failed to verify certificate: x509: certificate signed by unknown authority"
+        ),
         Some(rustls::Error::InvalidCertificate(problem)) => {
-            format!("tls: failed to verify certificate: x509: {problem}")
+            anyhow!("tls: failed to verify certificate: x509: {problem}")
         }
-        _ => error.to_string(),
+        _ => anyhow!("{error}"),
     }
 }
 
@@ -101,11 +103,11 @@ impl Authorities {
     fn new(
         known: Vec<CertificateDer<'static>>,
         provider: Arc<CryptoProvider>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ConfigError> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(known.iter().cloned());
         let rules = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        Ok(Self { known, rules: rules.map_err(|error| error.to_string())? })
+        Ok(Self { known, rules: rules.map_err(ConfigError::InvalidCaBundle)? })
     }
 }
 

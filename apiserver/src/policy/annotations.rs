@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::anyhow;
 use kontiki_cel::{Budget, Value as CelValue};
 use serde_json::Value;
 
@@ -16,14 +17,18 @@ const VALUE_BYTES_MAX: usize = 10 * 1024;
 #[derive(Debug, Default)]
 pub struct Annotations(BTreeMap<String, Vec<String>>);
 
-/// Evaluates a policy's `auditAnnotations` for one parameter object. Stops at the first error and
-/// returns it with the key-value pairs collected so far. If `ignores` is set, evaluation errors are
+/// A policy's evaluated `auditAnnotations`.
+#[derive(Default)]
+pub struct AnnotationResults {
+    /// Keys and values, up to the first error.
+    pub entries: Vec<(String, String)>,
+    pub error: Option<anyhow::Error>,
+}
+
+/// Evaluates a policy's `auditAnnotations` for one parameter object. Stops at the first error.
+/// If `ignores` is set, evaluation errors are
 /// skipped, but a result other than string or null still fails. Has no side effects.
-pub fn texts(
-    policy: &Value,
-    scope: &Scope<'_>,
-    ignores: bool,
-) -> (Vec<(String, String)>, Option<String>) {
+pub fn texts(policy: &Value, scope: &Scope<'_>, ignores: bool) -> AnnotationResults {
     let mut texts = Vec::new();
     for annotation in policy["spec"]["auditAnnotations"].as_array().into_iter().flatten() {
         let text = |field: &str| annotation[field].as_str().unwrap_or_default();
@@ -31,10 +36,12 @@ pub fn texts(
         match value.map(|value| value_of(text("valueExpression"), &value)) {
             Ok(Ok(value)) => texts.extend(value.map(|value| (text("key").to_owned(), value))),
             Err(_) if ignores => {}
-            Ok(Err(error)) | Err(error) => return (texts, Some(error)),
+            Ok(Err(error)) | Err(error) => {
+                return AnnotationResults { entries: texts, error: Some(error) };
+            }
         }
     }
-    (texts, None)
+    AnnotationResults { entries: texts, error: None }
 }
 
 impl Annotations {
@@ -57,7 +64,7 @@ impl Annotations {
 }
 
 /// Converts an expression's result to an annotation value; `None` for null or a blank string.
-fn value_of(expression: &str, value: &CelValue) -> Result<Option<String>, String> {
+fn value_of(expression: &str, value: &CelValue) -> anyhow::Result<Option<String>> {
     match value {
         CelValue::String(text) => {
             let text = text.trim();
@@ -65,7 +72,7 @@ fn value_of(expression: &str, value: &CelValue) -> Result<Option<String>, String
                 .filter(|text| !text.is_empty()))
         }
         CelValue::Null => Ok(None),
-        other => Err(format!(
+        other => Err(anyhow!(
             "valueExpression '{expression}' resulted in unsupported return type: {}. Return type \
              must be either string or null.",
             other.type_name()
@@ -81,7 +88,10 @@ mod tests {
 
     #[test]
     fn annotation_value_must_be_string_or_null() {
-        let of = |value: Value| value_of("e", &crate::webhook::conditions::dynamic(&value));
+        let of = |value: Value| {
+            value_of("e", &crate::webhook::conditions::dynamic(&value))
+                .map_err(|error| format!("{error:#}"))
+        };
         assert_eq!(of(json!(" high ")), Ok(Some("high".to_owned())));
         assert_eq!((of(json!("  ")), of(Value::Null)), (Ok(None), Ok(None)));
         assert_eq!(

@@ -5,6 +5,7 @@ use std::{
     collections::BTreeMap,
 };
 
+use anyhow::anyhow;
 use kontiki_cel::{Budget, EvalError, Value as CelValue, Variables};
 use serde_json::Value;
 
@@ -47,9 +48,9 @@ impl<'a> Scope<'a> {
     ///
     /// # Errors
     /// Evaluation fails or exceeds the budget. Messages match Kubernetes.
-    pub fn evaluate(&self, source: &str, budget: &mut Budget) -> Result<CelValue, String> {
+    pub fn evaluate(&self, source: &str, budget: &mut Budget) -> anyhow::Result<CelValue> {
         let value = conditions::evaluate(source, self, budget);
-        budget.spend(self.owed.take()).map_err(|_| conditions::OUT_OF_BUDGET.to_owned())?;
+        budget.spend(self.owed.take()).map_err(|_| anyhow!(conditions::OUT_OF_BUDGET))?;
         value
     }
 }
@@ -106,7 +107,10 @@ mod tests {
         )]);
         let scope = Scope::new(&base, &policy, &json!({"max": 5}));
         let evaluate = |source: &str| {
-            scope.evaluate(source, &mut Budget::new(1_000_000)).map(|value| value.to_string())
+            scope
+                .evaluate(source, &mut Budget::new(1_000_000))
+                .map(|value| value.to_string())
+                .map_err(|error| format!("{error:#}"))
         };
         assert_eq!(evaluate("variables.odd && variables.replicas < params.max"), Ok("true".into()));
         assert_eq!(
@@ -134,7 +138,7 @@ mod tests {
         let value = scope
             .evaluate("variables.a || variables.b", &mut budget)
             .map(|value| value.to_string());
-        assert_eq!(value, Ok("false".into()));
+        assert_eq!(value.ok().as_deref(), Some("false"));
         assert!(
             budget.spent() > Budget::PER_CALL,
             "variable costs are charged to the referencing expression's budget"

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use anyhow::{Context as _, anyhow, bail};
 use async_trait::async_trait;
 use kontiki_api::{
     decode::strict_error,
@@ -40,14 +41,16 @@ fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
 }
 
 /// Merges an apply configuration into the object, following the schema's list and map types.
-fn applied(resource: &Resource, object: &Value, configuration: &Value) -> Result<Value, String> {
-    let set = |owned: &Owned<'_>| managed::mutate(owned, object, configuration);
+fn applied(resource: &Resource, object: &Value, configuration: &Value) -> anyhow::Result<Value> {
+    let set = |owned: &Owned<'_>| {
+        managed::mutate(owned, object, configuration).map_err(|error| anyhow!("{error:#}"))
+    };
     let merged = match (resource.strategy.custom(), resource.type_()) {
         (Some(served), _) => served.owned(set),
         (None, Some(type_)) => set(&Owned::of(type_)),
-        (None, None) => Err("the kind has no schema".to_owned()),
+        (None, None) => Err(anyhow!("the kind has no schema")),
     };
-    let mut merged = merged.map_err(|error| format!("error applying patch: {error}"))?;
+    let mut merged = merged.context("error applying patch")?;
     // An apply configuration cannot change `apiVersion` or `kind`.
     for field in TYPE {
         if let Some(own) = object.get(field) {
@@ -63,7 +66,7 @@ fn mutated(
     object: &Value,
     mutation: &Value,
     scope: &Scope<'_>,
-) -> Result<Value, String> {
+) -> anyhow::Result<Value> {
     let mut budget = Budget::new(Budget::PER_OBJECT);
     match text(mutation, "/patchType") {
         "ApplyConfiguration" => {
@@ -71,31 +74,31 @@ fn mutated(
                 scope.evaluate(text(mutation, "/applyConfiguration/expression"), &mut budget)?;
             let configuration = to_json(&configuration)
                 .filter(Value::is_object)
-                .ok_or("the expression did not return an apply configuration")?;
+                .context("the expression did not return an apply configuration")?;
             applied(resource, object, &configuration)
         }
         "JSONPatch" => {
             let patch = scope.evaluate(text(mutation, "/jsonPatch/expression"), &mut budget)?;
             let patch = to_json(&patch)
                 .filter(Value::is_array)
-                .ok_or("the expression did not return a list of JSONPatch")?;
+                .context("the expression did not return a list of JSONPatch")?;
             // A failed `test` operation is not an error; it leaves the object unchanged.
             let patched = patch::json_patch_if_tests_hold(object, patch.to_string().as_bytes());
             patched.map(|patched| patched.unwrap_or_else(|| object.clone())).map_err(|error| {
                 let (JsonPatchError::Unreadable(why)
                 | JsonPatchError::TooMuch(why)
                 | JsonPatchError::Unfit(why)) = error;
-                format!("JSON Patch: {why}")
+                anyhow!("JSON Patch: {why}")
             })
         }
-        other => Err(format!("unsupported patch type {other:?}")),
+        other => Err(anyhow!("unsupported patch type {other:?}")),
     }
 }
 
-fn denied(request: &Request<'_>, bound: &Bound, error: &str) -> Status {
+fn denied(request: &Request<'_>, bound: &Bound, error: &anyhow::Error) -> Status {
     let policy = bound.policy_name();
     let binding = bound.binding_name();
-    let message = format!("policy '{policy}' with binding '{binding}' denied request: {error}");
+    let message = format!("policy '{policy}' with binding '{binding}' denied request: {error:#}");
     let mut status = request.forbidden("").with_cause("", message.clone(), "");
     status.message = message;
     // If the parameters could not be resolved, the object was never evaluated, so the reason stays
@@ -207,14 +210,14 @@ fn run(
     rights: &Arc<CelAuthorizer>,
     (object, old): (&Value, &Value),
     namespace: Option<&Value>,
-) -> Result<Option<Value>, String> {
+) -> anyhow::Result<Option<Value>> {
     let mut current = object.clone();
     let mut has_say = false;
     let ignores = bound.ignores_failures();
     let parameters = match &bound.parameters {
         Ok(parameters) => parameters.as_slice(),
         Err(_) if ignores => &[],
-        Err(error) => return Err(error.clone()),
+        Err(error) => bail!("{error:#}"),
     };
     for params in parameters {
         let base = conditions::variables(rights, request, bound.matched, &current, old, namespace);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use anyhow::{Context as _, anyhow};
 use kontiki_api::{
     object::meta,
     registry::{self, Resource},
@@ -25,7 +26,7 @@ pub struct Bound {
     pub matched: &'static Resource,
     /// The parameter objects. The policy is evaluated once for each. A policy without parameters
     /// gets a single null entry.
-    pub parameters: Result<Vec<Value>, String>,
+    pub parameters: anyhow::Result<Vec<Value>>,
 }
 
 impl Bound {
@@ -142,7 +143,7 @@ async fn parameters(
     policy: &Value,
     binding: &Value,
     request: &Request<'_>,
-) -> Result<Vec<Value>, String> {
+) -> anyhow::Result<Vec<Value>> {
     let kind = &policy["spec"]["paramKind"];
     let reference = &binding["spec"]["paramRef"];
     if kind.is_null() || reference.is_null() {
@@ -153,13 +154,13 @@ async fn parameters(
     let kind = text(kind, "kind");
     let custom = || context.storage.caches.custom.find_kind(&api_version, &kind);
     let resource = registry::find_kind(&api_version, &kind).or_else(custom);
-    let resource = resource.ok_or_else(|| {
+    let resource = resource.with_context(|| {
         format!(
             "failed to configure policy: failed to find resource referenced by paramKind: \
              '{api_version}, Kind={kind}'"
         )
     })?;
-    let binding_fails = |why: &str| Err(format!("failed to configure binding: {why}"));
+    let binding_fails = |why: &str| Err(anyhow!("failed to configure binding: {why}"));
     let requested = request.shown_namespace();
     let namespace = match (resource.key.namespaced, text(reference, "namespace")) {
         (false, own) if own.is_empty() => own,
@@ -177,7 +178,7 @@ async fn parameters(
         (true, own) if own.is_empty() => requested.to_owned(),
         (true, own) => own,
     };
-    let cache = context.storage.caches.of(resource).ok_or("params are not cached")?;
+    let cache = context.storage.caches.of(resource).context("params are not cached")?;
     let name = text(reference, "name");
     let found: Vec<_> = if name.is_empty() {
         let selector = LabelSelector::from_value(&reference["selector"]);

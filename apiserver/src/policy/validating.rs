@@ -13,7 +13,7 @@ use kontiki_cel::{Budget, Value as CelValue};
 use serde_json::{Value, json};
 
 use super::{
-    annotations::{self, Annotations},
+    annotations::{self, AnnotationResults, Annotations},
     expression::Scope,
     select::{Bound, candidates, select},
 };
@@ -42,8 +42,8 @@ struct Refusal {
 
 impl Refusal {
     /// A denial caused by an evaluation or configuration error.
-    fn failed(message: String) -> Self {
-        Self { message, reason: "Invalid".to_owned(), expression_index: 0 }
+    fn from_error(error: &anyhow::Error) -> Self {
+        Self { message: format!("{error:#}"), reason: "Invalid".to_owned(), expression_index: 0 }
     }
 }
 
@@ -51,10 +51,7 @@ impl Refusal {
 #[derive(Default)]
 struct Verdict {
     refusals: Vec<Refusal>,
-    /// Audit annotations, as key and value.
-    annotations: Vec<(String, String)>,
-    /// The error from evaluating an audit annotation, if any.
-    annotation_error: Option<String>,
+    annotations: AnnotationResults,
 }
 
 /// Evaluates a policy with one parameter object. Has no side effects.
@@ -68,13 +65,13 @@ fn evaluate_policy(
     match conditions::all_hold(&policy["spec"]["matchConditions"], &scope) {
         Ok(true) => {}
         Err(error) if !ignores => {
-            return Verdict { refusals: vec![Refusal::failed(error)], ..Verdict::default() };
+            return Verdict { refusals: vec![Refusal::from_error(&error)], ..Verdict::default() };
         }
         Ok(false) | Err(_) => return Verdict::default(),
     }
     let refusals = evaluate_validations(policy, &scope, ignores);
-    let (annotations, problem) = annotations::texts(policy, &scope, ignores);
-    Verdict { refusals, annotations, annotation_error: problem }
+    let annotations = annotations::texts(policy, &scope, ignores);
+    Verdict { refusals, annotations }
 }
 
 fn text<'a>(value: &'a Value, field: &str) -> &'a str {
@@ -96,7 +93,7 @@ fn evaluate_validations(policy: &Value, scope: &Scope<'_>, ignores: bool) -> Vec
                 text(validation, "reason").to_owned(),
             ),
             Err(_) if ignores => continue,
-            Err(error) => (error, String::new()),
+            Err(error) => (format!("{error:#}"), String::new()),
         };
         let reason = if reason.is_empty() { "Invalid".to_owned() } else { reason };
         refusals.push(Refusal { message, reason, expression_index: index });
@@ -242,7 +239,7 @@ async fn evaluate_binding(
         Ok(parameters) => parameters,
         Err(_) if ignores => return Ok(()),
         // Denied regardless of the binding's `validationActions`.
-        Err(error) => return Err(denied(request, bound, &Refusal::failed(error.clone()))),
+        Err(error) => return Err(denied(request, bound, &Refusal::from_error(error))),
     };
     let namespace = namespace_of(context, request);
     let base =
@@ -256,11 +253,11 @@ async fn evaluate_binding(
         for refusal in &verdict.refusals {
             allowed = allowed.and(enforce(request, bound, refusal));
         }
-        annotations.add(bound.policy_name(), verdict.annotations);
+        annotations.add(bound.policy_name(), verdict.annotations.entries);
         // A failed audit annotation denies the request regardless of the binding's
         // `validationActions`.
-        if let Some(problem) = verdict.annotation_error {
-            allowed = allowed.and(Err(denied(request, bound, &Refusal::failed(problem))));
+        if let Some(error) = verdict.annotations.error {
+            allowed = allowed.and(Err(denied(request, bound, &Refusal::from_error(&error))));
         }
     }
     allowed

@@ -2,6 +2,7 @@
 
 use std::{sync::LazyLock, time::Duration};
 
+use anyhow::{Context, anyhow};
 use http::{Request, Response};
 use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
@@ -14,7 +15,10 @@ use tokio_rustls::TlsConnector;
 
 use super::{passthrough::Outgoing, target::Target};
 use crate::{
-    outbound::tls::{self, Trust},
+    outbound::{
+        ConfigError,
+        tls::{self, Trust},
+    },
     service::ApiServer,
     tcp::set_socket_options,
 };
@@ -27,11 +31,11 @@ pub async fn send(
     server: &ApiServer,
     target: &Target,
     request: Request<Outgoing>,
-) -> Result<Response<Incoming>, String> {
+) -> anyhow::Result<Response<Incoming>> {
     let stream = within(&target.host, target.port, async {
         let stream = TcpStream::connect((target.host.as_str(), target.port))
             .await
-            .map_err(|error| error.to_string())?;
+            .map_err(anyhow::Error::msg)?;
         set_socket_options(&stream);
         Ok(stream)
     })
@@ -41,9 +45,9 @@ pub async fn send(
         (true, true, Some(kubelet)) => kubelet.connector(),
         _ => UNVERIFIED_CONNECTOR.clone()?,
     };
-    let name = ServerName::try_from(target.host.clone()).map_err(|error| error.to_string())?;
+    let name = ServerName::try_from(target.host.clone()).map_err(anyhow::Error::msg)?;
     let stream = within(&target.host, target.port, async {
-        connector.connect(name, stream).await.map_err(|error| error.to_string())
+        connector.connect(name, stream).await.map_err(anyhow::Error::msg)
     })
     .await?;
     over(stream, request).await
@@ -52,25 +56,25 @@ pub async fn send(
 async fn within<T>(
     host: &str,
     port: u16,
-    work: impl Future<Output = Result<T, String>>,
-) -> Result<T, String> {
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
     let done = tokio::time::timeout(CONNECT_DEADLINE, work)
         .await
-        .unwrap_or_else(|_| Err("i/o timeout".to_owned()));
-    done.map_err(|error| format!("dial tcp {host}:{port}: {error}"))
+        .unwrap_or_else(|_| Err(anyhow!("i/o timeout")));
+    done.with_context(|| format!("dial tcp {host}:{port}"))
 }
 
-async fn over<S>(stream: S, request: Request<Outgoing>) -> Result<Response<Incoming>, String>
+async fn over<S>(stream: S, request: Request<Outgoing>) -> anyhow::Result<Response<Incoming>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (mut sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
+        http1::handshake(TokioIo::new(stream)).await.map_err(anyhow::Error::msg)?;
     tokio::spawn(connection.with_upgrades());
-    sender.send_request(request).await.map_err(|error| error.to_string())
+    sender.send_request(request).await.map_err(anyhow::Error::msg)
 }
 
 /// TLS connector that accepts any certificate, because the API server has no CA for user workloads.
 /// The address comes from API objects, and the request is already authorized.
-static UNVERIFIED_CONNECTOR: LazyLock<Result<TlsConnector, String>> =
+static UNVERIFIED_CONNECTOR: LazyLock<Result<TlsConnector, ConfigError>> =
     LazyLock::new(|| tls::config(Trust::Anyone, None).map(TlsConnector::from));

@@ -94,8 +94,8 @@ pub async fn answer(
     if upgrade.is_none() {
         page.announce(request.headers_mut(), path.rest);
     }
-    let unreachable = |error: String| {
-        Status::service_unavailable(format!("error trying to reach service: {error}"))
+    let unreachable = |error: anyhow::Error| {
+        Status::service_unavailable(format!("error trying to reach service: {error:#}"))
     };
     let found = connect::send(server, &target, request).await.map_err(unreachable)?;
     match upgrade {

@@ -140,7 +140,7 @@ async fn round(
                         first
                     }
                 };
-                Ok::<_, String>((older, read().await?))
+                anyhow::Ok((older, read().await?))
             };
             (name, found.await)
         }
@@ -154,7 +154,11 @@ async fn round(
                 known.insert(name, (Instant::now(), newer));
             }
             Err(error) => {
-                tracing::debug!(node = name, error, "cannot scrape the kubelet's resource metrics")
+                tracing::debug!(
+                    node = name,
+                    error = format!("{error:#}"),
+                    "cannot scrape the kubelet's resource metrics"
+                )
             }
         }
     }

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use anyhow::Context;
 use async_trait::async_trait;
 use futures::FutureExt;
 use http::{Method, Uri};
@@ -26,10 +27,10 @@ pub(super) fn connect(server: &Arc<ApiServer>) {
     server.storage.loopback.set_handler(move |call| {
         let server = weak.upgrade();
         let response = async move {
-            let server = server.ok_or("the server is shutting down")?;
+            let server = server.context("the server is shutting down")?;
             let (head, body) = server.handle(call, EarlyAnnotations::default()).await.into_parts();
             let body = Limited::new(body.map_err(concrete_error), ANSWER_BYTES_MAX).collect().await;
-            let body = body.map_err(|error| error.to_string())?.to_bytes();
+            let body = body.map_err(anyhow::Error::msg)?.to_bytes();
             Ok(Answer { code: head.status, headers: head.headers, body })
         };
         response.boxed()

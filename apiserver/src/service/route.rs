@@ -360,10 +360,10 @@ impl ApiServer {
                     now,
                 )
                 .await?;
-                let (response, credential) = issued;
-                call.audit_entry
-                    .iter()
-                    .for_each(|entry| entry.annotate(token_request::ISSUED, credential.as_str()));
+                let token_request::IssuedToken { response, credential_id } = issued;
+                call.audit_entry.iter().for_each(|entry| {
+                    entry.annotate(token_request::ISSUED, credential_id.as_str())
+                });
                 let accepted = negotiate::accept_without_tables(&call.headers)?;
                 encode::value_response(http::StatusCode::CREATED, &response, &accepted)
             }

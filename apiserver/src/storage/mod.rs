@@ -61,12 +61,16 @@ pub struct Storage {
 impl Storage {
     /// Encrypts a value for storage under `key`, if encryption is configured.
     fn encrypt(&self, resource: &Resource, key: &str, value: Bytes) -> Result<Bytes, Status> {
-        self.encryption.seal(resource, key, value).map_err(Status::internal_error)
+        self.encryption
+            .seal(resource, key, value)
+            .map_err(|error| Status::internal_error(error.to_string()))
     }
 
     /// Decrypts a value read from `key`, if it is encrypted.
     fn decrypt(&self, resource: &Resource, key: &str, stored: &Bytes) -> Result<Opened, Status> {
-        self.encryption.open(resource, key, stored).map_err(Status::internal_error)
+        self.encryption
+            .open(resource, key, stored)
+            .map_err(|error| Status::internal_error(error.to_string()))
     }
 }
 

@@ -66,8 +66,7 @@ impl CelAuthorizer {
     }
 
     fn decide(&self, request: AccessRequest) -> Result<Decision, EvalError> {
-        let user = &request.0;
-        let wanted = &request.1;
+        let (user, wanted) = &request;
         if self
             .others
             .as_ref()

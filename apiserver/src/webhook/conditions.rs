@@ -8,6 +8,7 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
+use anyhow::{anyhow, bail};
 use kontiki_api::{expressions::Constructed, registry::Resource};
 use kontiki_cel::{
     Budget, Environment, Issues, Key, NoTypes, Program, Type, Value as CelValue, Variables,
@@ -104,23 +105,23 @@ pub fn evaluate(
     expression: &str,
     variables: &dyn Variables,
     budget: &mut Budget,
-) -> Result<CelValue, String> {
+) -> anyhow::Result<CelValue> {
     if budget.is_exhausted() {
-        return Err(OUT_OF_BUDGET.to_owned());
+        bail!(OUT_OF_BUDGET);
     }
     let program = compile(expression)
-        .map_err(|issues| format!("compilation error: compilation failed: {issues}"))?;
+        .map_err(|issues| anyhow!("compilation error: compilation failed: {issues}"))?;
     let mut own = Budget::new(Budget::PER_CALL);
     let value = program.evaluate(variables, &mut own);
-    budget.spend(own.spent()).map_err(|_| OUT_OF_BUDGET.to_owned())?;
-    value.map_err(|error| format!("expression '{expression}' resulted in error: {error}"))
+    budget.spend(own.spent()).map_err(|_| anyhow!(OUT_OF_BUDGET))?;
+    value.map_err(|error| anyhow!("expression '{expression}' resulted in error: {error}"))
 }
 
 /// Whether all conditions are true. A false condition takes precedence over evaluation errors.
 ///
 /// # Errors
 /// The aggregated errors of the failed conditions.
-pub fn all_hold(conditions: &Value, variables: &dyn Variables) -> Result<bool, String> {
+pub fn all_hold(conditions: &Value, variables: &dyn Variables) -> anyhow::Result<bool> {
     let mut budget = Budget::new(BUDGET);
     let mut errors = Vec::new();
     for condition in conditions.as_array().into_iter().flatten() {
@@ -129,14 +130,18 @@ pub fn all_hold(conditions: &Value, variables: &dyn Variables) -> Result<bool, S
             Ok(CelValue::Bool(true)) => {}
             Ok(_) => return Ok(false),
             Err(error) if budget.is_exhausted() => return Err(error),
-            Err(error) if errors.contains(&error) => {}
-            Err(error) => errors.push(error),
+            Err(error) => {
+                let message = format!("{error:#}");
+                if !errors.contains(&message) {
+                    errors.push(message);
+                }
+            }
         }
     }
     match errors.as_slice() {
         [] => Ok(true),
-        [one] => Err(one.clone()),
-        several => Err(format!("[{}]", several.join(", "))),
+        [message] => Err(anyhow!("{message}")),
+        several => Err(anyhow!("[{}]", several.join(", "))),
     }
 }
 
@@ -163,6 +168,7 @@ mod tests {
         let variables = variables(&Arc::default(), &request, pods, &object, &Value::Null, None);
         let hold = |expression: &str| {
             all_hold(&json!([{"name": "c", "expression": expression}]), &variables)
+                .map_err(|error| format!("{error:#}"))
         };
         assert_eq!(
             hold("object.metadata.labels.a == '1' && request.operation == 'CREATE'"),
@@ -205,10 +211,13 @@ mod tests {
         let errors = ["b", "d"].map(|field| {
             format!("expression 'object.{field} == 1' resulted in error: no such key: {field}")
         });
-        assert_eq!(all_hold(&both, &variables), Err(format!("[{}]", errors.join(", "))));
         assert_eq!(
-            evaluate("true", &variables, &mut Budget::new(0)).err().as_deref(),
-            Some(OUT_OF_BUDGET)
+            all_hold(&both, &variables).unwrap_err().to_string(),
+            format!("[{}]", errors.join(", "))
+        );
+        assert_eq!(
+            evaluate("true", &variables, &mut Budget::new(0)).unwrap_err().to_string(),
+            OUT_OF_BUDGET
         );
     }
 
@@ -227,8 +236,8 @@ mod tests {
             let expression =
                 format!("authorizer.group('').resource('pods'){limits}.check('list').allowed()");
             assert_eq!(
-                all_hold(&json!([{ "expression": expression }]), &variables),
-                Ok(expected),
+                all_hold(&json!([{ "expression": expression }]), &variables).unwrap(),
+                expected,
                 "{limits}"
             );
         }

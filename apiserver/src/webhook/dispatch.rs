@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context as _, anyhow};
 use async_trait::async_trait;
 use futures::future::join_all;
 use kontiki_api::{
@@ -152,7 +153,7 @@ struct Dispatch<'a> {
 /// An unsuccessful webhook call.
 enum Failure {
     /// The call failed or the response was invalid. Subject to `failurePolicy`.
-    Calling(String),
+    Calling(anyhow::Error),
     /// The webhook denied the request, or the request must be rejected regardless of
     /// `failurePolicy`.
     Refused(Box<Status>),
@@ -225,7 +226,7 @@ impl<'a> Dispatch<'a> {
         match self.rights.evaluate(self.context, hold).await {
             Ok(holds) => Ok(holds),
             Err(_) if webhook.ignores_failures() => Ok(false),
-            Err(error) => Err(self.request.forbidden(error)),
+            Err(error) => Err(self.request.forbidden(format!("{error:#}"))),
         }
     }
 
@@ -243,7 +244,8 @@ impl<'a> Dispatch<'a> {
             return Err(Failure::Refused(Box::new(Status::bad_request(message))));
         }
         let target = Target::of_client_config(&webhook.hook()["clientConfig"])
-            .map_err(|error| Failure::Calling(format!("could not get REST client: {error}")))?;
+            .context("could not get REST client")
+            .map_err(Failure::Calling)?;
         let uid = uuid::Uuid::new_v4().to_string();
         let form = review::Form::of(webhook.hook());
         let sent_request = review::question(form, &uid, self.request, webhook.matched, object, old);
@@ -268,11 +270,10 @@ impl<'a> Dispatch<'a> {
         let phase = if mutating { Phase::Admit } else { Phase::Validate };
         let refused = !answer.as_ref().is_ok_and(|answer| answer["response"]["allowed"] == true);
         observe_webhook(name, phase, self.request.operation, refused, began);
-        let answer =
-            answer.map_err(|error| Failure::Calling(format!("failed to call webhook: {error}")))?;
-        let answer = review::answer(form, &uid, &answer, mutating).map_err(|error| {
-            Failure::Calling(format!("received invalid webhook response: {error}"))
-        })?;
+        let answer = answer.context("failed to call webhook").map_err(Failure::Calling)?;
+        let answer = review::answer(form, &uid, &answer, mutating)
+            .context("received invalid webhook response")
+            .map_err(Failure::Calling)?;
         for (key, value) in &answer.annotations {
             self.request.annotate(format!("{name}/{key}"), value.clone());
         }
@@ -294,7 +295,7 @@ impl<'a> Dispatch<'a> {
         match failure {
             Failure::Refused(status) => Err(*status),
             Failure::Calling(error) => {
-                let error = format!("failed calling webhook {:?}: {error}", webhook.name());
+                let error = format!("failed calling webhook {:?}: {error:#}", webhook.name());
                 let configuration = webhook.configuration();
                 if webhook.ignores_failures() {
                     tracing::warn!(
@@ -368,7 +369,7 @@ impl<'a> Dispatch<'a> {
         let mut patched = match patch::json_patch(&seen, &answer.patch) {
             Ok(patched) => patched,
             Err(JsonPatchError::Unreadable(why)) => {
-                let failure = Failure::Calling(format!(
+                let failure = Failure::Calling(anyhow!(
                     "received undecodable patch in webhook response: {why}"
                 ));
                 return self.apply_failure_policy(webhook, place, failure).map(|()| false);

@@ -1,5 +1,6 @@
 //! `AdmissionReview`: builds the request to a webhook, and validates and interprets its response.
 
+use anyhow::{anyhow, bail};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use kontiki_api::{registry::Resource, status::Status};
 use serde_json::{Value, json};
@@ -128,9 +129,9 @@ pub struct Answer {
 /// # Errors
 /// The response is invalid. The caller prefixes the message with
 /// `received invalid webhook response: `.
-pub fn answer(form: Form, uid: &str, review: &Value, mutating: bool) -> Result<Answer, String> {
+pub fn answer(form: Form, uid: &str, review: &Value, mutating: bool) -> anyhow::Result<Answer> {
     let Some(response) = review.get("response").filter(|response| response.is_object()) else {
-        return Err("webhook response was absent".to_owned());
+        bail!("webhook response was absent");
     };
     if form == Form::V1 {
         check(uid, review, response, mutating)?;
@@ -138,7 +139,7 @@ pub fn answer(form: Form, uid: &str, review: &Value, mutating: bool) -> Result<A
     let patch = if mutating { response["patch"].as_str().unwrap_or_default() } else { "" };
     let patch = BASE64_STANDARD
         .decode(patch)
-        .map_err(|_| "illegal base64 data in response.patch".to_owned())?;
+        .map_err(|_| anyhow!("illegal base64 data in response.patch"))?;
     let warnings = response["warnings"].as_array().into_iter().flatten();
     let annotations = response["auditAnnotations"].as_object().into_iter().flatten();
     Ok(Answer {
@@ -153,36 +154,36 @@ pub fn answer(form: Form, uid: &str, review: &Value, mutating: bool) -> Result<A
 }
 
 /// Validates a v1 response: its UID, its type, and the consistency of its patch fields.
-fn check(uid: &str, review: &Value, response: &Value, mutating: bool) -> Result<(), String> {
+fn check(uid: &str, review: &Value, response: &Value, mutating: bool) -> anyhow::Result<()> {
     let found = response["uid"].as_str().unwrap_or_default();
     if found != uid {
-        return Err(format!("expected response.uid={uid:?}, got {found:?}"));
+        bail!("expected response.uid={uid:?}, got {found:?}");
     }
     let version = review["apiVersion"].as_str().unwrap_or_default();
     let kind = review["kind"].as_str().unwrap_or_default();
     if version != "admission.k8s.io/v1" || kind != "AdmissionReview" {
-        return Err(format!(
+        bail!(
             "expected webhook response of admission.k8s.io/v1, Kind=AdmissionReview, got \
              {version}, Kind={kind}"
-        ));
+        );
     }
     let patch = response["patch"].as_str().unwrap_or_default();
     let patch_type = response.get("patchType").and_then(Value::as_str);
     match (mutating, patch.is_empty(), patch_type) {
         (false, false, _) => {
-            return Err("validating webhook may not return response.patch".to_owned());
+            bail!("validating webhook may not return response.patch");
         }
         (false, _, Some(_)) => {
-            return Err("validating webhook may not return response.patchType".to_owned());
+            bail!("validating webhook may not return response.patchType");
         }
         (true, false, None) => {
-            return Err("webhook returned response.patch but not response.patchType".to_owned());
+            bail!("webhook returned response.patch but not response.patchType");
         }
         (true, true, Some(_)) => {
-            return Err("webhook returned response.patchType but not response.patch".to_owned());
+            bail!("webhook returned response.patchType but not response.patch");
         }
         (true, false, Some(other)) if other != "JSONPatch" => {
-            return Err(format!("unsupported patch type {other:?}"));
+            bail!("unsupported patch type {other:?}");
         }
         _ => {}
     }
@@ -246,7 +247,10 @@ mod tests {
                 "validating webhook may not return response.patch",
             ),
         ] {
-            assert_eq!(answer(Form::V1, "1", &reply(response), mutating).unwrap_err(), expected);
+            assert_eq!(
+                answer(Form::V1, "1", &reply(response), mutating).unwrap_err().to_string(),
+                expected
+            );
         }
     }
 

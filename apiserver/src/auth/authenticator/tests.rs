@@ -79,7 +79,7 @@ async fn request(authenticator: &Authenticator, spec: Value) -> Result<Value, St
         at("2026-01-01T00:00:00Z"),
     )
     .await
-    .map(|issued| issued.0)
+    .map(|issued| issued.response)
 }
 
 fn bearer(token: &str) -> HeaderMap {
@@ -177,8 +177,8 @@ async fn token_from_former_issuer_is_accepted() {
     let answer = request(&authenticator, json!({})).await.unwrap();
     let headers = bearer(answer["status"]["token"].as_str().unwrap());
     let now = at("2026-01-01T00:00:10Z");
-    (authenticator.issuer, authenticator.audiences) =
-        ("https://new".into(), vec!["https://new".into()]);
+    authenticator.issuer = "https://new".into();
+    authenticator.audiences = vec!["https://new".into()];
     assert_eq!(
         authenticator.authenticate(&Peer::default(), "/", &headers, now).await,
         Err(Status::unauthorized())

@@ -242,7 +242,7 @@ impl Reader<'_> {
         if !authority.is_empty()
             && let Err(why) = tls::config(Trust::Authorities(authority), None)
         {
-            self.invalid(&format!("{at}.certificateAuthority"), "<omitted>", why);
+            self.invalid(&format!("{at}.certificateAuthority"), "<omitted>", why.to_string());
         }
         if !issuer.egress_selector_type.is_empty() {
             self.errors.push(FieldError::forbidden(
@@ -496,7 +496,10 @@ anonymous: {enabled: true, conditions: [{path: /livez}]}
         assert_eq!((ann.name.as_str(), ann.uid.as_str()), ("ann", "7"));
         assert_eq!(ann.groups, ["dev", "ops", "system:authenticated"]);
         assert_eq!(ann.extra["example.com/tenant"], ["t"]);
-        assert_eq!(user(json!({"iat": -10})), Err("oidc: too long a life".to_owned()));
+        assert_eq!(
+            format!("{:#}", user(json!({"iat": -10})).unwrap_err()),
+            "oidc: too long a life"
+        );
         for wrong in [
             json!({"roles": "system:masters"}),
             json!({"name": ""}),

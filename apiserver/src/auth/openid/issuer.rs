@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Context, anyhow, bail};
 use jiff::Timestamp;
 use jsonwebtoken::Algorithm;
 use kontiki_cel::{Budget, NoTypes, Program, Type, Value as CelValue, from_json, to_json};
@@ -87,25 +88,32 @@ struct Claims<'a> {
     variables: BTreeMap<String, CelValue>,
 }
 
+/// The user attributes that the claim mappings yield.
+struct Identity {
+    name: String,
+    groups: Vec<String>,
+    uid: String,
+}
+
 impl Issuer {
     /// Validates a token's claims and maps them to a user.
     pub(super) fn user(
         &self,
         claims: &Map<String, Value>,
         now: Timestamp,
-    ) -> Result<UserInfo, String> {
-        self.verify(claims, now).map_err(|why| format!("oidc: verify token: {why}"))?;
+    ) -> anyhow::Result<UserInfo> {
+        self.verify(claims, now).context("oidc: verify token")?;
         let variables = variable("claims", &Value::Object(claims.clone()));
         let claims = Claims { all: claims, variables };
-        let (name, groups, uid) = self.identity(&claims)?;
+        let Identity { name, groups, uid } = self.identity(&claims)?;
         let extra = self.extra_attributes(&claims)?;
         if let Some((name, wanted)) =
             self.required.iter().find(|(name, wanted)| claims.text(name) != wanted)
         {
             let found = claims.text(name);
-            return Err(format!(
+            bail!(
                 "oidc: required claim {name} value does not match. Got = {found}, want = {wanted}"
-            ));
+            );
         }
         check(&self.claim_rules, &claims.variables)?;
         if !self.user_rules.is_empty() {
@@ -117,46 +125,46 @@ impl Issuer {
         Ok(UserInfo { uid, extra, ..UserInfo::authenticated(name, groups) })
     }
 
-    fn verify(&self, claims: &Map<String, Value>, now: Timestamp) -> Result<(), String> {
+    fn verify(&self, claims: &Map<String, Value>, now: Timestamp) -> anyhow::Result<()> {
         let seconds = |name: &str| claims.get(name).and_then(Value::as_f64);
         let now = now.as_second() as f64;
         if seconds("exp").is_none_or(|end| end <= now) {
-            return Err("token is expired".to_owned());
+            bail!("token is expired");
         }
         if seconds("nbf").is_some_and(|begin| begin > now) {
-            return Err("current time before the nbf (not before) time".to_owned());
+            bail!("current time before the nbf (not before) time");
         }
         let audiences = texts(claims.get("aud")).unwrap_or_default();
         if !audiences.iter().any(|audience| self.audiences.contains(audience)) {
-            return Err(format!("expected audience in {:?} got {audiences:?}", self.audiences));
+            bail!("expected audience in {:?} got {audiences:?}", self.audiences);
         }
         Ok(())
     }
 
     /// Maps the claims to the user's name, groups and UID.
-    fn identity(&self, claims: &Claims<'_>) -> Result<(String, Vec<String>, String), String> {
-        let name = self.username.text(claims).map_err(|why| format!("oidc: username: {why}"))?;
+    fn identity(&self, claims: &Claims<'_>) -> anyhow::Result<Identity> {
+        let name = self.username.text(claims).context("oidc: username")?;
         if name.is_empty() {
-            return Err("oidc: empty username is not allowed".to_owned());
+            bail!("oidc: empty username is not allowed");
         }
         let by_mail = matches!(&self.username, Source::Claim { name, .. } if name == "email");
         if by_mail && claims.all.get("email_verified").is_some_and(|verified| *verified != true) {
-            return Err("oidc: email not verified".to_owned());
+            bail!("oidc: email not verified");
         }
         let groups =
             self.groups.as_ref().map_or_else(|| Ok(Vec::new()), |source| source.texts(claims));
         let uid = self.uid.as_ref().map_or_else(|| Ok(String::new()), |source| source.text(claims));
-        Ok((
+        Ok(Identity {
             name,
-            groups.map_err(|why| format!("oidc: groups: {why}"))?,
-            uid.map_err(|why| format!("oidc: uid: {why}"))?,
-        ))
+            groups: groups.context("oidc: groups")?,
+            uid: uid.context("oidc: uid")?,
+        })
     }
 
     fn extra_attributes(
         &self,
         claims: &Claims<'_>,
-    ) -> Result<BTreeMap<String, Vec<String>>, String> {
+    ) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
         let mut facts = BTreeMap::new();
         if !claims.text("jti").is_empty() {
             facts.insert(
@@ -166,7 +174,7 @@ impl Issuer {
         }
         for (key, program) in &self.extra {
             let values = evaluate(program, &claims.variables).and_then(|value| texts(Some(&value)));
-            let values = values.map_err(|why| format!("oidc: extra {key}: {why}"))?;
+            let values = values.with_context(|| format!("oidc: extra {key}"))?;
             if !values.is_empty() {
                 facts.insert(key.clone(), values);
             }
@@ -183,21 +191,21 @@ impl Claims<'_> {
 
 impl Source {
     /// Evaluates the source to a single string.
-    fn text(&self, claims: &Claims<'_>) -> Result<String, String> {
+    fn text(&self, claims: &Claims<'_>) -> anyhow::Result<String> {
         match self {
             Self::Claim { name, prefix } => match claims.text(name) {
-                "" => Err(format!("claim {name:?} not present")),
+                "" => Err(anyhow!("claim {name:?} not present")),
                 text => Ok(format!("{prefix}{text}")),
             },
             Self::Expression(program) => match evaluate(program, &claims.variables)? {
                 Value::String(text) => Ok(text),
-                _ => Err("claim expression must return a string".to_owned()),
+                _ => Err(anyhow!("claim expression must return a string")),
             },
         }
     }
 
     /// Evaluates the source to a list of strings; empty if the claim is missing.
-    fn texts(&self, claims: &Claims<'_>) -> Result<Vec<String>, String> {
+    fn texts(&self, claims: &Claims<'_>) -> anyhow::Result<Vec<String>> {
         match self {
             Self::Claim { name, prefix } => {
                 let found = texts(claims.all.get(name))?;
@@ -212,27 +220,24 @@ fn variable(name: &str, value: &Value) -> BTreeMap<String, CelValue> {
     BTreeMap::from([(name.to_owned(), from_json(value, &Type::Dyn, &NoTypes))])
 }
 
-fn evaluate(program: &Program, variables: &BTreeMap<String, CelValue>) -> Result<Value, String> {
+fn evaluate(program: &Program, variables: &BTreeMap<String, CelValue>) -> anyhow::Result<Value> {
     let value = program
         .evaluate(variables, &mut Budget::new(Budget::PER_OBJECT))
-        .map_err(|error| error.to_string())?;
-    to_json(&value).ok_or_else(|| "the expression's value cannot be converted to JSON".to_owned())
+        .map_err(|error| anyhow!("{error}"))?;
+    to_json(&value).context("the expression's value cannot be converted to JSON")
 }
 
-fn check(rules: &[Rule], variables: &BTreeMap<String, CelValue>) -> Result<(), String> {
+fn check(rules: &[Rule], variables: &BTreeMap<String, CelValue>) -> anyhow::Result<()> {
     for rule in rules {
-        if evaluate(&rule.program, variables)
-            .map_err(|why| format!("oidc: error evaluating a rule: {why}"))?
-            != true
-        {
-            return Err(format!("oidc: {}", rule.message));
+        if evaluate(&rule.program, variables).context("oidc: error evaluating a rule")? != true {
+            bail!("oidc: {}", rule.message);
         }
     }
     Ok(())
 }
 
 /// Reads a string or a list of strings, dropping empty ones.
-fn texts(value: Option<&Value>) -> Result<Vec<String>, String> {
+fn texts(value: Option<&Value>) -> anyhow::Result<Vec<String>> {
     let items = match value {
         None | Some(Value::Null) => &[],
         Some(Value::Array(items)) => items.as_slice(),
@@ -240,6 +245,6 @@ fn texts(value: Option<&Value>) -> Result<Vec<String>, String> {
     };
     let texts =
         items.iter().map(|item| item.as_str().map(str::to_owned)).collect::<Option<Vec<_>>>();
-    let texts = texts.ok_or("must be a string or a list of strings")?;
+    let texts = texts.context("must be a string or a list of strings")?;
     Ok(texts.into_iter().filter(|text| !text.is_empty()).collect())
 }

@@ -17,6 +17,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, bail};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use http::{Request, StatusCode};
@@ -90,7 +91,11 @@ impl OpenId {
 
     async fn refresh_keys(&self, pause: Duration) {
         while let Err(error) = self.discover_jwks_uri().await {
-            tracing::warn!(issuer = self.issuer.url, error, "OIDC discovery failed; retrying");
+            tracing::warn!(
+                issuer = self.issuer.url,
+                error = format!("{error:#}"),
+                "OIDC discovery failed; retrying"
+            );
             tokio::time::sleep(PAUSE).await;
         }
         self.is_found.send_replace(true);
@@ -104,7 +109,7 @@ impl OpenId {
                 Err(error) => {
                     tracing::warn!(
                         issuer = self.issuer.url,
-                        error,
+                        error = format!("{error:#}"),
                         "cannot fetch the OIDC signing keys; retrying"
                     );
                     PAUSE
@@ -122,20 +127,17 @@ impl OpenId {
     }
 
     /// Fetches the discovery document and returns its `jwks_uri`.
-    async fn discover_jwks_uri(&self) -> Result<String, String> {
+    async fn discover_jwks_uri(&self) -> anyhow::Result<String> {
         let document = self.get(&self.issuer.document).await?;
         if document["issuer"] != self.issuer.url.as_str() {
-            return Err(format!(
-                "the discovery document names a different issuer: {}",
-                document["issuer"]
-            ));
+            bail!("the discovery document names a different issuer: {}", document["issuer"]);
         }
         let place =
-            document["jwks_uri"].as_str().ok_or("the discovery document has no jwks_uri")?;
+            document["jwks_uri"].as_str().context("the discovery document has no jwks_uri")?;
         Ok(place.to_owned())
     }
 
-    async fn fetch(&self) -> Result<Vec<Key>, String> {
+    async fn fetch(&self) -> anyhow::Result<Vec<Key>> {
         let set = self.get(&self.discover_jwks_uri().await?).await?;
         let keys = set["keys"].as_array().into_iter().flatten();
         // Skip keys that do not parse, such as those not meant for signatures.
@@ -150,25 +152,24 @@ impl OpenId {
         Ok(keys.filter_map(decode).collect())
     }
 
-    async fn get(&self, url: &str) -> Result<Value, String> {
+    async fn get(&self, url: &str) -> anyhow::Result<Value> {
         let target = Target::of_client_config(&json!({ "url": url }))?;
         let trust = if self.issuer.authorities.is_empty() {
             tls::Trust::Machine
         } else {
             tls::Trust::Authorities(&self.issuer.authorities)
         };
-        let request = Request::get(&target.path)
-            .body(Full::new(Bytes::new()))
-            .map_err(|error| error.to_string())?;
+        let request =
+            Request::get(&target.path).body(Full::new(Bytes::new())).map_err(anyhow::Error::msg)?;
         let address = target.authority();
         let answer =
             outbound::exchange(&address, &target, tls::config(trust, None)?, request, DEADLINE)
                 .await;
-        let answer = answer.map_err(|error| format!("Get {url:?}: {error}"))?;
+        let answer = answer.with_context(|| format!("Get {url:?}"))?;
         if answer.code != StatusCode::OK {
-            return Err(format!("Get {url:?}: {}", answer.code));
+            bail!("Get {url:?}: {}", answer.code);
         }
-        serde_json::from_slice(&answer.body).map_err(|error| format!("Get {url:?}: {error}"))
+        serde_json::from_slice(&answer.body).with_context(|| format!("Get {url:?}"))
     }
 
     /// Authenticates a token; `None` if it is not from this issuer.
@@ -196,7 +197,11 @@ impl OpenId {
                 "oidc: verify token: failed to verify signature",
             )));
         };
-        Some(self.issuer.user(&claims, now).map_err(TokenError::invalid))
+        Some(
+            self.issuer
+                .user(&claims, now)
+                .map_err(|error| TokenError::invalid(format!("{error:#}"))),
+        )
     }
 
     /// Hashes this issuer's identity, which a reload of the configuration changes, and its signing

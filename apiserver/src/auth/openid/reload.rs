@@ -6,6 +6,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use anyhow::anyhow;
 use jiff::Timestamp;
 use kontiki_store::tls::stamp;
 use parking_lot::RwLock;
@@ -60,14 +61,14 @@ pub struct Issuers {
 
 /// A reload failure.
 struct ReloadError {
-    error: String,
+    error: anyhow::Error,
     /// Whether a retry with the same file may succeed.
     is_temporary: bool,
 }
 
 impl ReloadError {
-    fn temporary(error: impl std::fmt::Display) -> Self {
-        Self { error: error.to_string(), is_temporary: true }
+    fn temporary(error: impl Into<anyhow::Error>) -> Self {
+        Self { error: error.into(), is_temporary: true }
     }
 }
 
@@ -113,8 +114,7 @@ impl Issuers {
                     self.reloads.reloaded(false, Timestamp::now());
                     let path = file.path.display();
                     tracing::error!(
-                        %path,
-                        error,
+                        %path, error = format!("{error:#}"),
                         "cannot reload the authentication configuration; keeping the previous one",
                     );
                     if is_temporary {
@@ -140,11 +140,11 @@ impl Issuers {
             return Ok(());
         }
         let users = AuthenticationConfig::parse(&text, &file.own)
-            .map_err(|error| error.to_string())
+            .map_err(anyhow::Error::msg)
             .and_then(|users| {
                 let is_same = users.anonymous == file.anonymous;
                 is_same.then_some(users).ok_or_else(|| {
-                    "anonymous: Forbidden: changed from initial configuration file".to_owned()
+                    anyhow!("anonymous: Forbidden: changed from initial configuration file")
                 })
             });
         let users = users.map_err(|error| {
@@ -155,9 +155,9 @@ impl Issuers {
         let ready = futures::future::join_all(fresh.all.iter().map(|issuer| issuer.ready()));
         if tokio::time::timeout(DISCOVERY_TIMEOUT, ready).await.is_err() {
             fresh.ended.cancel();
-            return Err(ReloadError::temporary(
-                "timed out waiting for OIDC discovery of all issuers",
-            ));
+            return Err(ReloadError::temporary(anyhow!(
+                "timed out waiting for OIDC discovery of all issuers"
+            )));
         }
         std::mem::replace(&mut *self.now.write(), fresh).ended.cancel();
         self.reloads.reloaded(true, Timestamp::now());

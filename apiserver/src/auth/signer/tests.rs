@@ -120,7 +120,7 @@ async fn external_signer_signs_tokens_and_rotates_keys() {
             tonic::transport::Server::builder().add_service(ExternalJwtSignerServer::new(notary));
         tokio::spawn(server.serve_with_incoming(stream));
     });
-    assert_eq!(life, Ok(Duration::from_secs(7200)));
+    assert_eq!(life.unwrap(), Duration::from_secs(7200));
     let keys = Arc::new(Keys::of_signer(Arc::clone(&signer)));
     let handle =
         testing::server_with(Options { service_account_keys: keys, ..testing::options() }).await;

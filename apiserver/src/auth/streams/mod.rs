@@ -58,7 +58,11 @@ struct Index {
 
 /// A token's hash, and the user that it yielded, which a changed configuration or verdict can
 /// alter.
-type TokenKey = ([u8; 32], Arc<UserInfo>);
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct TokenKey {
+    hash: [u8; 32],
+    user: Arc<UserInfo>,
+}
 
 #[derive(Default)]
 struct Signals {
@@ -88,7 +92,8 @@ impl ApiServer {
         credential: Credential,
     ) -> Option<Lifetime> {
         let token = presented_token(headers).ok()??;
-        let key: TokenKey = (Sha256::digest(token.as_bytes()).into(), Arc::clone(user));
+        let key =
+            TokenKey { hash: Sha256::digest(token.as_bytes()).into(), user: Arc::clone(user) };
         let mut index = self.token_streams.0.lock();
         if let Some(signals) = index.by_token.get(&key) {
             return Some(Lifetime(signals.has_ended.subscribe()));
@@ -139,7 +144,7 @@ impl Registration {
             () = sleep_until(expiry) => "it has expired".to_owned(),
             reason = self.invalid(&token, &credential) => reason,
         };
-        tracing::debug!(user = self.key.1.name, reason, "ending the streams of a token");
+        tracing::debug!(user = self.key.user.name, reason, "ending the streams of a token");
     }
 
     /// Waits until the token has no streams, and keeps new ones from using this registration.
@@ -164,7 +169,7 @@ impl Registration {
             // Boxed, because this task is idle for nearly all of its life.
             match Box::pin(authenticator.authenticate_token(token, Timestamp::now())).await {
                 Ok(found)
-                    if found.credential == *credential && includes(&found.user, &self.key.1) =>
+                    if found.credential == *credential && includes(&found.user, &self.key.user) =>
                 {
                     #[cfg(test)]
                     self.signals.is_checked.store(true, std::sync::atomic::Ordering::Relaxed);

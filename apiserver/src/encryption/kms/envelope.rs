@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 
+use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
 use kontiki_api::names;
 use kontiki_proto::kmsv2::{EncryptedDekSourceType, EncryptedObject};
@@ -12,7 +13,10 @@ use prost::Message;
 use ring::hkdf;
 use sha2::{Digest, Sha256};
 
-use crate::encryption::cipher::{Algorithm, Cipher, TOO_SHORT};
+use crate::encryption::{
+    cipher::{Algorithm, Cipher},
+    error::CipherError,
+};
 
 /// Length in bytes of a seed, of the per-value HKDF info, and of the derived key.
 const SEED: usize = 32;
@@ -42,9 +46,9 @@ impl DataKey {
     }
 
     /// Builds the key from a DEK source that the plugin has decrypted.
-    pub fn new(kind: EncryptedDekSourceType, source: &[u8]) -> Result<Self, String> {
+    pub fn new(kind: EncryptedDekSourceType, source: &[u8]) -> anyhow::Result<Self> {
         let wrong =
-            |what: &str| format!("invalid {what} length {} used for key generation", source.len());
+            |what: &str| anyhow!("invalid {what} length {} used for key generation", source.len());
         match kind {
             EncryptedDekSourceType::HkdfSha256XnonceAesGcmSeed if source.len() < SEED => {
                 Err(wrong("seed"))
@@ -57,7 +61,7 @@ impl DataKey {
     }
 
     /// Encrypts with the store key `place` as associated data.
-    pub fn encrypt(&self, plain: &[u8], place: &[u8]) -> Result<Bytes, String> {
+    pub fn encrypt(&self, plain: &[u8], place: &[u8]) -> Result<Bytes, CipherError> {
         match self {
             Self::Seed(seed) => {
                 let info: [u8; SEED] = rand::random();
@@ -69,81 +73,77 @@ impl DataKey {
     }
 
     /// Decrypts a value read from the store key `place`.
-    pub fn decrypt(&self, stored: &[u8], place: &[u8]) -> Result<Vec<u8>, String> {
+    pub fn decrypt(&self, stored: &[u8], place: &[u8]) -> Result<Vec<u8>, CipherError> {
         match self {
             Self::Seed(seed) => {
-                let (info, sealed) = stored.split_first_chunk::<SEED>().ok_or(TOO_SHORT)?;
-                Ok(derived(seed, info)?.decrypt(sealed, place)?)
+                let (info, sealed) =
+                    stored.split_first_chunk::<SEED>().ok_or(CipherError::TooShort)?;
+                derived(seed, info)?.decrypt(sealed, place)
             }
-            Self::Key(cipher) => Ok(cipher.decrypt(stored, place)?),
+            Self::Key(cipher) => cipher.decrypt(stored, place),
         }
     }
 }
 
 /// Derives the key for one value.
-fn derived(seed: &hkdf::Prk, info: &[u8; SEED]) -> Result<Box<dyn Cipher>, String> {
+fn derived(seed: &hkdf::Prk, info: &[u8; SEED]) -> Result<Box<dyn Cipher>, CipherError> {
     let mut key = [0; SEED];
     let expanded =
         seed.expand(&[&info[..]], hkdf::HKDF_SHA256).and_then(|stream| stream.fill(&mut key));
     let cipher = expanded.ok().and_then(|()| Algorithm::AesGcm.with_key(&key));
-    cipher.ok_or_else(|| "failed to derive a key from KDF".to_owned())
+    cipher.ok_or(CipherError::KeyDerivation)
 }
 
 /// Decodes and validates the envelope that follows the provider prefix.
-pub fn decode(stored: Bytes) -> Result<EncryptedObject, String> {
-    let object = EncryptedObject::decode(stored).map_err(|error| error.to_string())?;
+pub fn decode(stored: Bytes) -> anyhow::Result<EncryptedObject> {
+    let object = EncryptedObject::decode(stored).map_err(anyhow::Error::msg)?;
     if object.encrypted_data.is_empty() {
-        return Err("encrypted data is empty".to_owned());
+        bail!("encrypted data is empty");
     }
     check(&object)?;
     Ok(object)
 }
 
 /// Validates an envelope's DEK source, key ID and annotations.
-pub fn check(object: &EncryptedObject) -> Result<(), String> {
+pub fn check(object: &EncryptedObject) -> anyhow::Result<()> {
     if EncryptedDekSourceType::try_from(object.encrypted_dek_source_type).is_err() {
-        return Err(format!(
-            "unknown encryptedDEKSourceType: {}",
-            object.encrypted_dek_source_type
-        ));
+        bail!("unknown encryptedDEKSourceType: {}", object.encrypted_dek_source_type);
     }
     let source = object.encrypted_dek_source.len();
     check_length("encrypted DEK source", source)
-        .map_err(|why| format!("failed to validate encrypted DEK source: {why}"))?;
-    check_key_id(&object.key_id).map_err(|(_, why)| format!("failed to validate key id: {why}"))?;
-    check_annotations(&object.annotations)
-        .map_err(|why| format!("failed to validate annotations: {why}"))
+        .context("failed to validate encrypted DEK source")?;
+    check_key_id(&object.key_id).context("failed to validate key id")?;
+    check_annotations(&object.annotations).context("failed to validate annotations")
 }
 
-fn check_length(what: &str, length: usize) -> Result<(), String> {
+fn check_length(what: &str, length: usize) -> anyhow::Result<()> {
     match length {
-        0 => Err(format!("{what} is empty")),
+        0 => Err(anyhow!("{what} is empty")),
         1..=NAME_MAX => Ok(()),
-        _ => Err(format!("{what} is {length} bytes, which exceeds the max size of {NAME_MAX}")),
+        _ => Err(anyhow!("{what} is {length} bytes, which exceeds the max size of {NAME_MAX}")),
     }
 }
 
-/// Validates a key ID. The error holds a metric label and a message.
-pub fn check_key_id(key_id: &str) -> Result<(), (&'static str, String)> {
-    let code = if key_id.is_empty() { "empty" } else { "too_long" };
-    check_length("keyID", key_id.len()).map_err(|why| (code, why))
+/// Validates the length of a key ID.
+pub fn check_key_id(key_id: &str) -> anyhow::Result<()> {
+    check_length("keyID", key_id.len())
 }
 
-fn check_annotations(annotations: &HashMap<String, Bytes>) -> Result<(), String> {
+fn check_annotations(annotations: &HashMap<String, Bytes>) -> anyhow::Result<()> {
     if let Some(name) = annotations
         .keys()
         .find(|name| !name.contains('.') || !names::dns_subdomain(name).is_empty())
     {
-        return Err(format!(
+        bail!(
             "annotations: Invalid value: {name:?}: should be a domain with at least two segments \
              separated by dots"
-        ));
+        );
     }
     let size: usize = annotations.iter().map(|(name, value)| name.len() + value.len()).sum();
     if size > ANNOTATIONS_MAX {
-        return Err(format!(
+        bail!(
             "total size of annotations is {size}, which exceeds the max size of {ANNOTATIONS_MAX}"
-        ));
+        );
     }
     Ok(())
 }
@@ -219,7 +219,7 @@ mod tests {
             annotations: [(name.to_owned(), vec![0; size].into())].into(),
             ..good.clone()
         };
-        assert_eq!(check(&good), Ok(()));
+        check(&good).unwrap();
         for (object, expected) in [
             (
                 EncryptedObject { key_id: String::new(), ..good.clone() },
@@ -243,7 +243,10 @@ mod tests {
                 "failed to validate annotations: total size of annotations is 33009",
             ),
         ] {
-            assert!(check(&object).unwrap_err().starts_with(expected), "{expected}");
+            assert!(
+                format!("{:#}", check(&object).unwrap_err()).starts_with(expected),
+                "{expected}"
+            );
         }
         let one = annotated("a.example", 1);
         let other = annotated("a.example", 2);

@@ -18,6 +18,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, anyhow};
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
 use kontiki_proto::kmsv2::{
@@ -28,14 +29,20 @@ use prost::Message;
 use tokio_util::sync::CancellationToken;
 
 use self::{envelope::DataKey, metrics::Metrics, plugin::Plugin, seeds::Seeds};
-use super::{chain::Opened, metrics::hash};
+use super::{
+    chain::Opened,
+    error::{TransformError, aggregate},
+    metrics::hash,
+};
 
 pub use plugin::Address;
 
 /// Prefix of KMS-encrypted values, followed by the provider name and a colon.
 pub const PREFIX: &str = "k8s:enc:kms:v2:";
-/// Status poll intervals for a healthy and an unhealthy plugin.
-const PERIOD: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(3));
+/// Status poll interval for a healthy plugin.
+const HEALTHY_POLL_INTERVAL: Duration = Duration::from_secs(20);
+/// Status poll interval for an unhealthy plugin.
+const UNHEALTHY_POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a seed remains valid for writes after the plugin last confirmed its key ID.
 const EXPIRES_AFTER: SignedDuration = SignedDuration::from_mins(3);
 
@@ -79,15 +86,26 @@ impl Service {
     }
 
     /// Encrypts a value into an envelope bound to the store key `place`.
-    pub fn seal(&self, value: &[u8], place: &[u8], now: Timestamp) -> Result<Bytes, String> {
+    pub fn seal(
+        &self,
+        value: &[u8],
+        place: &[u8],
+        now: Timestamp,
+    ) -> Result<Bytes, TransformError> {
         let (key, envelope) = {
             let state = self.state.lock();
-            let current = state.current.as_ref().ok_or("got unexpected nil transformer")?;
+            let current = state
+                .current
+                .as_ref()
+                .context("got unexpected nil transformer")
+                .map_err(TransformError::kms)?;
             if now > current.expires {
                 let key = hash(current.envelope.key_id.as_bytes());
                 let expires = current.expires;
-                let words = format!("expired at {expires:.0} (current time is {now:.0})");
-                return Err(format!("encryptedDEKSource with keyID hash {key:?} {words}"));
+                return Err(TransformError::kms(anyhow!(
+                    "encryptedDEKSource with keyID hash {key:?} expired at {expires:.0} (current \
+                     time is {now:.0})"
+                )));
             }
             (Arc::clone(&current.key), current.envelope.clone())
         };
@@ -97,11 +115,12 @@ impl Service {
     }
 
     /// Decrypts an envelope. [`Service::unlock`] must have cached its seed.
-    pub fn open(&self, stored: &Bytes, place: &[u8]) -> Result<Opened, String> {
-        let object = envelope::decode(stored.clone())?;
+    pub fn open(&self, stored: &Bytes, place: &[u8]) -> Result<Opened, TransformError> {
+        let object = envelope::decode(stored.clone()).map_err(TransformError::kms)?;
         let known = self.seeds.lock().get(&envelope::source_id(&object));
-        let key =
-            known.ok_or("failed to decrypt DEK, error: the DEK source is not in the cache")??;
+        let key = known
+            .context("failed to decrypt DEK, error: the DEK source is not in the cache")
+            .map_err(TransformError::kms)??;
         let value = key.decrypt(&object.encrypted_data, place)?.into();
         let differs = |current: &Current| {
             let now = &current.envelope;
@@ -126,9 +145,9 @@ impl Service {
             annotations: object.annotations,
         };
         let decrypted = self.plugin.decrypt(metrics, request).await;
-        let decrypted = decrypted.map_err(|error| format!("failed to decrypt DEK, error: {error}"));
+        let decrypted = decrypted.context("failed to decrypt DEK, error");
         let key = decrypted.and_then(|answer| DataKey::new(kind, &answer.plaintext)).map(Arc::new);
-        self.remember(id, key, metrics);
+        self.remember(id, key.map_err(TransformError::kms), metrics);
     }
 
     fn remember(&self, id: [u8; 32], key: seeds::Decrypted, metrics: &Metrics) {
@@ -141,41 +160,39 @@ impl Service {
     ///
     /// # Errors
     /// The plugin is unhealthy. The current seed remains in use until it expires.
-    pub async fn check(&self, metrics: &Metrics) -> Result<(), String> {
+    pub async fn check(&self, metrics: &Metrics) -> anyhow::Result<()> {
         let checked = self.probe(metrics).await;
-        self.state.lock().problem = checked.as_ref().err().cloned();
+        self.state.lock().problem = checked.as_ref().err().map(|error| format!("{error:#}"));
         checked
     }
 
-    async fn probe(&self, metrics: &Metrics) -> Result<(), String> {
+    async fn probe(&self, metrics: &Metrics) -> anyhow::Result<()> {
         let name = self.name();
-        let status = self.plugin.status(metrics).await.map_err(|error| {
+        let status = self.plugin.status(metrics).await.with_context(|| {
             format!(
                 "failed to perform status section of the healthz check for KMS Provider {name}, \
-                 error: {error}"
+                 error"
             )
         })?;
         let mut errors = self.state.lock().validate_status(&status);
         match envelope::check_key_id(&status.key_id) {
-            Err((code, why)) => {
-                metrics.wrong_key(name, code);
+            Err(error) => {
+                metrics
+                    .wrong_key(name, if status.key_id.is_empty() { "empty" } else { "too_long" });
                 let shown = if status.key_id.is_empty() {
                     String::new()
                 } else {
                     hash(status.key_id.as_bytes())
                 };
-                errors.push(format!("got invalid KMSv2 KeyID hash {shown:?}: {why}"));
+                errors.push(error.context(format!("got invalid KMSv2 KeyID hash {shown:?}")));
             }
             Ok(()) => errors.extend(self.renew(&status.key_id, metrics).await.err()),
         }
-        let words = joined(errors);
-        words.map_or(Ok(()), |words| {
-            Err(format!("kmsv2 Provider {name} is not healthy, error: {words}"))
-        })
+        aggregate(errors).with_context(|| format!("kmsv2 Provider {name} is not healthy, error"))
     }
 
     /// Extends the seed's validity if the key ID is unchanged; otherwise generates a new seed.
-    async fn renew(&self, key_id: &str, metrics: &Metrics) -> Result<(), String> {
+    async fn renew(&self, key_id: &str, metrics: &Metrics) -> anyhow::Result<()> {
         let now = Timestamp::now();
         let expires = now.saturating_add(EXPIRES_AFTER).unwrap_or(now);
         {
@@ -192,10 +209,9 @@ impl Service {
         let (key, seed) = DataKey::generate();
         let request = EncryptRequest { plaintext: seed, uid: uuid::Uuid::new_v4().to_string() };
         let uid = request.uid.clone();
-        let failed = |why: String| format!("failed to rotate DEK uid={uid:?}: {why}");
+        let context = || format!("failed to rotate DEK uid={uid:?}");
         let answer = self.plugin.encrypt(metrics, request).await;
-        let answer =
-            answer.map_err(|error| failed(format!("failed to encrypt DEK, error: {error}")))?;
+        let answer = answer.context("failed to encrypt DEK, error").with_context(context)?;
         let envelope = EncryptedObject {
             encrypted_data: Bytes::new(),
             key_id: answer.key_id,
@@ -203,11 +219,13 @@ impl Service {
             annotations: answer.annotations,
             encrypted_dek_source_type: EncryptedDekSourceType::HkdfSha256XnonceAesGcmSeed.into(),
         };
-        envelope::check(&envelope).map_err(&failed)?;
+        envelope::check(&envelope).with_context(context)?;
         if envelope.key_id != key_id {
             let named = hash(key_id.as_bytes());
             let used = hash(envelope.key_id.as_bytes());
-            return Err(failed(format!("statusKeyIDHash={named:?}, encryptKeyIDHash={used:?}")));
+            return Err(
+                anyhow!("statusKeyIDHash={named:?}, encryptKeyIDHash={used:?}").context(context())
+            );
         }
         let key = Arc::new(key);
         self.remember(envelope::source_id(&envelope), Ok(Arc::clone(&key)), metrics);
@@ -229,12 +247,16 @@ impl Service {
             loop {
                 tokio::select! {
                     () = shutdown.cancelled() => return,
-                    () = tokio::time::sleep(if was_well { PERIOD.0 } else { PERIOD.1 }) => {}
+                    () = tokio::time::sleep(if was_well { HEALTHY_POLL_INTERVAL } else { UNHEALTHY_POLL_INTERVAL }) => {}
                 }
                 let Some(service) = service.upgrade() else { return };
                 let checked = service.check(&metrics).await;
                 if let Err(error) = &checked {
-                    tracing::warn!(provider = service.name(), error, "KMS provider is unhealthy");
+                    tracing::warn!(
+                        provider = service.name(),
+                        error = format!("{error:#}"),
+                        "KMS provider is unhealthy"
+                    );
                 }
                 let is_well = checked.is_ok();
                 if is_well && service.seeds.lock().try_again(Instant::now(), !was_well) {
@@ -248,14 +270,14 @@ impl Service {
 
 impl State {
     /// Validates the health and API version in a Status response, and returns the errors.
-    fn validate_status(&mut self, status: &StatusResponse) -> Vec<String> {
+    fn validate_status(&mut self, status: &StatusResponse) -> Vec<anyhow::Error> {
         let mut errors = Vec::new();
         let StatusResponse { version, healthz, .. } = status;
         if healthz != "ok" {
-            errors.push(format!("got unexpected healthz status: {healthz}"));
+            errors.push(anyhow!("got unexpected healthz status: {healthz}"));
         }
         if !["v2", "v2beta1"].contains(&version.as_str()) {
-            errors.push(format!("expected KMSv2 API version v2, got {version}"));
+            errors.push(anyhow!("expected KMSv2 API version v2, got {version}"));
             return errors;
         }
         if self.version.is_empty() {
@@ -263,20 +285,11 @@ impl State {
         }
         if self.version != *version {
             let first = &self.version;
-            errors.push(format!(
+            errors.push(anyhow!(
                 "KMSv2 API version should not change after the initial status response version \
                  {first}, got {version}"
             ));
         }
         errors
-    }
-}
-
-/// Joins errors in the format of Kubernetes' aggregate errors.
-pub fn joined(errors: Vec<String>) -> Option<String> {
-    match errors.as_slice() {
-        [] => None,
-        [error] => Some(error.clone()),
-        several => Some(format!("[{}]", several.join(", "))),
     }
 }

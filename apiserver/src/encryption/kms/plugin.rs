@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::anyhow;
 use kontiki_proto::{
     kmsv2::{self as pb, key_management_service_client::KeyManagementServiceClient},
     plugin,
@@ -43,7 +44,7 @@ impl Plugin {
     }
 
     /// Returns the plugin's health and current key ID.
-    pub async fn status(&self, metrics: &Metrics) -> Result<pb::StatusResponse, String> {
+    pub async fn status(&self, metrics: &Metrics) -> anyhow::Result<pb::StatusResponse> {
         let mut client = self.client();
         self.call("Status", metrics, Box::pin(client.status(pb::StatusRequest {}))).await
     }
@@ -53,7 +54,7 @@ impl Plugin {
         &self,
         metrics: &Metrics,
         request: pb::EncryptRequest,
-    ) -> Result<pb::EncryptResponse, String> {
+    ) -> anyhow::Result<pb::EncryptResponse> {
         let mut client = self.client();
         self.call("Encrypt", metrics, Box::pin(client.encrypt(request))).await
     }
@@ -63,7 +64,7 @@ impl Plugin {
         &self,
         metrics: &Metrics,
         request: pb::DecryptRequest,
-    ) -> Result<pb::DecryptResponse, String> {
+    ) -> anyhow::Result<pb::DecryptResponse> {
         let mut client = self.client();
         self.call("Decrypt", metrics, Box::pin(client.decrypt(request))).await
     }
@@ -75,11 +76,11 @@ impl Plugin {
         method: &str,
         metrics: &Metrics,
         call: impl Future<Output = Result<Response<T>, Status>>,
-    ) -> Result<T, String> {
+    ) -> anyhow::Result<T> {
         let began = Instant::now();
         let answer = plugin::within(self.address.timeout, call).await;
         let code = plugin::code_name(answer.as_ref().err().map_or(Code::Ok, Status::code));
         metrics.called(&self.address.name, method, &code, began.elapsed());
-        answer.map_err(|status| plugin::error_message(&status))
+        answer.map_err(|status| anyhow!(plugin::error_message(&status)))
     }
 }

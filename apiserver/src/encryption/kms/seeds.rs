@@ -9,16 +9,20 @@ use std::{
     time::{Duration, Instant},
 };
 
+use kontiki_backoff::Exponential;
+
 use super::envelope::DataKey;
+use crate::encryption::error::TransformError;
 
 /// Cache capacity. Each server start and each key rotation adds a seed, which is needed until its
 /// values are rewritten.
 const SEEDS_MAX: usize = 4096;
-/// Initial and maximum backoff for retrying failed decryptions.
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(640));
+/// Backoff for retrying failed decryptions.
+const RETRY_BACKOFF: Exponential =
+    Exponential::new(Duration::from_secs(20), Duration::from_secs(640));
 
 /// A decrypted seed, or the plugin's error.
-pub type Decrypted = Result<Arc<DataKey>, String>;
+pub type Decrypted = Result<Arc<DataKey>, TransformError>;
 
 struct Entry {
     decrypted: Decrypted,
@@ -31,7 +35,11 @@ struct Entry {
 pub struct Seeds {
     entries: HashMap<[u8; 32], Entry>,
     uses: u64,
-    again: Option<(Instant, Duration)>,
+
+    /// Consecutive retries of the failed entries.
+    retries: u32,
+    /// The earliest time of the next retry; `None` if it is due at once.
+    retry_at: Option<Instant>,
 }
 
 impl Seeds {
@@ -63,15 +71,17 @@ impl Seeds {
     /// Evicts the failed entries if a retry is due. Returns whether any were evicted.
     pub fn try_again(&mut self, now: Instant, has_recovered: bool) -> bool {
         if self.entries.values().all(|entry| entry.decrypted.is_ok()) {
-            self.again = None;
+            self.retries = 0;
+            self.retry_at = None;
             return false;
         }
-        let (first, longest) = RETRY_BACKOFF;
-        let (at, wait) = self.again.filter(|_| !has_recovered).unwrap_or((now, first));
-        if now < at {
+        if has_recovered {
+            self.retries = 0;
+        } else if self.retry_at.is_some_and(|retry_at| now < retry_at) {
             return false;
         }
-        self.again = Some((now + wait, longest.min(wait * 2)));
+        self.retry_at = Some(now + RETRY_BACKOFF.delay(self.retries));
+        self.retries = self.retries.saturating_add(1);
         self.entries.retain(|_, entry| entry.decrypted.is_ok());
         true
     }
@@ -105,7 +115,7 @@ mod tests {
         let start = Instant::now();
         let mut tried = Vec::new();
         for second in 0..200 {
-            seeds.put(id(0), Err("no".to_owned()));
+            seeds.put(id(0), Err(TransformError::kms(anyhow::anyhow!("no"))));
             if seeds.try_again(start + Duration::from_secs(second), second == 170) {
                 tried.push(second);
             }

@@ -113,7 +113,7 @@ fn secrets() -> &'static Resource {
     registry::find("", "v1", "secrets").unwrap()
 }
 
-async fn open(encryption: &Encryption, stored: &Bytes) -> Result<Opened, String> {
+async fn open(encryption: &Encryption, stored: &Bytes) -> Result<Opened, TransformError> {
     encryption.unlock(stored).await;
     encryption.open(secrets(), PLACE, stored)
 }
@@ -125,7 +125,7 @@ async fn servers_sharing_a_plugin_decrypt_each_others_values() {
     let _plugin = plugin(&directory.path().join("socket"), &key);
     let one = start(directory.path()).await;
     let other = start(directory.path()).await;
-    assert_eq!(one.health(), Some(Ok(())));
+    one.health().unwrap().unwrap();
     let stored = one.seal(secrets(), PLACE, PLAIN.into()).unwrap();
     assert!(stored.starts_with(b"k8s:enc:kms:v2:back:"), "{stored:?}");
     assert!(!stored.windows(6).any(|bytes| bytes == b"Secret"));
@@ -137,7 +137,7 @@ async fn servers_sharing_a_plugin_decrypt_each_others_values() {
     }
     // The value is bound to its store key, and plaintext values remain readable.
     assert_eq!(
-        other.open(secrets(), "/registry/secrets/default/t", &stored).unwrap_err(),
+        other.open(secrets(), "/registry/secrets/default/t", &stored).unwrap_err().to_string(),
         "cipher: message authentication failed"
     );
     assert!(open(&one, &PLAIN.into()).await.unwrap().stale);
@@ -163,7 +163,7 @@ async fn key_change_rotates_seed_and_expired_seed_fails_writes() {
     let metrics = Metrics::new("a".to_owned());
     let source = |stored: &Bytes| envelope::decode(stored.clone()).unwrap().encrypted_dek_source;
     let seal = |now: Timestamp| service.seal(PLAIN, PLACE.as_bytes(), now);
-    assert_eq!(seal(Timestamp::now()).unwrap_err(), "got unexpected nil transformer");
+    assert_eq!(seal(Timestamp::now()).unwrap_err().to_string(), "got unexpected nil transformer");
     service.check(&metrics).await.unwrap();
     let first = seal(Timestamp::now()).unwrap();
     service.check(&metrics).await.unwrap();
@@ -188,7 +188,12 @@ async fn key_change_rotates_seed_and_expired_seed_fails_writes() {
     assert!(service.check(&metrics).await.is_err());
     assert!(seal(Timestamp::now()).is_ok(), "writes succeed until the seed expires");
     let later = Timestamp::now() + SignedDuration::from_mins(4);
-    assert!(seal(later).unwrap_err().starts_with("encryptedDEKSource with keyID hash \"sha256:"));
+    assert!(
+        seal(later)
+            .unwrap_err()
+            .to_string()
+            .starts_with("encryptedDEKSource with keyID hash \"sha256:")
+    );
 }
 
 #[tokio::test]
@@ -202,13 +207,13 @@ async fn failed_decryption_is_retried_after_plugin_recovers() {
     std::fs::remove_file(&socket).unwrap();
     let encryption = start(directory.path()).await;
     let mut changes = encryption.changes();
-    let problem = encryption.health().unwrap().unwrap_err();
+    let problem = encryption.health().unwrap().unwrap_err().to_string();
     assert!(
         problem
             .starts_with("kms-provider-0: failed to perform status section of the healthz check"),
         "{problem}"
     );
-    let error = open(&encryption, &stored).await.unwrap_err();
+    let error = open(&encryption, &stored).await.unwrap_err().to_string();
     assert!(
         error.starts_with("failed to decrypt DEK, error: rpc error: code = Unavailable"),
         "{error}"
@@ -216,7 +221,7 @@ async fn failed_decryption_is_retried_after_plugin_recovers() {
     let _running = plugin(&socket, &key);
     tokio::time::timeout(Duration::from_secs(30), changes.next()).await.unwrap();
     assert_eq!(open(&encryption, &stored).await.unwrap().value, PLAIN);
-    assert_eq!(encryption.health(), Some(Ok(())));
+    encryption.health().unwrap().unwrap();
 }
 
 #[tokio::test]
